@@ -8,11 +8,11 @@ configured, an advert of the run. It publishes no heartbeat, because a heartbeat
 
 from __future__ import annotations
 
-import abc
 import random
 from collections import Counter
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from functools import partial
+from typing import Protocol
 
 import trio
 
@@ -50,11 +50,21 @@ OUT_OF_REACH_S = 30.0
 OWN_ADVERTISED_MAX = 4
 """Leaves half of an advert's addresses to other members."""
 
+HeartbeatHandler = Callable[[PeerId, Heartbeat], None]
 
-class Contact(abc.ABC):
-    pace = 1.0
-    """Slowdown factor for heartbeats and anti-entropy, for modes in which no member waits for a heartbeat."""
 
+class LocalPeer(Protocol):
+    """The owner of a contact, which a daemon runs: a node or a rendezvous."""
+
+    contact: Contact
+
+    async def run(self) -> None:
+        """Run until ``stop`` is called."""
+
+    def stop(self) -> None: ...
+
+
+class Contact:
     def __init__(
         self,
         *,
@@ -64,14 +74,22 @@ class Contact(abc.ABC):
         rng: random.Random,
         options: ContactOptions,
         spec: RunSpec,
-        incarnation: int,
         wall_time_s: Callable[[], float],
+        incarnation: int = 0,
+        pace: float = 1.0,
+        say_goodbye: Callable[[], Awaitable[None]] | None = None,
+        on_resume: Callable[[], None] = lambda: None,
     ) -> None:
-        """``incarnation`` goes into any registers that this peer publishes.
+        """Only members pass the optional arguments.
+
+        ``incarnation`` goes into the registers that this peer publishes, and ``pace`` slows down heartbeats and
+        anti-entropy by that factor. ``say_goodbye`` is awaited before a pause disconnects the neighbours.
 
         Raises GossamerError if the options ask to advertise a private swarm.
         """
         self.spec = spec
+        self._say_goodbye = say_goodbye
+        self._on_resume = on_resume
         self.run_id = run_id(spec)
         self.limits = limits = options.limits
         self.local = signer.peer
@@ -83,7 +101,7 @@ class Contact(abc.ABC):
         if self._about:
             self._check_open()
         self.registers = RegisterTable(signer=signer, run=self.run_id, incarnation=incarnation, limits=limits)
-        self.members = MemberTable(local=self.local, pace=self.pace)
+        self.members = MemberTable(local=self.local, pace=pace)
         self.book = AddressBook(disk, local=self.local, limits=limits, rng=rng)
         self.swarm = Swarm(
             transport=transport,
@@ -104,7 +122,7 @@ class Contact(abc.ABC):
             inbound_transient_max=INBOUND_TRANSIENT_MAX if options.dht else 0,
         )
         self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
-        self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=self.pace)
+        self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=pace)
         self._bootstrap = bootstrap_records(options.bootstrap, limits)
         named = [each for record in self._bootstrap if record.peer == self.local for each in record.addresses]
         self.duplicate_key = DuplicateKeyDetector(transport, named)
@@ -120,28 +138,17 @@ class Contact(abc.ABC):
         """Since 00:00 UTC, including earlier processes. Updated by ``node.daemon.network.daily_budget``."""
         self.bytes_received_today = 0
 
-    @abc.abstractmethod
-    async def run(self) -> None:
-        """Run until ``stop`` is called."""
-
-    @abc.abstractmethod
-    def stop(self) -> None:
-        """Ask this peer to shut down, which makes ``run`` return."""
-
     async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
         self.connections.pause(why)
-        if self.connections.neighbours:
+        if self._say_goodbye is not None and self.connections.neighbours:
             await self._say_goodbye()
         await self.connections.disconnect_all("resting")
 
     def resume(self) -> None:
         """Rejoin the swarm after a pause, as a machine does when it wakes from sleep."""
         self.connections.resume()
-
-    @abc.abstractmethod
-    async def _say_goodbye(self) -> None:
-        """Announce to the neighbours that this peer is leaving, if they count it as a member."""
+        self._on_resume()
 
     def problems(self) -> list[str]:
         """Return the current problems as user-facing text, most serious first."""
@@ -219,13 +226,14 @@ class Contact(abc.ABC):
                 " advertise in config.toml",
             )
 
-    @abc.abstractmethod
-    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
-        """Handle a member's newest heartbeat."""
+    def start(
+        self, nursery: trio.Nursery, on_heartbeat: HeartbeatHandler = lambda author, beat: None
+    ) -> None:
+        """Start the networking tasks. Call this after loading the address book and publishing our own registers.
 
-    def _start_networking(self, nursery: trio.Nursery) -> None:
-        """Start the networking tasks. Call this after loading the address book and publishing our own registers."""
-        self.registers.on_change(self._on_register_change)
+        ``on_heartbeat`` receives the newest heartbeat of each other member, after the member table has.
+        """
+        self.registers.on_change(partial(self._on_register_change, on_heartbeat))
         nursery.start_soon(self.connections.run)
         nursery.start_soon(self.reachability.run)
         nursery.start_soon(self.anti_entropy.run)
@@ -285,14 +293,15 @@ class Contact(abc.ABC):
             known=known,
         )
 
-    def _on_register_change(self, author: PeerId, kind: str, body: GossipMessage | None) -> None:
-        """Pass heartbeats, however they arrived, to the member table and to the mode."""
+    def _on_register_change(
+        self, on_heartbeat: HeartbeatHandler, author: PeerId, kind: str, body: GossipMessage | None
+    ) -> None:
         if kind != "heartbeat" or author == self.local:
             return
         register = self.registers.get(author, kind)
         if isinstance(body, Heartbeat) and register is not None:
             self.members.record_heartbeat(author, body, trio.current_time(), sent_s=register.sequence / 1000)
-            self._on_heartbeat(author, body)
+            on_heartbeat(author, body)
         else:
             self.members.forget(author)
 

@@ -1,8 +1,8 @@
-"""Node: the base class of a training member. It opens the root nursery, in which all of the node's tasks run.
+"""Node: a training member. It opens the root nursery, in which all of the node's tasks run.
 
-It provides what both modes need: membership, blob serving, and the startup and shutdown order. Discovery and
-gossip are in ``node.contact``, and the modes in ``node.weights.gossip_node`` and
-``node.one_byte.one_byte_node``.
+A node holds a contact (``node.contact``) for discovery and gossip, and a mode (``node.mode``) that trains and
+shares the results. The node itself provides what every mode needs: heartbeats, blobs, the training speed and
+loss, and the startup and shutdown order.
 
 Invariants:
 
@@ -13,14 +13,11 @@ Invariants:
 
 from __future__ import annotations
 
-import abc
 import math
-from dataclasses import dataclass
-from typing import Literal
+from collections.abc import Callable
+from typing import Generic, TypeVar
 
-import structlog
 import trio
-from torch import Tensor
 
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
@@ -34,12 +31,13 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact
 from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
+from gossamer.node.mode import Mode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.p2p.transport import PeerId, Transport
+from gossamer.training.inner.learner import Learner
+from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec
-
-log = structlog.get_logger()
 
 HEARTBEAT_GROWTH = 4.0
 """The heartbeat interval starts short, whatever the swarm's size, and grows by this factor. A peer counts us
@@ -59,20 +57,11 @@ STALL_S, STALL_STEPS = 600.0, 20.0
 HEARTBEAT_LOSS_MAX = 1e9
 """The highest loss that a heartbeat can carry. Peers treat a higher value as hostile."""
 
-
-WeightsKind = Literal["live", "anchor"]
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Weights:
-    """A copy of a model's fp32 tensors by name, and a hash with which users can compare nodes."""
-
-    tensors: dict[str, Tensor]
-    hash: bytes
+M = TypeVar("M", bound=Mode, covariant=True)
 
 
-class Node(Contact):
-    """The base of both modes. Built by ``node.daemon.node_daemon`` in production and by the simulator's world."""
+class Node(Generic[M]):
+    """One member of one run. ``node.factory`` builds it."""
 
     def __init__(
         self,
@@ -81,93 +70,76 @@ class Node(Contact):
         *,
         spec: RunSpec,
         state: NodeState,
+        learner: Learner | ProbeLearner,
+        build_mode: Callable[[Node[Mode]], M],
+        pace: float,
         blobs: BlobServer | None = None,
     ) -> None:
-        """``blobs`` is a blob server that is already running, which this node takes over."""
+        """``build_mode`` is called last, and may use everything of the node except its mode.
+
+        ``pace`` slows down heartbeats and anti-entropy by that factor. ``blobs`` is a blob server that is already
+        running, which this node takes over.
+        """
         transport, disk, rng = runtime.transport, runtime.disk, runtime.rng
-        super().__init__(
+        self.contact = contact = Contact(
             transport=transport,
             disk=disk,
             signer=runtime.signer,
             rng=rng,
             options=options,
             spec=spec,
-            incarnation=state.incarnation,
             wall_time_s=runtime.wall_time_s,
+            incarnation=state.incarnation,
+            pace=pace,
+            say_goodbye=self._say_goodbye,
+            on_resume=self.publish_heartbeat,  # Retracts the goodbye.
         )
         self.runtime = runtime
-        self._agent = options.agent
+        self.options = options
+        self.spec = spec
+        self._learner = learner
+        self._pace = pace
         self._stopping = trio.Event()
-        self._held = False
         self._withdrawn = False
-        self._progress = ChangeNotifier()
+        self.is_held = False
+        self.changed = ChangeNotifier()
+        """Notified whenever training may be able to continue, or the run may have finished."""
         self.checkpoints = Checkpoints(disk)
-        self._download_limiter = rate_limiter_for(options.download_bytes_per_s_max)
         self.blob_server = blobs or open_blobs(transport, disk, options)
-        self.blob_server.reputation = self.reputation
+        self.blob_server.reputation = contact.reputation
         self.store = self.blob_server.store
         self.fetcher = BlobFetcher(
             transport=transport,
-            reputation=self.reputation,
-            limits=self.limits,
+            reputation=contact.reputation,
+            limits=contact.limits,
             rng=rng,
-            reach=self.connections.reach,
+            reach=contact.connections.reach,
         )
 
         self.phase = "starting"
+        """Set by the mode while the node runs."""
         self.losses = LossMonitor(spec)
         self.tokens_per_s = 0.0
         self.steps_per_s = 0.0
-        self._stepped_s = trio.current_time()
+        self.stepped_s = trio.current_time()
         """When the last step ended."""
-        self._problem = ""
-
-    # --- implemented by each mode -------------------------------------------------------------------------------------
+        self.mode = build_mode(self)
 
     @property
-    @abc.abstractmethod
     def step(self) -> int:
         """Steps taken since the run began."""
+        return self._learner.step
 
     @property
-    @abc.abstractmethod
     def tokens(self) -> int:
-        """Tokens trained on since the run began."""
+        return self._learner.tokens
 
-    @abc.abstractmethod
-    def log_counters(self) -> dict[str, int]:
-        """Return the counters to include in progress log lines."""
+    def problems(self) -> list[str]:
+        """Return the current problems as user-facing text, most serious first."""
+        return [problem for problem in self.mode.problems() if problem]
 
-    @abc.abstractmethod
-    async def weights(self, which: WeightsKind) -> Weights:
-        """Return the live weights (``live``) or the last merge's global weights (``anchor``). Raises GossamerError."""
-
-    @abc.abstractmethod
-    async def wait_finished(self) -> None:
-        """Wait until the run is complete and its result is on disk."""
-
-    @abc.abstractmethod
-    def _heartbeat(self) -> Heartbeat:
-        """Build this node's current heartbeat."""
-
-    @abc.abstractmethod
-    async def _restore(self) -> None:
-        """Restore the mode's state from disk. The blob store and the address book are already loaded."""
-
-    @abc.abstractmethod
-    def _start_tasks(self, nursery: trio.Nursery) -> None:
-        """Start the mode's tasks."""
-
-    @abc.abstractmethod
-    async def wait_settled(self) -> None:
-        """Wait for a moment at which the node can stop without losing work."""
-
-    async def _withdraw(self) -> None:
-        """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
-
-    @abc.abstractmethod
-    async def _persist(self) -> None:
-        """Persist the mode's state, within ``STOP_TIMEOUT_S`` plus the duration of one step."""
+    def current_problem(self) -> str:
+        return next(iter(self.problems()), "")
 
     # --- starting and stopping --------------------------------------------------------------------------------
 
@@ -175,91 +147,104 @@ class Node(Contact):
         """Ask the node to say goodbye, checkpoint and shut down, which makes ``run`` return."""
         self._stopping.set()
 
+    @property
+    def is_stopping(self) -> bool:
+        return self._stopping.is_set()
+
     def hold_training(self) -> None:
         """Delay training until ``release_training``. Call this before ``run``. The node is a member in the meantime."""
-        self._held = True
+        self.is_held = True
 
     def release_training(self) -> None:
         """Let a held node start training. Idempotent."""
-        self._held = False
-        self._progress.notify()
+        self.is_held = False
+        self.changed.notify()
 
-    async def _wait_for_release(self) -> None:
-        while self._held and not self._stopping.is_set():
+    async def wait_for_release(self) -> None:
+        while self.is_held and not self.is_stopping:
             self.phase = "waiting"
-            await self._progress.wait()
+            await self.changed.wait()
 
     async def run(self) -> None:
         """Run until ``stop`` is called. Cancellation skips the checkpoint and the goodbye."""
         await self.store.load()
-        await self.book.load()
-        await self._restore()
-        self._publish_heartbeat()
+        await self.contact.book.load()
+        await self.mode.restore()
+        self.publish_heartbeat()
         self.blob_server.serve()
-        self.reachability.on_change(self._publish_heartbeat)
+        self.contact.reachability.on_change(self.publish_heartbeat)
         async with trio.open_nursery() as nursery:
-            self._start_networking(nursery)
+            self.contact.start(nursery, self.mode.on_heartbeat)
             nursery.start_soon(self._beat)
             nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
-            self._start_tasks(nursery)
+            self.mode.start(nursery)
             await self._stopping.wait()
             self.phase = "stopping"
-            await self._withdraw()
+            await self.mode.withdraw()
             self._withdrawn = True
             await self._say_goodbye()
             serve_until_s = trio.current_time() + DRAIN_S
-            await self._persist()
+            await self.mode.persist()
             with trio.move_on_at(serve_until_s):
                 await self.blob_server.wait_idle()
             nursery.cancel_scope.cancel()
 
     async def _say_goodbye(self) -> None:
         """Publish a goodbye heartbeat. It stays in effect until a later heartbeat replaces it."""
-        self._publish_heartbeat()
+        self.publish_heartbeat()
         with trio.move_on_after(GOODBYE_S):
-            await self.anti_entropy.sync_with_all()
-
-    def resume(self) -> None:
-        """Rejoin the swarm and retract the goodbye."""
-        super().resume()
-        self._publish_heartbeat()
-
-    def _report_problem(self, text: str) -> None:
-        self._problem = text
-        log.warning("problem", text=text)
+            await self.contact.anti_entropy.sync_with_all()
 
     # --- members ------------------------------------------------------------------------------------------------------
 
-    @property
-    def _leaving(self) -> bool:
-        """True if the node is stopping or paused, so that other members should not count on it."""
-        return self._withdrawn or bool(self.reputation.pause_reason)
+    def heartbeat_of(self, peer: PeerId) -> Heartbeat | None:
+        return self.contact.registers.body_of(peer, "heartbeat", Heartbeat)
 
-    def _heartbeat_of(self, peer: PeerId) -> Heartbeat | None:
-        return self.registers.body_of(peer, "heartbeat", Heartbeat)
+    def publish_heartbeat(self) -> None:
+        self.contact.registers.publish("heartbeat", self._heartbeat(), trio.current_time())
 
-    def _publish_heartbeat(self) -> None:
-        self.registers.publish("heartbeat", self._heartbeat(), trio.current_time())
+    def _heartbeat(self) -> Heartbeat:
+        common = Heartbeat(
+            addresses=self._addresses(),
+            agent=self.options.agent,
+            step=self.step,
+            steps_total=self.spec.train.steps,
+            steps_per_s=self.steps_per_s,
+            tokens=self.tokens,
+            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
+            # A stopping or paused node still sends heartbeats while it finishes merges and checkpoints. They must
+            # not undo its goodbye.
+            leaving=self._withdrawn or bool(self.contact.reputation.pause_reason),
+            head=bytes(32),
+            head_height=0,
+            head_participants=0,
+            records=0,
+            vector=b"",
+            state=b"",
+        )
+        return self.mode.heartbeat(common)
+
+    def _addresses(self) -> list[str]:
+        return list(self.runtime.transport.local.addresses[: self.contact.limits.addresses_per_peer_max])
 
     async def _beat(self) -> None:
         pause_s = HEARTBEAT_S_MIN
         while True:
             await trio.sleep(pause_s)
-            self._publish_heartbeat()
+            self.publish_heartbeat()
             pause_s = min(
-                HEARTBEAT_GROWTH * pause_s, heartbeat_interval_s(len(self.swarm.alive()), self.pace)
+                HEARTBEAT_GROWTH * pause_s, heartbeat_interval_s(len(self.contact.swarm.alive()), self._pace)
             )
 
     async def _announce_address_changes(self) -> None:
         while True:
             await trio.sleep(ADDRESS_POLL_S)
-            heartbeat = self._heartbeat_of(self.local)
-            addresses = self.transport.local.addresses[: self.limits.addresses_per_peer_max]
-            if heartbeat is not None and heartbeat.addresses != list(addresses):
-                self._publish_heartbeat()
+            heartbeat = self.heartbeat_of(self.contact.local)
+            if heartbeat is not None and heartbeat.addresses != self._addresses():
+                self.publish_heartbeat()
                 # The neighbours' reachability confirmations applied to the old network.
-                self.reachability.mapped_at(self.reachability.mapped)
+                self.contact.reachability.mapped_at(self.contact.reachability.mapped)
 
     # --- training speed and loss --------------------------------------------------------------------------------------
 
@@ -267,8 +252,8 @@ class Node(Contact):
     def loss(self) -> float | None:
         return self.losses.loss
 
-    def _stall_problem(self) -> str:
-        stalled_s = trio.current_time() - self._stepped_s
+    def stall_problem(self) -> str:
+        stalled_s = trio.current_time() - self.stepped_s
         timeout_s = max(STALL_S, STALL_STEPS / self.steps_per_s if self.steps_per_s else math.inf)
         if self.phase != "training" or stalled_s < timeout_s:
             return ""
@@ -277,12 +262,12 @@ class Node(Contact):
             " before. The device may be hung. To test it, run: gossamer doctor"
         )
 
-    def _record_steps(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
+    def record_steps(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
         """Update the smoothed loss and speed after ``steps`` steps.
 
         ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
         """
-        self._stepped_s = trio.current_time()
+        self.stepped_s = trio.current_time()
         self.losses.update(self.step, steps, loss)
         keep = math.exp(-steps / SMOOTHING_STEPS)
         speed = steps / elapsed_s

@@ -59,3 +59,5 @@ class NodeOptions(ContactOptions):
     """Rate limit for fetching blobs to mix; 0 means unlimited."""
     measures: Collection[MeasuredLoss] = ("own", "merged")
     """Which held-out losses to measure. For a large model, each costs as much as many steps."""
+    keep_initial_weights: bool = False
+    """Keep a copy of the initial weights, if they are small, so that their loss can be measured at the end."""

@@ -24,6 +24,7 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.node.contact import Contact
 from gossamer.node.daemon.context import open_daemon_context, wall_time_s
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
@@ -93,13 +94,15 @@ def rendezvous(
     transport: Transport, identity: Identity, disk: LocalDisk, run: RunSpec, bootstrap: Sequence[str]
 ) -> Rendezvous:
     return Rendezvous(
-        transport=transport,
-        disk=disk,
-        signer=identity,
-        rng=random.Random(),
-        options=ContactOptions(agent="benchmark", bootstrap=bootstrap, limits=DEFAULT_LIMITS, dht=True),
-        spec=run,
-        wall_time_s=wall_time_s,
+        Contact(
+            transport=transport,
+            disk=disk,
+            signer=identity,
+            rng=random.Random(),
+            options=ContactOptions(agent="benchmark", bootstrap=bootstrap, limits=DEFAULT_LIMITS, dht=True),
+            spec=run,
+            wall_time_s=wall_time_s,
+        )
     )
 
 
@@ -123,7 +126,7 @@ async def time_to_find_s(hosts: Hosts, run: RunSpec) -> float:
                 )
                 nursery.start_soon(node.run)
                 members = hosts.members_up(run)
-                async for event in node.connections.peer_events():
+                async for event in node.contact.connections.peer_events():
                     if event.peer in members:
                         break
                 took_s = trio.current_time() - began_s

@@ -239,18 +239,18 @@ def _simulate(steps: int, batch: int) -> list[tuple[_Counters, _Counters]]:
 
 
 def _read_simulated(world: World) -> list[_Counters]:
-    from gossamer.node.one_byte.one_byte_node import OneByteNode
+    from gossamer.node.one_byte.mode import OneByteMode
 
     counts: list[_Counters] = []
     for machine in world.machines:
         node = machine.node
-        assert isinstance(node, OneByteNode)
+        assert isinstance(node.mode, OneByteMode)
         transport = node.runtime.transport
         counts.append(
             _Counters(
                 trio.current_time(),
                 transport.traffic().bytes_received,
-                node.applied.probes - PROBES * node.learner.step,
+                node.mode.applied.probes - PROBES * node.mode.learner.step,
                 len(transport.peers()),
             )
         )

@@ -131,10 +131,10 @@ def gossip_base(spec: RunSpec, *, machines: int) -> bytes:
         async with open_world(spec, library_sources(), machines=machines, seed=spec.seed) as world:
             nodes = await world.start_all()
             for node in nodes:
-                await node.wait_finished()
-            merged = [await node.weights("anchor") for node in nodes]
+                await node.mode.wait_finished()
+            merged = [await node.mode.weights("anchor") for node in nodes]
             assert len({weights.hash for weights in merged}) == 1, "the nodes hold different merged weights"
-            metadata = {"run": nodes[0].run_id.hex(), "weights": merged[0].hash.hex()}
+            metadata = {"run": nodes[0].contact.run_id.hex(), "weights": merged[0].hash.hex()}
             return export_safetensors(merged[0].tensors, spec, metadata=metadata)
 
     torch.set_num_threads(1)

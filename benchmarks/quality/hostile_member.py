@@ -29,7 +29,6 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.learner import Learner
 from gossamer.training.spec.run_spec import RunSpec
@@ -89,18 +88,18 @@ async def _train(spec: RunSpec, corpus: Corpus, attack: str | None) -> AttackRes
 
 
 async def _run_and_watch(world: World, attacker: SimMachine, offence: str | None) -> AttackResult:
-    nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
-    honest = [node for node in nodes if node.local != attacker.peer]
+    nodes = await world.start_all()
+    honest = [node for node in nodes if node.contact.local != attacker.peer]
     rounds: int | None = None
     while not all(node.phase == "finished" for node in honest):
         await trio.sleep(STEP_S)
-        if offence is None or rounds is not None or not isinstance(attacker.node, GossipNode):
+        if offence is None or rounds is not None or attacker.weights_node is None:
             continue
-        if any(node.reputation.last_problem(attacker.peer).startswith(offence) for node in honest):
-            rounds = attacker.node.trainer.step // world.spec.exchange.every_steps
-    global_weights = honest[0].merge_host.global_weights
+        if any(node.contact.reputation.last_problem(attacker.peer).startswith(offence) for node in honest):
+            rounds = attacker.weights_node.step // world.spec.exchange.every_steps
+    global_weights = honest[0].mode.merge_host.global_weights
     assert global_weights is not None
-    trainer = honest[0].trainer
+    trainer = honest[0].mode.trainer
     assert isinstance(trainer, MeasuredTrainer)
     return AttackResult(trainer.evaluate_fully(global_weights), rounds)
 

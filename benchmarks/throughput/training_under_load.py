@@ -32,8 +32,8 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.weights.gossip_node import SLICE_S
 from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.mode import SLICE_S
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport

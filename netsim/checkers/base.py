@@ -17,8 +17,7 @@ import trio
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
-from gossamer.node.node import Node
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
@@ -50,8 +49,8 @@ class MachineView(Protocol):
         """The machine's disk, which outlives its processes."""
 
     @property
-    def node(self) -> Node | None:
-        """The running node, if any. Checkers only inspect nodes in gossip mode."""
+    def weights_node(self) -> WeightsNode | None:
+        """The running node, if the run is in weights mode."""
 
     @property
     def honest(self) -> bool:
@@ -95,10 +94,10 @@ class Checker(Protocol):
     name: ClassVar[str]
 
     def started(self, machine: MachineView) -> None:
-        """Called after ``machine.node`` is built and before it runs."""
+        """Called after the machine's node is built and before it runs."""
 
     def stopped(self, machine: MachineView, how: str) -> None:
-        """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
+        """Called when a process ends (killed, power-cut, left or failed), while the machine's node is still set."""
 
     def sample(self, now_s: float) -> None:
         """Called at regular intervals of virtual time."""
@@ -164,7 +163,7 @@ class Hook(Generic[P, R]):
 
 
 class BaseChecker:
-    """Base class of all checkers. It forwards only the events of honest machines in gossip mode."""
+    """Base class of all checkers. It forwards only the events of honest machines in weights mode."""
 
     name: ClassVar[str]
     every_s: ClassVar[float] = 0.0
@@ -180,12 +179,12 @@ class BaseChecker:
     # --- Checker interface ------------------------------------------------------------------------------------
 
     def started(self, machine: MachineView) -> None:
-        if machine.honest and isinstance(machine.node, GossipNode):
-            self.attach(machine, machine.node)
+        if machine.honest and machine.weights_node is not None:
+            self.attach(machine, machine.weights_node)
 
     def stopped(self, machine: MachineView, how: str) -> None:
-        if machine.honest and isinstance(machine.node, GossipNode):
-            self.ended(machine, machine.node, how)
+        if machine.honest and machine.weights_node is not None:
+            self.ended(machine, machine.weights_node, how)
 
     def sample(self, now_s: float) -> None:
         if now_s >= self._next_check_s:
@@ -200,10 +199,10 @@ class BaseChecker:
     def check(self, now_s: float) -> None:
         """Check the current state of the swarm. Called periodically and at the end."""
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         """Install observers on a new honest node."""
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         """Handle the end of an honest process."""
 
     # --- helpers for subclasses -------------------------------------------------------------------------------
@@ -218,11 +217,11 @@ class BaseChecker:
         """Return the honest machines, whether on or off."""
         return [machine for machine in self.world.machines if machine.honest]
 
-    def running(self) -> Iterator[tuple[MachineView, GossipNode]]:
+    def running(self) -> Iterator[tuple[MachineView, WeightsNode]]:
         """Yield each honest machine that is running, with its node."""
         for machine in self.honest():
-            if isinstance(machine.node, GossipNode):
-                yield machine, machine.node
+            if machine.weights_node is not None:
+                yield machine, machine.weights_node
 
     def is_honest(self, peer: str) -> bool:
         if len(self._numbers) != len(self.world.machines):

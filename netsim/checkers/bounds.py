@@ -14,7 +14,7 @@ from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.membership.messages import REGISTER_BODIES
 from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
@@ -39,7 +39,7 @@ class Bounded(BaseChecker):
         super().__init__(world, report)
         self._roots: dict[int, trio.lowlevel.Task] = {}
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         self._roots.pop(machine.number, None)
 
         def on_start() -> None:
@@ -53,7 +53,7 @@ class Bounded(BaseChecker):
                 if count > bound:
                     self.fail(f"{what}: more than {bound}", machine.number)
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         self._check_store(machine, node)
 
     def finished(self, now_s: float) -> None:
@@ -61,31 +61,35 @@ class Bounded(BaseChecker):
         for machine, node in self.running():
             self._check_store(machine, node)
 
-    def _check_store(self, machine: MachineView, node: GossipNode) -> None:
+    def _check_store(self, machine: MachineView, node: WeightsNode) -> None:
         stored = sum(map(len, machine.disk.files_in(FOLDER).values()))
         quota_bytes = node.store.statistics().quota_bytes
         if stored > quota_bytes:
             self.fail(f"bytes in {FOLDER}/: more than {quota_bytes}", machine.number)
 
-    def _measures(self, machine: MachineView, node: GossipNode) -> Iterator[tuple[str, int, int]]:
+    def _measures(self, machine: MachineView, node: WeightsNode) -> Iterator[tuple[str, int, int]]:
         """Yield (resource, current amount, bound)."""
-        limits, transport = node.limits, node.runtime.transport
-        stored, merges = node.store.statistics(), node.merger.statistics()
+        limits, transport = node.contact.limits, node.runtime.transport
+        stored, merges = node.store.statistics(), node.mode.merger.statistics()
         peers = len(transport.peers())
         yield "connections", peers, limits.peers_max
         yield "streams", transport.traffic().streams_open, STREAMS_BASE + STREAMS_PER_PEER * peers
         if (root := self._roots.get(machine.number)) is not None:
-            members = len(node.members)
+            members = len(node.contact.members)
             tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members
             yield "tasks", len(tasks_under(root)), tasks_max
-        yield "registers", node.registers.statistics().registers, limits.members_max * len(REGISTER_BODIES)
-        yield "members", len(node.members), limits.members_max
-        yield "address book", len(node.book), limits.address_book_max
-        yield "reputation accounts", len(node.reputation), PEERS_MAX
-        yield "peers reconciled with", node.anti_entropy.syncs_in_progress, limits.peers_max
+        yield (
+            "registers",
+            node.contact.registers.statistics().registers,
+            limits.members_max * len(REGISTER_BODIES),
+        )
+        yield "members", len(node.contact.members), limits.members_max
+        yield "address book", len(node.contact.book), limits.address_book_max
+        yield "reputation accounts", len(node.contact.reputation), PEERS_MAX
+        yield "peers reconciled with", node.contact.anti_entropy.syncs_in_progress, limits.peers_max
         yield "holders credited", len(node.fetcher.bytes_fetched), limits.address_book_max
         yield "bytes stored", stored.bytes_held, stored.quota_bytes
-        yield "contributions remembered", len(node.merge_host.pending), CONTRIBUTIONS_MAX
+        yield "contributions remembered", len(node.mode.merge_host.pending), CONTRIBUTIONS_MAX
         yield "contributions offered", merges.rounds_offered, CONTRIBUTIONS_MAX
         yield "records", merges.records, limits.merge_records_kept_max + EXTRA_RECORDS
         yield "head hints", merges.pending_hints, limits.members_max
@@ -93,9 +97,9 @@ class Bounded(BaseChecker):
         yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
         yield "global weights pinned", pins["anchor"], MERGES_RETAINED_MAX + 1
         yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
-        snapshots = node.snapshots.retained_max * node.trainer.layout.fragments
+        snapshots = node.mode.snapshots.retained_max * node.mode.trainer.layout.fragments
         yield "snapshots pinned", pins["snapshot"], snapshots + 1
-        yield "snapshots kept", node.snapshots.retained, snapshots + 1
+        yield "snapshots kept", node.mode.snapshots.retained, snapshots + 1
 
 
 @dataclass(slots=True, eq=False)
@@ -118,7 +122,7 @@ class Leaks(BaseChecker):
         self._incarnations: dict[int, _Incarnation] = {}
         self._ended: list[_Incarnation] = []
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         incarnation = self._incarnations[machine.number] = _Incarnation(machine.number)
 
         def on_exit(_: object) -> None:
@@ -130,7 +134,7 @@ class Leaks(BaseChecker):
 
         self.hook(node.run).before(on_start, raised=on_exit)
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         """Schedule a check for later, because cancelled tasks need time to unwind."""
         incarnation = self._incarnations.pop(machine.number)
         incarnation.ended_s = trio.current_time()

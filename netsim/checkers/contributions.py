@@ -16,7 +16,7 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.merge.messages import Contribution
 from gossamer.gossip.merge.record import MergeRound, genesis_hash
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -90,9 +90,9 @@ def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool
     return (total / sum(capped)).astype(np.float32)
 
 
-def partitions_of(node: GossipNode) -> Partitions:
+def partitions_of(node: WeightsNode) -> Partitions:
     """Return the partitions into which merges split the model."""
-    return merge_partitions(node.trainer.layout, node.spec.outer)
+    return merge_partitions(node.mode.trainer.layout, node.spec.outer)
 
 
 def split_partitions(partitions: Partitions, values: Values) -> list[Values]:

@@ -13,7 +13,7 @@ from gossamer.gossip.merge.record import ROSTER_ROUNDS, MergeRound
 from gossamer.gossip.messages import GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.order import damaged_under
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 
 
 class Departures(BaseChecker):
@@ -40,15 +40,15 @@ class Departures(BaseChecker):
         self._committed: dict[bytes, bytes] = {}
         """The first record that was seen committed in each round."""
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        merger, started_s = node.merger, trio.current_time()
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        merger, started_s = node.mode.merger, trio.current_time()
 
         def voted(_: None, round_: MergeRound, state: AcceptorState) -> None:
             self._check_vote(machine, round_, state)
             if self._has_timed_out(machine, node, round_, started_s):
                 self._excused.add(round_.parent)
 
-        self.hook(node.registers.publish).before(
+        self.hook(node.contact.registers.publish).before(
             lambda kind, body, now_s: self._check_heartbeat(machine, node, body)
         )
         self.hook(merger.member.write).after(voted)
@@ -60,12 +60,12 @@ class Departures(BaseChecker):
         if machine.disk.is_unsynced(DEPARTURES):
             self.fail("announced its departure before it was on disk", machine.number)
 
-    def _check_heartbeat(self, machine: MachineView, node: GossipNode, body: GossipMessage) -> None:
+    def _check_heartbeat(self, machine: MachineView, node: WeightsNode, body: GossipMessage) -> None:
         if not isinstance(body, Heartbeat) or not body.records:
             return
         self._departed.add(machine.number)
         round_ = self._accepted_on.get(machine.number)
-        if round_ is not None and round_.parent == node.merger.head and body.records <= round_.height:
+        if round_ is not None and round_.parent == node.mode.merger.head and body.records <= round_.height:
             self.fail(
                 f"departed at merge {body.records} with a vote on merge {round_.height}", machine.number
             )
@@ -81,12 +81,12 @@ class Departures(BaseChecker):
             self._accepted_on.pop(machine.number, None)
 
     def _has_timed_out(
-        self, machine: MachineView, node: GossipNode, round_: MergeRound, started_s: float
+        self, machine: MachineView, node: WeightsNode, round_: MergeRound, started_s: float
     ) -> bool:
         """Return whether the vote of ``node`` in this round may be based on a timeout."""
         now_s = trio.current_time()
-        awaited = round_.voters(node.merger.departures.departed(round_)) - {node.local}
-        silent_s = max((node.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)
+        awaited = round_.voters(node.mode.merger.departures.departed(round_)) - {node.contact.local}
+        silent_s = max((node.contact.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)
         return (
             min(silent_s, now_s - started_s) > ABSENT_PERIODS_CONFIRMED * self.world.spec.merge.period_s
             or round_.height <= self._unconfirmed_until.get(machine.number, 0)
@@ -94,18 +94,20 @@ class Departures(BaseChecker):
             or damaged_under(machine, PROMISE)
         )
 
-    def _note_return(self, machine: MachineView, node: GossipNode) -> None:
+    def _note_return(self, machine: MachineView, node: WeightsNode) -> None:
         self._departed.discard(machine.number)
-        if trio.current_time() >= node.merger.rejoiner.deadline_s:
-            self._unconfirmed_until[machine.number] = node.merger.chain.current_round.height + ROSTER_ROUNDS
+        if trio.current_time() >= node.mode.merger.rejoiner.deadline_s:
+            self._unconfirmed_until[machine.number] = (
+                node.mode.merger.chain.current_round.height + ROSTER_ROUNDS
+            )
 
-    def _check_committed(self, node: GossipNode, name: bytes) -> None:
-        committed = node.merger.chain.get(name)
+    def _check_committed(self, node: WeightsNode, name: bytes) -> None:
+        committed = node.mode.merger.chain.get(name)
         assert committed is not None
         record = committed.record
         if self._committed.get(record.parent) == name:
             return
-        round_ = node.merger.chain.round_after(record.parent)
+        round_ = node.mode.merger.chain.round_after(record.parent)
         names_its_electorate = round_ is None or not round_.voters(record.absent)
         if names_its_electorate or not any(self.is_honest(vote.peer) for vote in committed.acknowledgements):
             self._excused.add(record.parent)

@@ -12,7 +12,7 @@ from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailur
 from gossamer.node.checkpoints import FOLDER, NAME, Checkpoint
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.weights.checkpointer import SHARE_MAX
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 
 HISTORY_MAX = 4
 """The number of checkpoints tracked per machine, which is more than a node retains."""
@@ -64,7 +64,7 @@ class CheckpointDurability(BaseChecker):
         """Each machine's durable checkpoints, newest last."""
         self._incarnations: dict[int, _Incarnation] = {}
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         durable = self._durable.setdefault(machine.number, [])
         incarnation = self._incarnations[machine.number] = _Incarnation()
 
@@ -92,7 +92,7 @@ class CheckpointDurability(BaseChecker):
         def stop(_: None) -> None:
             if incarnation.stop_request is None:  # A repeated request does not extend the deadline.
                 incarnation.stop_request, incarnation.refused = (
-                    (trio.current_time(), node.trainer.step),
+                    (trio.current_time(), node.mode.trainer.step),
                     False,
                 )
 
@@ -105,7 +105,7 @@ class CheckpointDurability(BaseChecker):
 
         self.hook(node.checkpoints.save).before(save, raised=failed)
         self.hook(node.checkpoints.load).after(loaded)
-        self.hook(node.checkpointer.take).before(take)
+        self.hook(node.mode.checkpointer.take).before(take)
         self.hook(node.stop).after(stop)
 
     def check(self, now_s: float) -> None:
@@ -116,17 +116,17 @@ class CheckpointDurability(BaseChecker):
             excused = incarnation.refused or not is_fault_free(
                 self.world, now_s, now_s - min([now_s, *incarnation.begun_s])
             )
-            if node.trainer.step <= incarnation.saved_step or excused:
+            if node.mode.trainer.step <= incarnation.saved_step or excused:
                 incarnation.behind_since_s = None
             elif incarnation.behind_since_s is None:
                 incarnation.behind_since_s = now_s
             elif now_s - incarnation.behind_since_s > LAG_S_MAX + incarnation.took_s_max / SHARE_MAX:
                 self.fail(
-                    f"is at step {node.trainer.step}, but last saved step {incarnation.saved_step}",
+                    f"is at step {node.mode.trainer.step}, but last saved step {incarnation.saved_step}",
                     machine.number,
                 )
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         self._check_disk(machine)
         incarnation = self._incarnations.pop(machine.number)
         if how == "left" and incarnation.stop_request is not None and not incarnation.refused:

@@ -9,8 +9,8 @@ from blake3 import blake3
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import RECORDS_TRACKED
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.mode import WeightsNode
 
 
 class EqualBits(BaseChecker):
@@ -26,25 +26,25 @@ class EqualBits(BaseChecker):
         self._held: dict[int, Adoption] = {}
         self._reported: dict[int, object] = {}
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         self._held.pop(machine.number, None)
 
         def adopted(_: None, adoption: Adoption) -> None:
             self._held[machine.number] = adoption
             self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "adopted")
 
-        self.hook(node.merge_host.adopted).after(adopted)
+        self.hook(node.mode.merge_host.adopted).after(adopted)
 
     def check(self, now_s: float) -> None:
         for machine, node in self.running():
-            report = node.merges.last
+            report = node.mode.merges.last
             if report is not None and self._reported.get(machine.number) is not report:
                 self._reported[machine.number] = report
                 self._compare(
                     machine, bytes.fromhex(report.record), bytes.fromhex(report.weights_hash), "reports"
                 )
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         """Check that the global weights were not modified after they were adopted."""
         self._check_held(machine, node)
 
@@ -53,9 +53,9 @@ class EqualBits(BaseChecker):
         for machine, node in self.running():
             self._check_held(machine, node)
 
-    def _check_held(self, machine: MachineView, node: GossipNode) -> None:
+    def _check_held(self, machine: MachineView, node: WeightsNode) -> None:
         adoption = self._held.get(machine.number)
-        if adoption is not None and node.merge_host.state is adoption.state:
+        if adoption is not None and node.mode.merge_host.state is adoption.state:
             self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "holds")
 
     def _compare(self, machine: MachineView, record: bytes, weights: bytes, what: str) -> None:

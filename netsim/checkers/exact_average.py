@@ -29,8 +29,8 @@ from gossamer.netsim.checkers.contributions import (
     sends_full_weights,
     split_partitions,
 )
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 from gossamer.training.spec.schedules import Schedule
@@ -59,8 +59,8 @@ class ExactAverage(BaseChecker):
         """The number of merge points passed, for each record in ``_states``."""
         self._points_all = len(Schedule.of(world.spec).merge_points)
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        host, partitions = node.merge_host, partitions_of(node)
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        host, partitions = node.mode.merge_host, partitions_of(node)
         self._check_initial_weights(machine, partitions, host.genesis, host.state)
         snapshots: list[Values] = []
         self.hook(host.snapshot).after(lambda read: snapshots.append(read().numpy().copy()))
@@ -75,7 +75,7 @@ class ExactAverage(BaseChecker):
             return done
 
         self.hook(host.contribute).before(contribute)
-        chain = node.merger.chain
+        chain = node.mode.merger.chain
 
         def followed(_: None, digest: bytes) -> None:
             if (committed := chain.get(digest)) is not None:

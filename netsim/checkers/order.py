@@ -15,7 +15,7 @@ from gossamer.gossip.merge.record import MergeRound, electorate
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.node.persistent_state import PATH as NODE_STATE
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.p2p.transport import PeerId
 
@@ -40,18 +40,18 @@ class Monotonic(BaseChecker):
         self._counters: dict[int, tuple[int, int, int]] = {}
         self._published: dict[int, tuple[int, ...]] = {}
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         number = machine.number
         self._counters.pop(number, None)
         self._published.pop(number, None)
-        incarnation = node.registers.incarnation
+        incarnation = node.contact.registers.incarnation
         if incarnation <= self._incarnations.get(number, -1):
             self.fail(f"incarnation {incarnation} after {self._incarnations[number]}", number)
         if machine.disk.is_unsynced(NODE_STATE):
             self.fail(f"incarnation {incarnation} started before it was on disk", number)
         self._incarnations[number] = incarnation
 
-        table = node.registers
+        table = node.contact.registers
 
         held: defaultdict[str, dict[PeerId, SignedRegister]] = defaultdict(dict)
 
@@ -66,29 +66,29 @@ class Monotonic(BaseChecker):
 
         def publish(kind: str, body: GossipMessage, now_s: float) -> None:
             if isinstance(body, Heartbeat):
-                self._check_heartbeat(number, body, resting=bool(node.reputation.pause_reason))
+                self._check_heartbeat(number, body, resting=bool(node.contact.reputation.pause_reason))
 
         table.on_change(on_change)
         self.hook(table.publish).before(publish)
-        self.hook(node.merger.load).after(lambda _: self._check_chain(machine, node))
+        self.hook(node.mode.merger.load).after(lambda _: self._check_chain(machine, node))
 
     def check(self, now_s: float) -> None:
         for machine, node in self.running():
             self._check_counters(machine, node)
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         self._check_counters(machine, node)
 
-    def _check_counters(self, machine: MachineView, node: GossipNode) -> None:
+    def _check_counters(self, machine: MachineView, node: WeightsNode) -> None:
         number = machine.number
-        now = node.trainer.step, node.schedule.points_passed, node.merger.head_participants
+        now = node.mode.trainer.step, node.mode.schedule.points_passed, node.mode.merger.head_participants
         before = self._counters.get(number, now)
         for what, value, earlier in zip(("step", "merge points", "participants"), now, before, strict=True):
             if value < earlier:
                 self.fail(f"{what} fell from {earlier} to {value}", number)
         self._counters[number] = now
         self._participants[number] = max(self._participants.get(number, 0), now[2])
-        self._incarnations[number] = max(self._incarnations[number], node.registers.incarnation)
+        self._incarnations[number] = max(self._incarnations[number], node.contact.registers.incarnation)
 
     def _check_heartbeat(self, number: int, beat: Heartbeat, *, resting: bool) -> None:
         # A node that is only paused may withdraw its goodbye.
@@ -98,8 +98,8 @@ class Monotonic(BaseChecker):
             self.fail(f"published {now} (step, tokens, participants, leaving) after {before}", number)
         self._published[number] = now
 
-    def _check_chain(self, machine: MachineView, node: GossipNode) -> None:
-        held, before = node.merger.head_participants, self._participants.get(machine.number, 0)
+    def _check_chain(self, machine: MachineView, node: WeightsNode) -> None:
+        held, before = node.mode.merger.head_participants, self._participants.get(machine.number, 0)
         if held < before and not damaged_under(machine, RECORDS):
             self.fail(f"restarted with {held} participants in its chain, down from {before}", machine.number)
 
@@ -125,11 +125,11 @@ class Agreement(BaseChecker):
         self._acceptor_states: OrderedDict[tuple[int, bytes], AcceptorState] = OrderedDict()
         """(machine, parent hash) -> the latest promise and acceptance."""
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        chain = node.merger.chain
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        chain = node.mode.merger.chain
 
         self.hook(chain.follow).after(lambda _, digest: self._check_committed(chain, digest))
-        self.hook(node.merger.member.write).after(
+        self.hook(node.mode.merger.member.write).after(
             lambda _, round_, state: self._check_vote(machine, round_.parent, state, chain),
         )
 

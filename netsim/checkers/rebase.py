@@ -10,8 +10,8 @@ from gossamer.gossip.merge.messages import Contribution, MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_values import OriginReader, PendingContribution
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
@@ -32,8 +32,8 @@ class Rebase(BaseChecker):
         self._contributions = contributions
         self._updates = outer_optimizer_of(world.spec.outer)
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        host, trainer, partitions = node.merge_host, node.trainer, partitions_of(node)
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        host, trainer, partitions = node.mode.merge_host, node.mode.trainer, partitions_of(node)
         own_inputs: dict[bytes, list[BlobRef]] = {}
         """This incarnation's inputs to each round since its last rebase."""
         moved: list[torch.Tensor] = []
@@ -124,7 +124,7 @@ class Rebase(BaseChecker):
 
     def _as_decoded(
         self,
-        node: GossipNode,
+        node: WeightsNode,
         partitions: Partitions,
         record: MergeRecord,
         observed: ObservedContribution,
@@ -132,7 +132,7 @@ class Rebase(BaseChecker):
         last: bool,
     ) -> torch.Tensor:
         """Return the weights that peers reconstruct from a contribution's bytes and the previous global weights."""
-        values, state = torch.from_numpy(observed.values.copy()), node.merge_host.state
+        values, state = torch.from_numpy(observed.values.copy()), node.mode.merge_host.state
         if self._updates is None or not record.updates or state is None or last:
             return values
         contribution = observed.contribution

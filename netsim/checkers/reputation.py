@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 
 BYZANTINE_OFFENCES = (
@@ -32,8 +32,8 @@ class HonestNotBanned(BaseChecker):
         super().__init__(world, report)
         self._flushers: dict[int, Callable[[], None]] = {}
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        ledger = node.reputation
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        ledger = node.contact.reputation
         pending: list[tuple[PeerId, Any]] = []
 
         def flush() -> None:

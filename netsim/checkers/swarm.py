@@ -18,7 +18,7 @@ from gossamer.netsim.checkers.base import (
     short_hash,
 )
 from gossamer.netsim.checkers.equal_bits import hash_of
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
 
@@ -54,11 +54,11 @@ class MembershipConvergence(BaseChecker):
         self._unseen_since_s: dict[tuple[int, int], float] = {}
         self._first = 0
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        self._up_since_s[machine.number] = node.began_s
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        self._up_since_s[machine.number] = node.contact.began_s
         self._off_since_s.pop(machine.number, None)
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         self._up_since_s.pop(machine.number, None)
         self._off_since_s[machine.number] = math.inf
 
@@ -80,7 +80,7 @@ class MembershipConvergence(BaseChecker):
             if now_s - since_s >= OFF_S
         }
         for machine, node in self._observers(settled, round_number=int(now_s / (2 * (UNSEEN_S + slack_s)))):
-            seen = {*node.members.alive(now_s), machine.identity.peer}
+            seen = {*node.contact.members.alive(now_s), machine.identity.peer}
             for other, _ in settled:
                 if other.identity.peer in seen:
                     self._unseen_since_s.pop((machine.number, other.number), None)
@@ -94,8 +94,8 @@ class MembershipConvergence(BaseChecker):
                 )
 
     def _observers(
-        self, settled: list[tuple[MachineView, GossipNode]], *, round_number: int
-    ) -> list[tuple[MachineView, GossipNode]]:
+        self, settled: list[tuple[MachineView, WeightsNode]], *, round_number: int
+    ) -> list[tuple[MachineView, WeightsNode]]:
         """Return the nodes whose views are checked. The selection changes only with ``round_number``."""
         if len(settled) <= OBSERVERS_MAX:
             return settled
@@ -129,34 +129,34 @@ class MergeProgress(BaseChecker):
 
     def check(self, now_s: float) -> None:
         nodes = [node for _, node in self.running()]
-        height = max((node.merger.head_height for node in nodes), default=-1)
+        height = max((node.mode.merger.head_height for node in nodes), default=-1)
         if height > self._height:
-            self._steps = {node.local: node.trainer.step for node in nodes}
+            self._steps = {node.contact.local: node.mode.trainer.step for node in nodes}
         can_commit = is_fault_free(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
         if height > self._height or not can_commit:
             self._height, self._waiting_since_s = max(height, self._height), None
         elif self._waiting_since_s is None:
             self._waiting_since_s = now_s
         elif now_s - self._waiting_since_s > self._timeout_s:
-            problems = "; ".join(sorted({node.merger.problem for node in nodes} - {""}))
+            problems = "; ".join(sorted({node.mode.merger.problem for node in nodes} - {""}))
             self.fail(
                 f"no merge for {self._timeout_s:g} s after merge {height}: {problems or 'no reason given'}"
             )
 
-    def _is_due(self, nodes: list[GossipNode]) -> bool:
+    def _is_due(self, nodes: list[WeightsNode]) -> bool:
         """Return whether the first merge point after the best head is due."""
-        passed = with_best_head(nodes).merger.chain.current_round.point if nodes else len(self._points)
+        passed = with_best_head(nodes).mode.merger.chain.current_round.point if nodes else len(self._points)
         if passed == len(self._points):
             return False
         steps_total = self.world.spec.train.steps
         point, before = self._points[passed], self._points[passed - 1] if passed else 0.0
         steps_between = (point - before) * steps_total
         advanced = [
-            node.trainer.step >= min(steps_total, self._steps.get(node.local, 0) + steps_between)
+            node.mode.trainer.step >= min(steps_total, self._steps.get(node.contact.local, 0) + steps_between)
             for node in nodes
         ]
         return 2 * sum(advanced) > len(nodes) and any(
-            node.trainer.step >= point * steps_total for node in nodes
+            node.mode.trainer.step >= point * steps_total for node in nodes
         )
 
 
@@ -179,11 +179,11 @@ class FinalAgreement(BaseChecker):
         core = self._core()
         if not core:
             return
-        height = max(node.merger.head_height for _, node in core)
+        height = max(node.mode.merger.head_height for _, node in core)
         if self._height is None:
             self._height = height
         complete = all(
-            self.world.machines[number].node is not None
+            self.world.machines[number].weights_node is not None
             for number in self.world.core
             if self.world.machines[number].honest
         )
@@ -200,30 +200,30 @@ class FinalAgreement(BaseChecker):
             )
             self.fail(f"the core has not agreed {since}: {self._views(self._core())}")
 
-    def _core(self) -> list[tuple[MachineView, GossipNode]]:
+    def _core(self) -> list[tuple[MachineView, WeightsNode]]:
         return [(machine, node) for machine, node in self.running() if machine.number in self.world.core]
 
-    def _views(self, core: list[tuple[MachineView, GossipNode]]) -> str:
+    def _views(self, core: list[tuple[MachineView, WeightsNode]]) -> str:
         views = (
-            f"{machine.number} {node.merger.head_height}:{'/'.join(map(short_hash, head_and_weights(node)))}"
+            f"{machine.number} {node.mode.merger.head_height}:{'/'.join(map(short_hash, head_and_weights(node)))}"
             for machine, node in core
         )
         return ", ".join(views) or "no core node is running"
 
 
-def head_and_weights(node: GossipNode) -> tuple[bytes, bytes]:
+def head_and_weights(node: WeightsNode) -> tuple[bytes, bytes]:
     """Return a node's head and the hash of its global weights, which is empty before it has any."""
-    global_weights = node.merge_host.global_weights
-    return node.merger.head, b"" if global_weights is None else hash_of(global_weights)
+    global_weights = node.mode.merge_host.global_weights
+    return node.mode.merger.head, b"" if global_weights is None else hash_of(global_weights)
 
 
-def with_best_head(nodes: list[GossipNode]) -> GossipNode:
+def with_best_head(nodes: list[WeightsNode]) -> WeightsNode:
     """Return the node whose head all others will follow."""
-    return max(nodes, key=lambda node: (node.merger.head_participants, node.merger.head))
+    return max(nodes, key=lambda node: (node.mode.merger.head_participants, node.mode.merger.head))
 
 
-def has_quorum(nodes: list[GossipNode]) -> bool:
+def has_quorum(nodes: list[WeightsNode]) -> bool:
     """Return whether ``nodes`` include a quorum of the round after the best head."""
-    running = {node.local for node in nodes}
-    voters: frozenset[PeerId] = with_best_head(nodes).merger.chain.current_round.voters(absent=())
+    running = {node.contact.local for node in nodes}
+    voters: frozenset[PeerId] = with_best_head(nodes).mode.merger.chain.current_round.voters(absent=())
     return not voters or len(voters & running) >= quorum(voters)

@@ -25,7 +25,7 @@ from gossamer.netsim.checkers.contributions import (
     sends_full_weights,
     split_partitions,
 )
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.state import outer_optimizer_of
 
@@ -43,10 +43,10 @@ class ExactUpdates(BaseChecker):
         self._contributions = contributions
         self._updates = outer_optimizer_of(world.spec.outer)
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
         if self._updates is None:
             return
-        host, partitions, codec = node.merge_host, partitions_of(node), self._updates.codec
+        host, partitions, codec = node.mode.merge_host, partitions_of(node), self._updates.codec
         spec = self.world.spec
         error_feedback = spec.merge.replicas == 1
         residuals: dict[int, Values | None] = {}
@@ -84,7 +84,10 @@ class ExactUpdates(BaseChecker):
         ) -> Callable[[PartitionResult], None] | None:
             if sends_full_weights(spec, parent):
                 return None
-            before, round_ = residuals.get(partition, ZERO_RESIDUAL), node.merger.chain.round_after(parent)
+            before, round_ = (
+                residuals.get(partition, ZERO_RESIDUAL),
+                node.mode.merger.chain.round_after(parent),
+            )
             given = [data for _, ref, _ in inputs if (data := node.store.peek(ref)) is not None]
 
             def summed(result: PartitionResult) -> None:

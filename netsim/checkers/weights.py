@@ -10,8 +10,8 @@ from gossamer.gossip.blobs.manifests import FOLDER, Blob
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import blob_ref_of
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 
 
@@ -24,8 +24,8 @@ class Finite(BaseChecker):
     name = "finite"
     every_s = 5.0
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
-        trainer = node.trainer
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        trainer = node.mode.trainer
 
         def added(_: None, fragment: int | None, delta: torch.Tensor) -> None:
             if not all_finite(delta) or not all_finite(trainer.read(fragment)):
@@ -48,11 +48,11 @@ class Finite(BaseChecker):
         self.hook(trainer.add).after(added)
         self.hook(trainer.write).after(written)
         self.hook(trainer.rebase).after(rebased)
-        self.hook(node.merge_host.adopted).after(adopted)
+        self.hook(node.mode.merge_host.adopted).after(adopted)
 
     def check(self, now_s: float) -> None:
         for machine, node in self.running():
-            if not all_finite(node.trainer.read()):
+            if not all_finite(node.mode.trainer.read()):
                 self.fail("the live weights are not finite", machine.number)
 
 
@@ -66,7 +66,7 @@ class Hashes(BaseChecker):
         self._verified: dict[tuple[int, str], bytes] = {}
         """The last verified contents of each file. A file is hashed again only if its contents change."""
 
-    def attach(self, machine: MachineView, node: GossipNode) -> None:
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
 
         def fetched(blob: Blob, ref: BlobRef, *_: object, **__: object) -> None:
             if blob_ref_of(bytes(blob.data)) != ref:
@@ -81,7 +81,7 @@ class Hashes(BaseChecker):
         self.hook(node.fetcher.fetch_blob).after(fetched)
         self.hook(node.store.view).after(got)
 
-    def ended(self, machine: MachineView, node: GossipNode, how: str) -> None:
+    def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         self._check_files(machine)
 
     def finished(self, now_s: float) -> None:

@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.schedules import Schedule
 
@@ -74,9 +74,9 @@ class LearningMetrics:
 
     def started(self, machine: SimMachine) -> None:
         """Record the initial weight variances of a machine's first node."""
-        assert machine.gossip_node is not None
-        if machine.number not in self._initial_variances and _labelled(machine.gossip_node):
-            self._initial_variances[machine.number] = _variances(machine.gossip_node)
+        assert machine.weights_node is not None
+        if machine.number not in self._initial_variances and _labelled(machine.weights_node):
+            self._initial_variances[machine.number] = _variances(machine.weights_node)
 
     def merge_due(self) -> None:
         """Take measurements just before a scheduled merge."""
@@ -90,7 +90,7 @@ class LearningMetrics:
             and math.isnan(self._steps_to_goal)
             and accuracies.local_accuracy >= TARGET_ACCURACY
         ):
-            self._steps_to_goal = statistics.fmean(node.trainer.step for node in self._up())
+            self._steps_to_goal = statistics.fmean(node.mode.trainer.step for node in self._up())
         if not Schedule.of(self.world.spec).merge_points:
             self._follow_mixing()
         return accuracies
@@ -102,8 +102,8 @@ class LearningMetrics:
             return None
         mean, _ = self._mean_model()
         return Losses(
-            merged=up[0].trainer.evaluate(mean.float()),
-            local=statistics.fmean(node.trainer.evaluate() for node in up),
+            merged=up[0].mode.trainer.evaluate(mean.float()),
+            local=statistics.fmean(node.mode.trainer.evaluate() for node in up),
         )
 
     def summary(self) -> dict[str, float]:
@@ -129,17 +129,17 @@ class LearningMetrics:
             }
         return figures
 
-    def _up(self) -> list[GossipNode]:
-        return [machine.gossip_node for machine in self.world.up() if machine.gossip_node is not None]
+    def _up(self) -> list[WeightsNode]:
+        return [machine.weights_node for machine in self.world.up() if machine.weights_node is not None]
 
     def _mean_model(self) -> tuple[Tensor, float]:
         """Return the fp64 mean of all live weights, and the RMS distance from it."""
-        models = torch.stack([node.trainer.read() for node in self._up()]).double()
+        models = torch.stack([node.mode.trainer.read() for node in self._up()]).double()
         mean = models.mean(dim=0)
         return mean, float((models - mean).square().sum(dim=1).mean().sqrt())
 
     def _accuracies(self) -> Accuracies | None:
-        nodes = [machine.gossip_node for machine in self.world.machines]
+        nodes = [machine.weights_node for machine in self.world.machines]
         up = self._up()
         if not up or not all(map(_labelled, up)):
             return None
@@ -163,7 +163,7 @@ class LearningMetrics:
         up = self._up()
         if len(up) < 2:
             return
-        mixes = statistics.fmean(node.exchanger.mixes for node in up)
+        mixes = statistics.fmean(node.mode.exchanger.mixes for node in up)
         mean, deviation = self._mean_model()
         if not mixes:
             self._first = mean, deviation
@@ -171,20 +171,20 @@ class LearningMetrics:
             self._last = mean, deviation, mixes
 
 
-def _labelled(node: GossipNode) -> bool:
-    return isinstance(node.trainer, Trainer) and node.trainer.unit == "example"
+def _labelled(node: WeightsNode) -> bool:
+    return isinstance(node.mode.trainer, Trainer) and node.mode.trainer.unit == "example"
 
 
-def _trainer(node: GossipNode) -> Trainer:
-    assert isinstance(node.trainer, Trainer)
-    return node.trainer
+def _trainer(node: WeightsNode) -> Trainer:
+    assert isinstance(node.mode.trainer, Trainer)
+    return node.mode.trainer
 
 
-def _variances(node: GossipNode) -> list[float]:
+def _variances(node: WeightsNode) -> list[float]:
     """Return the variance of each weight tensor, in layout order."""
-    weights = node.trainer.read()
+    weights = node.mode.trainer.read()
     return [
         float(weights[span.start : span.stop].double().var(correction=0))
-        for span in node.trainer.layout.spans
+        for span in node.mode.trainer.layout.spans
         if span.kind == "weight"
     ]

@@ -19,7 +19,7 @@ from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.netsim.report.learning import LearningMetrics
 from gossamer.netsim.results import Sample
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 
 MEMBER_AFTER_S = 10.0
 """A machine counts as a member once it has been up this long, so that its peers have heard of it."""
@@ -82,12 +82,12 @@ class SimMetrics:
     # --- Observer interface -----------------------------------------------------------------------------------
 
     def started(self, machine: SimMachine) -> None:
-        node = machine.gossip_node
+        node = machine.weights_node
         assert node is not None
         if machine.number >= self.founders and machine.honest and machine.number not in self._newcomers:
             self._newcomers[machine.number] = _Newcomer(trio.current_time(), len(self.commits))
         self._learning.started(machine)
-        due, adopt = node.merger.due, node.merge_host.adopt
+        due, adopt = node.mode.merger.due, node.mode.merge_host.adopt
 
         @functools.wraps(due)
         def watched_due(point: int) -> None:
@@ -103,13 +103,13 @@ class SimMetrics:
             await adopt(committed, record_hash, *args, **named)
             self._adopted(committed, record_hash)
 
-        node.merger.due = watched_due  # type: ignore[method-assign]
-        node.merge_host.adopt = watched_adopt  # type: ignore[method-assign]
+        node.mode.merger.due = watched_due  # type: ignore[method-assign]
+        node.mode.merge_host.adopt = watched_adopt  # type: ignore[method-assign]
 
     def stopped(self, machine: SimMachine, how: str) -> None:
-        assert machine.gossip_node is not None
-        self._mixes += machine.gossip_node.exchanger.mixes
-        self._mixes_failed += machine.gossip_node.exchanger.mixes_failed
+        assert machine.weights_node is not None
+        self._mixes += machine.weights_node.mode.exchanger.mixes
+        self._mixes_failed += machine.weights_node.mode.exchanger.mixes_failed
         self.record_event("stop", [machine.number], how, None)
 
     def _members(self) -> dict[int, int]:
@@ -165,7 +165,7 @@ class SimMetrics:
 
     def sample(self, seed: int, variant: str) -> Sample:
         now_s = trio.current_time()
-        nodes = [machine.gossip_node for machine in self.world.machines]
+        nodes = [machine.weights_node for machine in self.world.machines]
         up = [node for node in nodes if node is not None]
         elapsed_s = now_s - self._last_sample_s
         if elapsed_s > 0:
@@ -181,20 +181,20 @@ class SimMetrics:
             variant=variant,
             at_s=now_s,
             up=len(up),
-            seen=[1 + len(node.members.alive(now_s)) if node else None for node in nodes],
-            step=[node.trainer.step if node else None for node in nodes],
+            seen=[1 + len(node.contact.members.alive(now_s)) if node else None for node in nodes],
+            step=[node.mode.trainer.step if node else None for node in nodes],
             loss=[self._loss(node) if node else None for node in nodes],
             merged_loss=_finite(losses.merged) if losses else None,
-            dispersion=dispersion([node.trainer.read() for node in up]),
-            height=[node.merger.head_height if node else None for node in nodes],
+            dispersion=dispersion([node.mode.trainer.read() for node in up]),
+            height=[node.mode.merger.head_height if node else None for node in nodes],
             bytes_sent=[machine.bytes_sent for machine in self.world.machines],
             accuracy=accuracies.accuracy if accuracies else [],
             merged_accuracy=accuracies.merged_accuracy if accuracies else None,
             variance_ratio=accuracies.variance_ratio if accuracies else None,
         )
 
-    def _loss(self, node: GossipNode) -> float | None:
-        return _finite(node.trainer.evaluate() if self.exact_loss else node.loss)
+    def _loss(self, node: WeightsNode) -> float | None:
+        return _finite(node.mode.trainer.evaluate() if self.exact_loss else node.loss)
 
     # --- summary ----------------------------------------------------------------------------------------------
 
@@ -202,10 +202,10 @@ class SimMetrics:
         """Return the seed's metrics by name (see ``netsim.results.METRICS``)."""
         now_s = trio.current_time()
         up = self.world.up()
-        nodes = [machine.gossip_node for machine in up if machine.gossip_node is not None]
-        losses = [node.trainer.evaluate() for node in nodes]
-        mixes = self._mixes + sum(node.exchanger.mixes for node in nodes)
-        failed = self._mixes_failed + sum(node.exchanger.mixes_failed for node in nodes)
+        nodes = [machine.weights_node for machine in up if machine.weights_node is not None]
+        losses = [node.mode.trainer.evaluate() for node in nodes]
+        mixes = self._mixes + sum(node.mode.exchanger.mixes for node in nodes)
+        failed = self._mixes_failed + sum(node.mode.exchanger.mixes_failed for node in nodes)
         merges = list(self._merges.values())
         counted = [merge for merge in merges if merge.share >= COMMIT_SHARE_OF_MEMBERS]
         took_s = [merge.committed_s - merge.due_s for merge in merges if merge.committed_s < math.inf]
@@ -214,7 +214,7 @@ class SimMetrics:
         return {
             "final_loss": statistics.fmean(losses) if losses else math.nan,
             "loss_spread": max(losses) - min(losses) if losses else math.nan,
-            "dispersion": dispersion([node.trainer.read() for node in nodes]),
+            "dispersion": dispersion([node.mode.trainer.read() for node in nodes]),
             "commits": float(len(self.commits)),
             "merges_due": float(len(merges)),
             "commit_share": len(counted) / len(merges) if merges else math.nan,

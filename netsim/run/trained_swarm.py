@@ -22,7 +22,7 @@ from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.costs import Costs
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec
@@ -155,7 +155,8 @@ async def _train(
 async def _run_to_end(
     world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, progress: Callable[[int], None]
 ) -> SwarmResult:
-    nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
+    await world.start_all()
+    nodes = [machine.weights_node for machine in world.machines if machine.weights_node]
     began_s = progressed_s = trio.current_time()
     sent, peak, reached = [0] * len(nodes), 0.0, (0, 0)
     while not all(node.phase == "finished" for node in nodes):
@@ -165,7 +166,7 @@ async def _run_to_end(
         sent = now
         before, reached = (
             reached,
-            (sum(node.step for node in nodes), sum(node.merges.count for node in nodes)),
+            (sum(node.step for node in nodes), sum(node.mode.merges.count for node in nodes)),
         )
         progress(reached[0])
         if reached != before:
@@ -188,14 +189,14 @@ async def _run_to_end(
     )
 
 
-def _majority_model(nodes: Sequence[GossipNode]) -> tuple[torch.Tensor, int, bool]:
+def _majority_model(nodes: Sequence[WeightsNode]) -> tuple[torch.Tensor, int, bool]:
     """Return the most widely held model, its number of merges, and whether all nodes hold and contributed to it."""
-    head, holders = Counter(node.merge_host.head for node in nodes).most_common(1)[0]
-    holder = next(node for node in nodes if node.merge_host.head == head)
-    global_weights, last = holder.merge_host.global_weights, holder.merges.last
+    head, holders = Counter(node.mode.merge_host.head for node in nodes).most_common(1)[0]
+    holder = next(node for node in nodes if node.mode.merge_host.head == head)
+    global_weights, last = holder.mode.merge_host.global_weights, holder.mode.merges.last
     together = holders == len(nodes) and last is not None and len(last.contributors) == len(nodes)
     return (
-        holder.trainer.read() if global_weights is None else global_weights,
-        holder.merger.head_height,
+        holder.mode.trainer.read() if global_weights is None else global_weights,
+        holder.mode.merger.head_height,
         together,
     )

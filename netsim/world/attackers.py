@@ -25,8 +25,8 @@ from gossamer.gossip.membership.register_table import TableDifference
 from gossamer.gossip.merge.messages import Contribution, PartitionResult
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world.patching import replace_method
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.snapshots import SnapshotServer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
@@ -51,7 +51,7 @@ class Attacker:
     """A one-line description. It is the detail of attack events, so changing it changes trace hashes."""
     offence: str
     """The offence that honest members record in the attacker's reputation. Empty if the attack is merely useless."""
-    corrupt: Callable[[GossipNode], None]
+    corrupt: Callable[[WeightsNode], None]
     """Patches a node that has not started yet. The patch lasts for one incarnation."""
 
 
@@ -100,11 +100,11 @@ class _ForgingLearner:
         return self._forge(self._learner.read(fragment), self.layout.fragment_spans(fragment))
 
 
-def _serving_forged_fragments(forge: Forge) -> Callable[[GossipNode], None]:
-    def spoil(node: GossipNode) -> None:
-        forging = cast(Learner, _ForgingLearner(node.trainer, forge))
-        node.snapshots = SnapshotServer(
-            node.swarm,
+def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
+    def spoil(node: WeightsNode) -> None:
+        forging = cast(Learner, _ForgingLearner(node.mode.trainer, forge))
+        node.mode.snapshots = SnapshotServer(
+            node.contact.swarm,
             LiveWeights(forging, node.runtime.compute, node.runtime.costs),
             store=node.store,
             peers_max=Schedule.of(node.spec).peers_max,
@@ -114,9 +114,9 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[GossipNode], None]:
     return spoil
 
 
-def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
-    def spoil(node: GossipNode) -> None:
-        partitions = merge_partitions(node.trainer.layout, node.spec.outer)
+def _contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
+    def spoil(node: WeightsNode) -> None:
+        partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
         updates = outer_optimizer_of(node.spec.outer)
 
         async def contribute(
@@ -128,15 +128,19 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[GossipNode], None]:
             if contribution is None:
                 return None
             await node.store.release("forged")
-            first = node.merger.head_record is None
+            first = node.mode.merger.head_record is None
             inputs = []
             for partition, ref in zip(moved, contribution.inputs, strict=True):
-                codec = updates.codec if updates and node.merge_host.shape.uses_updates(first=first) else FP32
+                codec = (
+                    updates.codec
+                    if updates and node.mode.merge_host.shape.uses_updates(first=first)
+                    else FP32
+                )
                 forged = _forged(await node.store.get(ref), forge, partitions, partition, codec)
                 inputs.append(await node.store.put(forged, owner="forged"))
             return replace(contribution, inputs=inputs)
 
-        _override(node.merge_host.contribute, contribute)
+        _override(node.mode.merge_host.contribute, contribute)
 
     return spoil
 
@@ -150,9 +154,9 @@ def _forged(data: bytes, forge: Forge, partitions: Partitions, partition: int, c
     return codec.encode(forged) if fits else FP32.encode(forged)
 
 
-def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
-    def spoil(node: GossipNode) -> None:
-        partitions = merge_partitions(node.trainer.layout, node.spec.outer)
+def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
+    def spoil(node: WeightsNode) -> None:
+        partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
 
         async def sum_partition(
             honest: Callable[[bytes, int, Sequence[tuple[PeerId, BlobRef, int]]], Awaitable[PartitionResult]],
@@ -164,7 +168,7 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[GossipNode], None]:
             forged = _forged(await node.store.get(result.blob), forge, partitions, partition)
             return replace(result, blob=await node.store.put(forged))
 
-        _override(node.merge_host.sum_partition, sum_partition)
+        _override(node.mode.merge_host.sum_partition, sum_partition)
 
     return spoil
 
@@ -188,25 +192,25 @@ class CorruptingStore:
         """Return None, so that blobs are always served through ``chunk``."""
 
 
-def _serve_corrupt_blobs(node: GossipNode) -> None:
+def _serve_corrupt_blobs(node: WeightsNode) -> None:
     node.blob_server = BlobServer(
         transport=node.runtime.transport,
         store=cast(BlobStore, CorruptingStore(node.store)),
-        reputation=node.reputation,
+        reputation=node.contact.reputation,
     )
 
 
 # --- messages -----------------------------------------------------------------------------------------------------
 
 
-def _scramble_signatures(node: GossipNode) -> None:
+def _scramble_signatures(node: WeightsNode) -> None:
     def sign(honest: Callable[[str, bytes], bytes], purpose: str, payload: bytes) -> bytes:
         return bytes(len(honest(purpose, payload)))
 
     _override(node.runtime.signer.sign, sign)
 
 
-def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
+def _falsifying_heartbeats(**claims: object) -> Callable[[WeightsNode], None]:
     def publish(
         honest: Callable[[str, GossipMessage, float], SignedRegister],
         kind: str,
@@ -215,16 +219,16 @@ def _falsifying_heartbeats(**claims: object) -> Callable[[GossipNode], None]:
     ) -> SignedRegister:
         return honest(kind, replace(body, **claims) if isinstance(body, Heartbeat) else body, now_s)
 
-    return lambda node: _override(node.registers.publish, publish)
+    return lambda node: _override(node.contact.registers.publish, publish)
 
 
-def _replay_old_registers(node: GossipNode) -> None:
+def _replay_old_registers(node: WeightsNode) -> None:
     """Make the node offer the first register it saw from each peer, to every peer in every gossip round."""
     first_seen: dict[PeerId, bytes] = {}
 
     def offer(honest: Callable[[bytes, float], OfferResult], packed: bytes, now_s: float) -> OfferResult:
         verdict = honest(packed, now_s)
-        if verdict is OfferResult.ACCEPTED and len(first_seen) < node.limits.members_max:
+        if verdict is OfferResult.ACCEPTED and len(first_seen) < node.contact.limits.members_max:
             first_seen.setdefault(author_of(packed), packed)
         return verdict
 
@@ -233,15 +237,15 @@ def _replay_old_registers(node: GossipNode) -> None:
 
     def compare(honest: Callable[[bytes], TableDifference], registers: bytes) -> TableDifference:
         difference = honest(registers)
-        own = [packed for packed in difference.missing if author_of(packed) == node.local]
+        own = [packed for packed in difference.missing if author_of(packed) == node.contact.local]
         return TableDifference(missing=[*own, *first_seen.values()], wanted=difference.wanted)
 
     def author_of(packed: bytes) -> PeerId:
         return PeerId(decode(packed, SignedRegister, bytes_max=PACKED_REGISTER_BYTES_MAX).author)
 
-    _override(node.registers.offer, offer)
-    _override(node.registers.packed_for, held)
-    _override(node.registers.compare, compare)
+    _override(node.contact.registers.offer, offer)
+    _override(node.contact.registers.packed_for, held)
+    _override(node.contact.registers.compare, compare)
 
 
 def _override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:

@@ -23,11 +23,12 @@ from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.node.costs import Costs
+from gossamer.node.factory import build_node
+from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.one_byte.one_byte_node import OneByteNode
 from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
@@ -35,7 +36,6 @@ from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec, run_id
-from gossamer.training.spec.sections import OneByteSpec
 
 BOOTSTRAP_ADDRESSES = 3
 """The number of addresses in an invite."""
@@ -58,7 +58,7 @@ class SimMachine:
     """The machines that this machine's nodes use as bootstrap peers."""
     wanted: bool = False
     """Whether a process should be running."""
-    node: Node | None = None
+    node: Node[Mode] | None = None
     """The running node, if any."""
     process: trio.CancelScope | None = None
     """Cancels the process, or the wait before its next restart."""
@@ -78,9 +78,9 @@ class SimMachine:
     """The payload bytes sent and received by earlier incarnations."""
 
     @property
-    def gossip_node(self) -> GossipNode | None:
-        """The running node, if the run is in gossip mode."""
-        return self.node if isinstance(self.node, GossipNode) else None
+    def weights_node(self) -> WeightsNode | None:
+        """The running node, if the run is in weights mode."""
+        return cast(WeightsNode, self.node) if self.node and isinstance(self.node.mode, WeightsMode) else None
 
     @property
     def honest(self) -> bool:
@@ -195,14 +195,14 @@ class World:
             self._nursery.start_soon(self._supervise, machine, name=task_name(number))
         return machine.started
 
-    async def start(self, number: int, *, bootstrap: int | None = None) -> Node:
+    async def start(self, number: int, *, bootstrap: int | None = None) -> Node[Mode]:
         """Switch a machine on and return its node. ``bootstrap`` is the number of its bootstrap peer."""
         await self.switch_on(number, bootstrap=None if bootstrap is None else (bootstrap,)).wait()
         node = self.machines[number].node
         assert node is not None
         return node
 
-    async def start_all(self) -> list[Node]:
+    async def start_all(self) -> list[Node[Mode]]:
         """Start every machine, with the first as the bootstrap peer."""
         return [
             await self.start(machine.number, bootstrap=0 if machine.number else None)
@@ -317,20 +317,16 @@ class World:
             machine.started.set()
             await machine.node.run()
 
-    def _build(self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState) -> Node:
-        learner = self._learners(machine)
-        if isinstance(self.spec.one_byte, OneByteSpec):
-            return OneByteNode(
-                runtime, options, spec=self.spec, state=state, learner=cast(ProbeLearner, learner)
-            )
-        eligible = self._eligible
-        return GossipNode(
+    def _build(
+        self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState
+    ) -> Node[Mode]:
+        return build_node(
             runtime,
             options,
             spec=self.spec,
             state=state,
-            trainer=cast(Learner, learner),
-            eligible=(lambda peer: eligible(machine.peer, peer)) if eligible else None,
+            learner=self._learners(machine),
+            eligible=lambda peer: self._eligible is None or self._eligible(machine.peer, peer),
         )
 
 

@@ -6,7 +6,7 @@ import abc
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.node.contact import Contact
+from gossamer.node.contact import LocalPeer
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.replies import list_adverts, make_advert, make_invite, show_spec
 from gossamer.node.daemon.control.socket import (
@@ -23,10 +23,11 @@ from gossamer.node.status import NodeStatus
 
 
 class ContactHandlers(abc.ABC):
-    """The handlers for ``contact``. ``name`` is its label in the status, and ``stop_now`` stops it immediately."""
+    """The handlers for ``peer``. ``name`` is its label in the status, and ``stop_now`` stops it immediately."""
 
-    def __init__(self, contact: Contact, name: str, stop_now: Callable[[], None]) -> None:
-        self._contact = contact
+    def __init__(self, peer: LocalPeer, name: str, stop_now: Callable[[], None]) -> None:
+        self._peer = peer
+        self._contact = peer.contact
         self._name = name
         self._stop_now = stop_now
         self.handed_over = False
@@ -55,13 +56,13 @@ class ContactHandlers(abc.ABC):
         if request.now:
             self._stop_now()
         else:
-            self._contact.stop()
+            self._peer.stop()
         return {}
 
     async def hand_over(self, _: HandOver) -> dict[str, Any]:
         """Stop, so that another process can take over."""
         self.handed_over = True
-        self._contact.stop()
+        self._peer.stop()
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:

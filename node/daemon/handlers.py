@@ -15,9 +15,8 @@ import trio
 from torch import Tensor
 from torch.nn import Parameter
 
-from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.contact_handlers import ContactHandlers
-from gossamer.node.daemon.control.describe import describe, describe_logs
+from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
     Evaluate,
     GetLogs,
@@ -29,16 +28,13 @@ from gossamer.node.daemon.control.socket import (
     VerifyLogs,
 )
 from gossamer.node.daemon.lobby import Lobby
+from gossamer.node.mode import Mode, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.results import write_result
-from gossamer.node.model.unmerged import far_behind
-from gossamer.node.node import Node, Weights
-from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.node import Node
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.tasks import Task
-from gossamer.training.one_byte.learner import OneByteLearner
 
 T = TypeVar("T")
 
@@ -46,9 +42,10 @@ MERGE_NOW_TIMEOUT_S = 120.0
 
 
 class NodeHandlers(ContactHandlers):
-    def __init__(self, node: Node, task: Task, lobby: Lobby, name: str) -> None:
+    def __init__(self, node: Node[Mode], task: Task, lobby: Lobby, name: str) -> None:
         super().__init__(node, name, node.stop)
         self._node = node
+        self._mode = node.mode
         self._task = task
         self._lobby = lobby
 
@@ -72,7 +69,7 @@ class NodeHandlers(ContactHandlers):
     def snapshot(self) -> NodeStatus:
         task = self._task
         parameters = list(task.model.parameters())
-        trained = self._count_trained(parameters)
+        trained = _count(parameter for parameter in parameters if parameter.requires_grad)
         status = describe(
             self._node,
             device=str(parameters[0].device),
@@ -86,67 +83,44 @@ class NodeHandlers(ContactHandlers):
         )
         return self._lobby.annotate(status)
 
-    def _count_trained(self, parameters: Iterable[Parameter]) -> int:
-        learner = self._node.learner if isinstance(self._node, OneByteNode) else None
-        if isinstance(learner, OneByteLearner):  # It trains without gradients, so requires_grad is not set.
-            return sum(span.stop - span.start for span in learner.state.grid.spans)
-        return _count(parameter for parameter in parameters if parameter.requires_grad)
-
     async def hand_over(self, request: HandOver) -> dict[str, Any]:
         """Wait until stopping loses no work, then stop so that another process can take over."""
         with trio.move_on_after(request.wait_s) as waiting:
-            await self._node.wait_settled()
+            await self._mode.wait_settled()
         await super().hand_over(request)
         return {"settled": not waiting.cancelled_caught}
 
     async def merge_now(self, _: MergeNow) -> MergeReport:
-        return await self._gossip_node().merges.merge_now(MERGE_NOW_TIMEOUT_S)
+        return await self._mode.merge_now(MERGE_NOW_TIMEOUT_S)
 
     async def preview_merge(self, request: PreviewMerge) -> MergePreview:
-        return await self._gossip_node().preview_merge(request.bytes_max)
-
-    def _gossip_node(self) -> GossipNode:
-        if isinstance(self._node, GossipNode):
-            return self._node
-        raise GossamerError(
-            "there is nothing to merge in one-byte mode",
-            why="nodes that have the same probes always have the same weights",
-            fix="see which members are in sync: gossamer status",
-        )
+        return await self._mode.preview_merge(request.bytes_max)
 
     async def export(self, request: Export) -> dict[str, Any]:
-        node = self._node
-        merges = node.merges if isinstance(node, GossipNode) else None
-        behind = self._far_behind() if request.which == "anchor" else None
+        weights = await self._mode.weights(request.which)
+        provenance = self._mode.provenance(request.which)
         written = await trio.to_thread.run_sync(
             partial(
                 write_result,
                 request,
-                node.spec,
+                self._node.spec,
                 self._task,
-                await node.weights(request.which),
+                weights,
                 data=self._task.summary,
-                tokens=node.tokens if merges is None else merges.tokens,
-                loss_at_start=merges.loss_at_start if merges else None,
-                merge=merges.last if merges and request.which == "anchor" else None,
+                tokens=provenance.tokens,
+                loss_at_start=provenance.loss_at_start,
+                merge=provenance.merge,
             )
         )
-        return written | {"behind": behind}
-
-    def _far_behind(self) -> dict[str, int] | None:
-        node = self._node
-        if not isinstance(node, GossipNode):
-            return None
-        merged, point = node.merge_host.tokens_at_last_merge, node.schedule.points_passed
-        return far_behind(node.spec, step=node.step, tokens=node.tokens, tokens_merged=merged, point=point)
+        return written | {"behind": provenance.behind}
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
-        weights = await self._node.weights(request.which)
+        weights = await self._mode.weights(request.which)
         loss = await self._on_training_worker(
             lambda: held_out_loss(self._task, self._on_device(weights), request.bytes_max)
         )
-        if request.which == "anchor" and request.bytes_max is None and isinstance(self._node, GossipNode):
-            await self._node.merges.measured(weights.hash.hex(), loss)
+        if request.which == "anchor" and request.bytes_max is None:
+            await self._mode.record_loss(weights, loss)
         held_out_bytes = self._task.held_out_bytes
         return {
             "loss": loss,
@@ -157,7 +131,7 @@ class NodeHandlers(ContactHandlers):
 
     async def sample(self, request: Sample) -> dict[str, Any]:
         """Generate text from a prompt. Bytes that are not valid UTF-8 are replaced."""
-        weights = await self._node.weights(request.which)
+        weights = await self._mode.weights(request.which)
 
         def generate() -> tuple[bytes, float]:
             began_s = time.thread_time()
@@ -169,26 +143,10 @@ class NodeHandlers(ContactHandlers):
         return {"text": output.decode(errors="replace"), "cpu_s": cpu_s}
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
-        return describe_logs(self._one_byte_node())
+        return self._mode.describe_logs()
 
     async def verify_logs(self, _: VerifyLogs) -> LogVerification:
-        """Verify all probe batches again, and check that the weights match them."""
-        return await self._one_byte_node().keeper.verify()
-
-    def _one_byte_node(self) -> OneByteNode:
-        if not isinstance(self._node, OneByteNode):
-            raise GossamerError(
-                "this run has no probe logs",
-                why="its nodes exchange weights and merge them (gossip mode)",
-                fix="see its merges: gossamer status",
-            )
-        if not self._node.is_loaded:
-            raise GossamerError(
-                "the node is still loading its probe logs",
-                why="a long run has many probes, and each is verified at startup",
-                fix="try again in a minute",
-            )
-        return self._node
+        return await self._mode.verify_logs()
 
     def _on_device(self, weights: Weights) -> dict[str, Tensor]:
         device = next(self._task.model.parameters()).device

@@ -15,7 +15,7 @@ import structlog
 import trio
 
 from gossamer.gossip.discovery.connection_manager import ConnectionManager
-from gossamer.node.contact import Contact
+from gossamer.node.contact import Contact, LocalPeer
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import DaemonContext, LanPeers, open_daemon_context, wall_time_s
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
@@ -78,7 +78,7 @@ async def start_daemon(
 
 
 async def serve_daemon(
-    contact: Contact,
+    peer: LocalPeer,
     context: DaemonContext,
     *,
     kind: str,
@@ -86,15 +86,16 @@ async def serve_daemon(
     status_text: Callable[[], str],
     background: Sequence[Callable[[], Awaitable[None]]] = (),
 ) -> bool:
-    """Run ``contact`` and the side services until it stops. Return whether it handed over.
+    """Run ``peer`` and the side services until it stops. Return whether it handed over.
 
     ``kind`` names it in the log. ``make_handlers(stop_now)`` builds its control handlers, ``status_text``
     returns a one-line status for the service manager, and ``background`` lists further tasks to run.
     """
+    contact = peer.contact
     keeper = await _load_budget(contact, context)
     async with trio.open_nursery() as nursery:
         commands = make_handlers(nursery.cancel_scope.cancel)
-        nursery.start_soon(handle_stop_signals, contact.stop, nursery.cancel_scope)
+        nursery.start_soon(handle_stop_signals, peer.stop, nursery.cancel_scope)
         context.startup.take_over(commands.handlers())
         if context.metrics is not None:
             nursery.start_soon(_serve_status, context.metrics, commands.snapshot)
@@ -110,7 +111,7 @@ async def serve_daemon(
         for work in background:
             nursery.start_soon(work)
         nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).run, status_text)
-        await contact.run()
+        await peer.run()
         nursery.cancel_scope.cancel()
     await keeper.finish()
     return commands.handed_over

@@ -19,14 +19,13 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import MalformedMessage, TransportError
 from gossamer.common.limits import Limits
-from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.gossip.discovery.join_queries import send_hello
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.presence.messages import DOWNLOADING, LOADING, READY, Presence
 from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.gossip.presence.start_gate import GateState, StartGate
+from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.socket import Start
 from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, WaitStatus
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
@@ -45,8 +44,7 @@ class HeldNode(Protocol):
     """The part of a node that the lobby uses."""
 
     phase: str
-    connections: ConnectionManager
-    members: MemberTable
+    contact: Contact
 
     @property
     def step(self) -> int:
@@ -165,7 +163,7 @@ class Lobby:
         ]
 
     def _has_sent_heartbeats(self, peer: PeerId) -> bool:
-        return self._node is None or self._node.members.get(peer, trio.current_time()) is not None
+        return self._node is None or self._node.contact.members.get(peer, trio.current_time()) is not None
 
     def _presence(self) -> Presence:
         return Presence(
@@ -184,12 +182,12 @@ class Lobby:
     def _candidates(self) -> Collection[PeerId]:
         if self._node is None:
             return [record.peer for record in self._options.bootstrap]
-        return self._node.connections.peers()
+        return self._node.contact.connections.peers()
 
     def _ready(self) -> list[PeerId]:
         if self._node is None:
             return [peer for peer, presence in self.presence.present().items() if presence.stage == READY]
-        return [self._transport.local.peer, *self._node.members.alive(trio.current_time())]
+        return [self._transport.local.peer, *self._node.contact.members.alive(trio.current_time())]
 
     def _label(self, peer: PeerId) -> str:
         is_local = peer == self._transport.local.peer

@@ -14,7 +14,6 @@ from functools import partial
 
 import structlog
 import trio
-from torch import Tensor
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
@@ -31,18 +30,15 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.process.heap import keep_freed_memory, trim_heap
 from gossamer.node.daemon.training_setup import build_learner
+from gossamer.node.factory import build_node
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
 from gossamer.node.home.startup_marker import remove_startup_marker
+from gossamer.node.mode import Mode
 from gossamer.node.model.past_runs import past_run
 from gossamer.node.node import Node, open_blobs
-from gossamer.node.one_byte.one_byte_node import OneByteNode
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.weights.gossip_node import GossipNode
-from gossamer.training.inner.trainer import Trainer
-from gossamer.training.one_byte.learner import OneByteLearner
-from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 log = structlog.get_logger()
@@ -50,10 +46,6 @@ log = structlog.get_logger()
 PROGRESS_EVERY_S = 30.0
 ARRIVAL_EVERY_S = 3.0
 ACTIVITY_EVERY_S = 1.0
-START_WEIGHTS_MAX = 1 << 24
-"""If at most this many parameters are trained (64 MiB), the initial weights are kept to measure their loss at
-the end.
-"""
 
 
 def run_node(
@@ -146,6 +138,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         # A joining node should contribute to the next merge, so it defers measuring the initial loss unless
         # the swarm is waiting anyway.
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
+        keep_initial_weights=_wants_initial_weights(context),
     )
     # Serve blobs before loading the model, which may take minutes: nodes that start together need the first
     # one's files.
@@ -155,12 +148,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     learner = await build_learner(context, blobs.store, lobby.downloading)
     if lobby.gate.waiting:
         options = replace(options, measures=config.measure)
-    start_weights = await _start_weights(context, learner)
-    node: Node
-    if isinstance(learner, OneByteLearner):
-        node = OneByteNode(runtime, options, spec=context.spec, state=state, learner=learner, blobs=blobs)
-    else:
-        node = GossipNode(runtime, options, spec=context.spec, state=state, trainer=learner, blobs=blobs)
+    node = build_node(runtime, options, spec=context.spec, state=state, learner=learner, blobs=blobs)
     # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
     gc.collect()
     gc.freeze()
@@ -169,12 +157,11 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     commands = NodeHandlers(node, learner.task, lobby, config.name)
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     background = [
-        partial(_log_progress, node),
+        partial(_log_progress, node, commands),
         partial(_show_activity, commands, summary),
-        partial(_finish, node, commands, summary, config, start_weights, linger=linger),
+        partial(_finish, node, commands, summary, config, linger=linger),
+        partial(_log_arrivals, commands),
     ]
-    if isinstance(node, GossipNode):
-        background.append(partial(_log_arrivals, node))
     handed_over = await serve_daemon(
         node,
         context,
@@ -189,32 +176,20 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     return handed_over
 
 
-async def _start_weights(context: DaemonContext, learner: Trainer | OneByteLearner) -> Tensor | None:
-    """Return a copy of the run's initial weights if they are small enough. Call this before a checkpoint is loaded."""
-    if isinstance(learner, OneByteLearner) or "start" not in context.config.measure:
-        return None
+def _wants_initial_weights(context: DaemonContext) -> bool:
     if context.spec.start and (past := past_run(context.home, run_id(context.spec))) and past.step:
-        return None  # A node with a checkpoint may not have them.
-    return await trio.to_thread.run_sync(learner.read) if learner.layout.total <= START_WEIGHTS_MAX else None
+        return False  # A node with a checkpoint may not have them.
+    return "start" in context.config.measure
 
 
 async def _finish(
-    node: Node,
-    commands: NodeHandlers,
-    summary: RunSummary,
-    config: NodeConfig,
-    start_weights: Tensor | None,
-    *,
-    linger: bool,
+    node: Node[Mode], commands: NodeHandlers, summary: RunSummary, config: NodeConfig, *, linger: bool
 ) -> None:
     """Announce the end of the run, after measuring the held-out losses that are still unknown."""
-    await node.wait_finished()
+    await node.mode.wait_finished()
     status = commands.snapshot()
-    before, after = status.loss_at_start, status.last_merge.loss_merged if status.last_merge else None
-    if before is None and start_weights is not None and isinstance(node, GossipNode):
-        before = await node.live.held_out_loss(start_weights)
-        if isinstance(node.spec.model, HuggingFaceSpec) or node.spec.start:
-            await node.merges.record_loss_at_start(before)
+    before = await node.mode.initial_loss()
+    after = status.last_merge.loss_merged if status.last_merge else None
     if after is None and "merged" in config.measure:
         try:
             after = (await commands.evaluate(Evaluate(which="anchor" if status.last_merge else "live")))[
@@ -240,7 +215,7 @@ async def _show_activity(commands: NodeHandlers, summary: RunSummary) -> None:
         await trio.sleep(ACTIVITY_EVERY_S)
 
 
-async def _log_progress(node: Node) -> None:
+async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
     """Log training progress periodically. Individual mixes are logged only at debug level."""
     total = node.spec.train.steps
     while True:
@@ -252,16 +227,18 @@ async def _log_progress(node: Node) -> None:
             facts["extra_steps"] = node.step - total
         if node.loss is not None:
             facts |= {"loss": round(node.loss, 4), "tokens_per_s": round(node.tokens_per_s)}
-        facts |= {name: count for name, count in node.log_counters().items() if count}
-        log.info("training", **facts, peers=len(node.members.alive(trio.current_time())))
+        status = commands.snapshot()
+        counters = {"mixes": status.mixes, "records": status.records.applied if status.records else 0}
+        facts |= {name: count for name, count in counters.items() if count}
+        log.info("training", **facts, peers=len(node.contact.members.alive(trio.current_time())))
 
 
-async def _log_arrivals(node: GossipNode) -> None:
+async def _log_arrivals(commands: NodeHandlers) -> None:
     """Log progress periodically while a slow download of merged weights is under way."""
     waited = False
     while True:
         await trio.sleep(ARRIVAL_EVERY_S)
-        arrival = node.merges.arrival
+        arrival = commands.snapshot().arrival
         if arrival is not None and waited:
             log.info(
                 "fetching the merged weights",

@@ -5,7 +5,6 @@ This module never imports torch, so a rendezvous runs on very small machines.
 
 from __future__ import annotations
 
-import os
 import random
 from collections.abc import Sequence
 from functools import partial
@@ -15,9 +14,10 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.contact import Contact
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.control.replies import describe_member
+from gossamer.node.daemon.control.replies import describe_contact, describe_member
 from gossamer.node.daemon.control.socket import METHODS, Handler
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.home.config import NodeConfig
@@ -25,7 +25,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
-from gossamer.node.status import EMPTY_STATUS, NodeStatus
+from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()
@@ -57,7 +57,7 @@ def run_rendezvous(
 async def serve_rendezvous(context: DaemonContext) -> bool:
     """Run a rendezvous with the open resources in ``context``. Return whether it handed over."""
     config = context.config
-    rendezvous = Rendezvous(
+    contact = Contact(
         transport=context.transport,
         disk=context.disk,
         signer=context.identity,
@@ -74,12 +74,13 @@ async def serve_rendezvous(context: DaemonContext) -> bool:
         spec=context.spec,
         wall_time_s=wall_time_s,
     )
+    rendezvous = Rendezvous(contact)
     handed_over = await serve_daemon(
         rendezvous,
         context,
         kind="rendezvous",
         make_handlers=partial(RendezvousHandlers, rendezvous, config.name),
-        status_text=lambda: rendezvous.current_problem() or "rendezvous",
+        status_text=lambda: contact.current_problem() or "rendezvous",
     )
     log.info("rendezvous down")
     return handed_over
@@ -99,30 +100,13 @@ class RendezvousHandlers(ContactHandlers):
         )
 
     def snapshot(self) -> NodeStatus:
-        rendezvous, now_s = self._contact, trio.current_time()
-        transport = rendezvous.transport
-        traffic = transport.traffic()
+        contact = self._contact
         return replace(
-            EMPTY_STATUS,
-            peer=rendezvous.local,
-            name=self._name,
-            pid=os.getpid(),
-            uptime_s=now_s - rendezvous.began_s,
-            addresses=[f"{address}/p2p/{rendezvous.local}" for address in transport.local.addresses],
-            reach=rendezvous.reachability.reach,
-            relays=[*rendezvous.reachability.relays],
-            mapped=[*rendezvous.reachability.mapped],
-            run_id=rendezvous.run_id.hex(),
-            run_name=rendezvous.spec.name,
-            private=rendezvous.swarm_key is not None,
+            describe_contact(contact, self._name),
             phase="rendezvous",
-            problem=rendezvous.current_problem(),
-            problems=rendezvous.problems(),
-            steps_total=rendezvous.spec.train.steps,
-            bytes_sent=traffic.bytes_sent,
-            bytes_received=traffic.bytes_received,
-            bytes_sent_today=rendezvous.bytes_sent_today,
-            bytes_received_today=rendezvous.bytes_received_today,
-            peers=[describe_member(rendezvous, member) for member in rendezvous.members.members(now_s)],
-            refusals=rendezvous.refusals(),
+            problem=contact.current_problem(),
+            problems=contact.problems(),
+            peers=[
+                describe_member(contact, member) for member in contact.members.members(trio.current_time())
+            ],
         )

@@ -25,13 +25,13 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
+from gossamer.node.mode import Weights
 from gossamer.node.model.base import build_builtin_model, files_ref
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.unmerged import far_behind
-from gossamer.node.node import Weights
 from gossamer.node.persistent_state import NodeState, read_state
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained

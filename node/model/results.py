@@ -12,8 +12,8 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.mode import Weights
 from gossamer.node.model.export_request import Export
-from gossamer.node.node import Weights
 from gossamer.node.status import MergeReport
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.tuned_model import TunedModel

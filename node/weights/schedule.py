@@ -1,6 +1,6 @@
 """A node's schedule: when to train, exchange, merge and finish. It does no I/O.
 
-``NodeSchedule.plan`` returns the next action, and ``node.weights.gossip_node`` performs it. Training never
+``NodeSchedule.plan`` returns the next action, and ``node.weights.mode`` performs it. Training never
 waits for an exchange: at most one is in flight, and one that becomes due meanwhile is skipped and counted.
 After its last step a node waits for the final merge, or keeps training if stragglers need long. The final
 merge stops all members and includes whatever progress a straggler has made.

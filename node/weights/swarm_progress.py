@@ -14,18 +14,11 @@ from gossamer.training.inner.learner import Learner
 
 
 class SwarmProgress:
-    """``steps_per_s()`` returns this node's speed, and ``others_known()`` whether it knows of any other member."""
+    """``steps_per_s()`` returns this node's speed."""
 
     def __init__(
-        self,
-        swarm: Swarm,
-        trainer: Learner,
-        schedule: NodeSchedule,
-        *,
-        steps_per_s: Callable[[], float],
-        others_known: Callable[[], bool],
+        self, swarm: Swarm, trainer: Learner, schedule: NodeSchedule, *, steps_per_s: Callable[[], float]
     ) -> None:
-        self.others_known = others_known
         self._swarm = swarm
         self._trainer = trainer
         self._schedule = schedule

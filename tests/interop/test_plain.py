@@ -25,7 +25,7 @@ from gossamer.gossip.probes.batches import (
     parse_batch,
 )
 from gossamer.gossip.probes.logs import ProbeLogs
-from gossamer.node.one_byte.one_byte_node import rules_of
+from gossamer.node.one_byte.mode import rules_of
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, load_run_spec, parse_run_spec, run_id, spec_as_toml

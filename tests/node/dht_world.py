@@ -17,6 +17,7 @@ from gossamer.gossip.discovery.dht.routing_table import distance, peer_key
 from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, FindReply, Provide
 from gossamer.gossip.messages import Ack
 from gossamer.netsim.world.network import SimNetwork, address_of
+from gossamer.node.contact import Contact
 from gossamer.node.joining import SpecFetcher
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
@@ -47,15 +48,17 @@ def rendezvous_in(
 ) -> Rendezvous:
     """Create a rendezvous, the smallest kind of node."""
     return Rendezvous(
-        transport=transport,
-        disk=MemoryDisk(),
-        signer=identity,
-        rng=random.Random(identity.peer),
-        options=ContactOptions(
-            agent="test/1", bootstrap=bootstrap, limits=DEFAULT_LIMITS, dht=dht, advertise=advertise
-        ),
-        spec=spec,
-        wall_time_s=wall_time_s,
+        Contact(
+            transport=transport,
+            disk=MemoryDisk(),
+            signer=identity,
+            rng=random.Random(identity.peer),
+            options=ContactOptions(
+                agent="test/1", bootstrap=bootstrap, limits=DEFAULT_LIMITS, dht=dht, advertise=advertise
+            ),
+            spec=spec,
+            wall_time_s=wall_time_s,
+        )
     )
 
 

@@ -65,7 +65,12 @@ async def test_newcomer_finds_its_swarm_despite_dead_and_hostile_nodes(autojump_
         for how, identity in zip(LIES, LIARS, strict=True):
             nursery.start_soon(run_liar, network, identity, how, key, gate)
         await trio.sleep(WARM_S)
-        known = {liar.peer for liar in LIARS for node in nodes.values() if liar.peer in node.dht.client.table}
+        known = {
+            liar.peer
+            for liar in LIARS
+            for node in nodes.values()
+            if liar.peer in node.contact.dht.client.table
+        }
         assert len(known) >= len(LIARS) - 1  # The liars have made it into routing tables.
         for _ in range(2):
             assert await time_to_find(network, RUNS[1], bootstrap_address(GATE)) < FOUND_S_MAX
@@ -75,7 +80,7 @@ async def test_newcomer_finds_its_swarm_despite_dead_and_hostile_nodes(autojump_
             assert await time_to_find(network, RUNS[1], bootstrap_address(GATE)) < FOUND_S_MAX
         # No honest node has penalized another honest node.
         for node in nodes.values():
-            assert all(node.reputation.score(peer) > 90 for peer in nodes)
+            assert all(node.contact.reputation.score(peer) > 90 for peer in nodes)
         nursery.cancel_scope.cancel()
 
 
@@ -92,20 +97,24 @@ async def test_members_find_each_other_through_a_node_of_another_run(
         simulated(network, third, RUNS[0], bootstrap=[bootstrap_address(GATE)]) as member,
     ):
         for node in (gate, one, other, member):
-            node.registers.publish(
-                "heartbeat", heartbeat(addresses=list(node.transport.local.addresses)), 0.0
+            node.contact.registers.publish(
+                "heartbeat", heartbeat(addresses=list(node.contact.transport.local.addresses)), 0.0
             )
         with trio.fail_after(60):
-            while second.peer not in one.connections.neighbours:
+            while second.peer not in one.contact.connections.neighbours:
                 await trio.sleep(0.5)
         await trio.sleep(120)
-        assert gate.connections.neighbours == [third.peer]
-        assert set(gate.registers.authors()) == {GATE, third.peer}
-        assert set(one.registers.authors()) == set(other.registers.authors()) == {first.peer, second.peer}
+        assert gate.contact.connections.neighbours == [third.peer]
+        assert set(gate.contact.registers.authors()) == {GATE, third.peer}
+        assert (
+            set(one.contact.registers.authors())
+            == set(other.contact.registers.authors())
+            == {first.peer, second.peer}
+        )
         for node in (gate, one, other, member):
-            assert set(node.reputation.refusals) <= {"wrong-run"}
+            assert set(node.contact.reputation.refusals) <= {"wrong-run"}
             # A foreign bootstrap peer is dialled as a member once in five minutes, not once a second.
-            assert node.reputation.refusals["wrong-run"] <= 2
+            assert node.contact.reputation.refusals["wrong-run"] <= 2
 
 
 async def test_dht_is_silent_without_contacts_and_can_be_disabled(autojump_clock: MockClock) -> None:
@@ -117,8 +126,8 @@ async def test_dht_is_silent_without_contacts_and_can_be_disabled(autojump_clock
         network.open_host(stranger.peer) as host,
     ):
         await trio.sleep(300)
-        assert alone.transport.traffic().bytes_sent == 0
-        assert list_adverts(disabled) == {"adverts": []}
+        assert alone.contact.transport.traffic().bytes_sent == 0
+        assert list_adverts(disabled.contact) == {"adverts": []}
         record = PeerInfo(HOSTS[1].peer, (address_of(HOSTS[1].peer),))
         await host.connect(record)
         with pytest.raises(ProtocolUnsupported):
@@ -140,15 +149,15 @@ async def test_adverts_reach_nodes_of_other_runs(autojump_clock: MockClock) -> N
         network.open_host(outsider.peer) as host,
     ):
         with trio.fail_after(20 * ASK_S):  # The peer to ask is chosen at random each time.
-            while not len(other.adverts.table):
+            while not len(other.contact.adverts.table):
                 await trio.sleep(10)
-        await host.connect(PeerInfo(other.local, other.transport.local.addresses))
-        (line,) = await fetch_adverts(host, other.local)
+        await host.connect(PeerInfo(other.contact.local, other.contact.transport.local.addresses))
+        (line,) = await fetch_adverts(host, other.contact.local)
         advert = read_advert(line, trio.current_time())
         assert (advert.claim.about, advert.claim.run) == ("for all", run_id(RUNS[1]).hex())
         assert advert.claim.addresses[0] == bootstrap_address(HOSTS[1].peer)
-        assert list_adverts(other) == {"adverts": [line.decode()]}
-        assert set(other.reputation.refusals) <= {"wrong-run"}
+        assert list_adverts(other.contact) == {"adverts": [line.decode()]}
+        assert set(other.contact.reputation.refusals) <= {"wrong-run"}
 
 
 async def test_paused_node_is_silent_and_announces_itself_after_resuming(
@@ -161,15 +170,15 @@ async def test_paused_node_is_silent_and_announces_itself_after_resuming(
         simulated(network, HOSTS[1], RUNS[1], bootstrap=[bootstrap_address(GATE)]) as paused,
     ):
         await trio.sleep(WARM_S)
-        (original,) = gate.dht.store.sample(key, now_unix_s=trio.current_time())
-        await paused.pause("enough for today")
+        (original,) = gate.contact.dht.store.sample(key, now_unix_s=trio.current_time())
+        await paused.contact.pause("enough for today")
         await trio.sleep(10)
-        before = paused.transport.traffic()
-        await gate.transport.connect(paused.transport.local)
+        before = paused.contact.transport.traffic()
+        await gate.contact.transport.connect(paused.contact.transport.local)
         with pytest.raises(CallRefused) as refused:
             await call(
-                gate.transport,
-                paused.local,
+                gate.contact.transport,
+                paused.contact.local,
                 DHT_PROTOCOL,
                 Find(key=key, addresses=[]),
                 FindReply,
@@ -177,17 +186,17 @@ async def test_paused_node_is_silent_and_announces_itself_after_resuming(
             )
         assert refused.value.code == "resting"
         await trio.sleep(10)  # By now the paused node has disconnected the gate.
-        await gate.transport.connect(paused.transport.local)
+        await gate.contact.transport.connect(paused.contact.transport.local)
         with pytest.raises(CallRefused) as refused:
-            await fetch_adverts(gate.transport, paused.local)
+            await fetch_adverts(gate.contact.transport, paused.contact.local)
         assert refused.value.code == "resting"
         await trio.sleep(STALE_S)
-        after = paused.transport.traffic()
+        after = paused.contact.transport.traffic()
         assert after.bytes_sent - before.bytes_sent < 2000
-        assert gate.dht.store.sample(key, now_unix_s=trio.current_time()) == [original]
-        paused.resume()
+        assert gate.contact.dht.store.sample(key, now_unix_s=trio.current_time()) == [original]
+        paused.contact.resume()
         await trio.sleep(2 * ALONE_S_MAX)
-        (renewed,) = gate.dht.store.sample(key, now_unix_s=trio.current_time())
+        (renewed,) = gate.contact.dht.store.sample(key, now_unix_s=trio.current_time())
         assert renewed.expires_unix_s > original.expires_unix_s + STALE_S
 
 
@@ -215,10 +224,10 @@ async def test_inbound_transient_connections_are_bounded_and_leave_neighbours_al
             )
             await host.connect(PeerInfo(GATE, (address_of(GATE),)))
         await trio.sleep(3)
-        assert len(node.transport.peers()) == INBOUND_TRANSIENT_MAX + 1
-        assert node.connections.neighbours == [member.local]
+        assert len(node.contact.transport.peers()) == INBOUND_TRANSIENT_MAX + 1
+        assert node.contact.connections.neighbours == [member.contact.local]
         await trio.sleep(HELLO_WAIT_S)
-        assert node.transport.peers() == {member.local}
+        assert node.contact.transport.peers() == {member.contact.local}
 
 
 async def refuse_as_other_run(peer: PeerId, request: Hello | WantSpec | WantPeers) -> Hello:

@@ -21,11 +21,11 @@ async def test_address_change_is_announced_promptly(
         await until(lambda: finished([near, far]), seconds=60)
         await trio.sleep(60)
         address = "/ip4/192.0.2.7/tcp/4100"
-        world.network.addresses[near.local] = address
-        near.transport.announce(())
+        world.network.addresses[near.contact.local] = address
+        near.contact.transport.announce(())
 
         def known() -> bool:
-            record = far.book.get(near.local)
+            record = far.contact.book.get(near.contact.local)
             return record is not None and address in record.addresses
 
         await until(known, seconds=15)
@@ -38,12 +38,12 @@ async def test_departed_members_do_not_slow_heartbeats(
         nodes = await world.start_all()
         for node in nodes:
             for number in range(200):
-                node.members.record_heartbeat(
+                node.contact.members.record_heartbeat(
                     PeerId(str(number)), heartbeat(), trio.current_time(), sent_s=0.0
                 )
         await until(lambda: finished(nodes), seconds=60)
         await trio.sleep(60)
         authors: list[PeerId] = []
-        nodes[0].registers.on_change(lambda author, kind, body: authors.append(author))
+        nodes[0].contact.registers.on_change(lambda author, kind, body: authors.append(author))
         await trio.sleep(60)
-        assert all(authors.count(node.local) > 20 for node in nodes)
+        assert all(authors.count(node.contact.local) > 20 for node in nodes)

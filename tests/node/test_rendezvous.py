@@ -13,6 +13,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.gossip.discovery.join_queries import fetch_spec, members_known_to
 from gossamer.netsim.world.network import address_of
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.contact import Contact
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
@@ -28,13 +29,15 @@ async def rendezvous_on(world: World, machine: SimMachine) -> AsyncIterator[Rend
     """Run a rendezvous on ``machine``, outside the world's own process management."""
     async with world.network.open_host(machine.peer) as transport, open_service_nursery() as nursery:
         rendezvous = Rendezvous(
-            transport=transport,
-            disk=machine.disk,
-            signer=machine.identity,
-            rng=random.Random(machine.number),
-            options=ContactOptions(agent="netsim", limits=world.network.limits),
-            spec=world.spec,
-            wall_time_s=trio.current_time,
+            Contact(
+                transport=transport,
+                disk=machine.disk,
+                signer=machine.identity,
+                rng=random.Random(machine.number),
+                options=ContactOptions(agent="netsim", limits=world.network.limits),
+                spec=world.spec,
+                wall_time_s=trio.current_time,
+            )
         )
         nursery.start_soon(rendezvous.run)
         yield rendezvous
@@ -47,25 +50,25 @@ async def test_members_meet_through_a_rendezvous_and_merge_without_it(
         place = world.machines[3]
         async with rendezvous_on(world, place) as rendezvous:
             nodes = [await world.start(number, bootstrap=3) for number in range(3)]
-            await until(lambda: all(node.merges.count == 1 for node in nodes), seconds=60)
-            assert sorted(rendezvous.members.peers()) == sorted(node.local for node in nodes)
+            await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=60)
+            assert sorted(rendezvous.contact.members.peers()) == sorted(node.contact.local for node in nodes)
             # It is excluded from everything simply because it publishes no register.
             for node in nodes:
-                assert place.peer in node.transport.peers()
-                assert place.peer not in node.registers.authors()
-                assert place.peer not in node.members.peers()
-            assert rendezvous.registers.authors() == sorted(node.local for node in nodes)
+                assert place.peer in node.contact.transport.peers()
+                assert place.peer not in node.contact.registers.authors()
+                assert place.peer not in node.contact.members.peers()
+            assert rendezvous.contact.registers.authors() == sorted(node.contact.local for node in nodes)
         await until(lambda: finished(nodes), seconds=90)
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            record = node.merger.head_record.record
-            assert [entry.peer for entry in record.roster] == sorted(node.local for node in nodes)
+            record = node.mode.merger.head_record.record
+            assert [entry.peer for entry in record.roster] == sorted(node.contact.local for node in nodes)
             assert len(record.contributors) == 3
-            assert node.reputation.refusals.total() == 0
+            assert node.contact.reputation.refusals.total() == 0
         # After a restart it finds the members again from its address book, without bootstrap peers.
         assert live(world) == nodes
         async with rendezvous_on(world, place) as again:
-            await until(lambda: len(again.members.peers()) == 3, seconds=30)
+            await until(lambda: len(again.contact.members.peers()) == 3, seconds=30)
 
 
 async def test_joining_node_gets_spec_members_and_base_through_a_rendezvous(
@@ -77,7 +80,7 @@ async def test_joining_node_gets_spec_members_and_base_through_a_rendezvous(
         async with rendezvous_on(world, place):
             node = await world.start(0, bootstrap=1)
             ref = await node.store.put(data, owner="base")
-            await until(lambda: place.peer in node.connections.neighbours, seconds=10)
+            await until(lambda: place.peer in node.contact.connections.neighbours, seconds=10)
             await trio.sleep(5)
             newcomer = Identity.generate()
             async with world.network.open_host(newcomer.peer) as transport:

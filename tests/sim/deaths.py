@@ -15,7 +15,7 @@ import trio
 from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.sim.step_counter import StepCounter
@@ -161,7 +161,7 @@ async def until_done(world: World) -> list[str]:
 
 async def merge_once_more(world: World) -> list[str]:
     """Run one undisturbed merge, and return a list of problems if any member is missing from it."""
-    report = await running_nodes(world)[0].merges.merge_now(MERGE_S)
+    report = await running_nodes(world)[0].mode.merges.merge_now(MERGE_S)
     missing = MACHINES - len(report.contributors)
     return [f"{missing} members are missing from the next merge"] if missing else []
 
@@ -211,7 +211,7 @@ def switch_on(world: World, machine: SimMachine) -> None:
     world.switch_on(machine.number, bootstrap=(0,) if machine.number else (1,))
 
 
-def running_nodes(world: World) -> list[GossipNode]:
+def running_nodes(world: World) -> list[WeightsNode]:
     return [machine.node for machine in world.machines if machine.node is not None]
 
 
@@ -222,14 +222,16 @@ def all_done(world: World) -> bool:
     nodes = running_nodes(world)
     return (
         len(nodes) == MACHINES
-        and all(len(node.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
-        and not any(node.merger.departures.own or node.merger.departures.abstaining() for node in nodes)
-        and all(node.phase == "finished" and node.merge_host.global_weights is not None for node in nodes)
-        and len({node.merger.head for node in nodes}) == 1
+        and all(len(node.contact.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
+        and not any(
+            node.mode.merger.departures.own or node.mode.merger.departures.abstaining() for node in nodes
+        )
+        and all(
+            node.phase == "finished" and node.mode.merge_host.global_weights is not None for node in nodes
+        )
+        and len({node.mode.merger.head for node in nodes}) == 1
     )
 
 
-def describe_node(node: GossipNode) -> str:
-    return (
-        f"{node.phase} at step {node.trainer.step}, height {node.merger.head_height} {node.current_problem()}"
-    )
+def describe_node(node: WeightsNode) -> str:
+    return f"{node.phase} at step {node.step}, height {node.mode.merger.head_height} {node.current_problem()}"

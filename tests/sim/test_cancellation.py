@@ -10,7 +10,7 @@ import pytest
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.node import Node
 from tests.sim.deaths import TERMINATORS, Death, RunResult, run_with_deaths, run_with_early_timeout
 
 SAMPLED = 6
@@ -57,13 +57,13 @@ def test_timeout_can_expire_in_any_task() -> None:
 
 
 def test_leaked_task_is_detected() -> None:
-    async def shielded_beat(node: GossipNode) -> None:
+    async def shielded_beat(node: Node) -> None:
         while True:
             with trio.CancelScope(shield=True):
                 await trio.sleep(1.0)
             await trio.lowlevel.checkpoint()
 
-    with patch.object(GossipNode, "_beat", shielded_beat):
+    with patch.object(Node, "_beat", shielded_beat):
         problems = run_with_deaths(Death(World.kill, step=100)).problems
     assert any("shielded_beat is still running" in problem for problem in problems)
 

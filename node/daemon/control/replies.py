@@ -1,9 +1,13 @@
-"""Control-socket replies shared by members and rendezvous peers: member status, invites, adverts and the spec."""
+"""Control-socket replies shared by members and rendezvous peers: status, invites, adverts and the spec."""
 
 from __future__ import annotations
 
+import os
 from collections.abc import Callable, Sequence
 from typing import Any, Protocol
+
+import trio
+from msgspec.structs import replace
 
 from gossamer.common.errors import AddressError
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
@@ -16,10 +20,35 @@ from gossamer.node.daemon.control.invites import (
     parse_public_address,
 )
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
-from gossamer.node.status import PeerStatus
+from gossamer.node.status import EMPTY_STATUS, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, spec_as_toml
+
+
+def describe_contact(contact: Contact, name: str) -> NodeStatus:
+    """Return a status with only the networking fields filled in. It lists no peers and no problems."""
+    traffic = contact.transport.traffic()
+    return replace(
+        EMPTY_STATUS,
+        peer=contact.local,
+        name=name,
+        pid=os.getpid(),
+        uptime_s=trio.current_time() - contact.began_s,
+        addresses=[f"{address}/p2p/{contact.local}" for address in contact.transport.local.addresses],
+        reach=contact.reachability.reach,
+        relays=[*contact.reachability.relays],
+        mapped=[*contact.reachability.mapped],
+        run_id=contact.run_id.hex(),
+        run_name=contact.spec.name,
+        private=contact.swarm_key is not None,
+        steps_total=contact.spec.train.steps,
+        bytes_sent=traffic.bytes_sent,
+        bytes_received=traffic.bytes_received,
+        bytes_sent_today=contact.bytes_sent_today,
+        bytes_received_today=contact.bytes_received_today,
+        refusals=contact.refusals(),
+    )
 
 
 def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) -> PeerStatus:

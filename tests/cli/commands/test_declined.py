@@ -1,37 +1,86 @@
-"""How the CLI shows requests that a node rejects, using the real handlers on a stub node."""
+"""How the CLI shows requests that a node rejects, using the real handlers of a node that has not started."""
 
 from __future__ import annotations
 
+import random
 from pathlib import Path
-from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import trio
 
+from benchmarks.one_byte.synthetic_learner import synthetic_learner
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.views.top import TopHistory, snapshot_line
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.world.compute import SimCompute
+from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.network import open_sim_network
+from gossamer.node.contact import Contact
+from gossamer.node.costs import Costs
+from gossamer.node.daemon.control.socket import Handler
 from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
+from gossamer.node.factory import build_node
 from gossamer.node.home.folder import Home
-from gossamer.node.one_byte.one_byte_node import OneByteNode
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.persistent_state import begin_incarnation
+from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.cli import fake_node
 from tests.texts.commands import command_problem, commands_in
 
 Gossamer = Any
 
-
-def commands_of(kind: type, **attributes: object) -> NodeHandlers:
-    """Return the handlers of a stub node that has only ``attributes``."""
-    node: Any = kind.__new__(kind)
-    for name, value in attributes.items():
-        setattr(node, name, value)
-    return NodeHandlers(node, SimpleNamespace(), SimpleNamespace(), "")  # type: ignore[arg-type]
+WEIGHTS_RUN = parse_run_spec('name = "weights"')
+ONE_BYTE_RUN = parse_run_spec('name = "one-byte"\ninit = "shared"\n[one_byte]\nstep_size = 1e-3')
+OPTIONS = NodeOptions(agent="test", limits=DEFAULT_LIMITS, store_bytes_max=1 << 20)
 
 
-def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *arguments: str) -> str:
-    """Run a command against ``handler`` and return its error, after checking that the suggested fix is valid."""
+async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
+    run, peer = run_id(spec), runtime.signer.peer
+    learner = (
+        synthetic_learner(spec, run, peer)
+        if spec.one_byte
+        else Quadratic(spec, QuadraticProblem(), run=run, peer=peer, part=(1, 1))
+    )
+    state = await begin_incarnation(runtime.disk, wall_time_s=0.0)
+    node = build_node(runtime, OPTIONS, spec=spec, state=state, learner=learner)
+    return NodeHandlers(node, task=Mock(), lobby=Mock(), name="").handlers()
+
+
+async def rendezvous_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
+    contact = Contact(
+        transport=runtime.transport,
+        disk=runtime.disk,
+        signer=runtime.signer,
+        rng=runtime.rng,
+        options=OPTIONS,
+        spec=spec,
+        wall_time_s=runtime.wall_time_s,
+    )
+    rendezvous = Rendezvous(contact)
+    return RendezvousHandlers(rendezvous, "", rendezvous.stop).handlers()
+
+
+def declined(
+    gossamer: Gossamer, home: Home, spec: RunSpec, method: str, *arguments: str, build: Any = node_handlers
+) -> str:
+    """Run a command against a new peer of ``spec`` and return its error, after checking that its fix is valid."""
+
+    async def handler(request: Any) -> None:
+        identity, rng = Identity.generate(), random.Random(0)
+        async with open_sim_network(rng) as network, network.open_host(identity.peer) as transport:
+            runtime = Runtime(transport, SimDisk(), SimCompute(), identity, rng, trio.current_time, Costs())
+            handlers = await build(runtime, spec)
+            with pytest.raises(GossamerError) as raised:  # Otherwise the nurseries would wrap it in a group.
+                await handlers[method](request)
+        raise raised.value
+
     with fake_node.running(home, {method: handler}):
         result = gossamer(*arguments)
     assert result.code != ExitCode.OK
@@ -45,44 +94,32 @@ def declined(gossamer: Gossamer, home: Home, method: str, handler: Any, *argumen
 
 
 def test_commands_of_the_other_mode_are_rejected(gossamer: Gossamer, home: Home) -> None:
-    one_byte = commands_of(OneByteNode)
-    assert "nothing to merge in one-byte mode" in declined(
-        gossamer, home, "merge_now", one_byte.merge_now, "merge", "now"
-    )
-    gossip = commands_of(GossipNode)
-    assert "no probe logs" in declined(gossamer, home, "logs", gossip.logs, "log", "show")
-    one_byte = commands_of(OneByteNode, is_loaded=False)
-    assert "still loading" in declined(gossamer, home, "logs", one_byte.logs, "log", "show")
+    assert "nothing to merge" in declined(gossamer, home, ONE_BYTE_RUN, "merge_now", "merge", "now")
+    assert "no probe logs" in declined(gossamer, home, WEIGHTS_RUN, "logs", "log", "show")
+    assert "no probe logs" in declined(gossamer, home, WEIGHTS_RUN, "verify_logs", "log", "verify")
+
+
+def test_probe_logs_are_unavailable_until_loaded(gossamer: Gossamer, home: Home) -> None:
+    assert "still loading" in declined(gossamer, home, ONE_BYTE_RUN, "logs", "log", "show")
+    assert "still loading" in declined(gossamer, home, ONE_BYTE_RUN, "verify_logs", "log", "verify")
 
 
 def test_rendezvous_rejects_model_commands(gossamer: Gossamer, home: Home) -> None:
-    rendezvous = RendezvousHandlers.__new__(RendezvousHandlers)
-    assert "it holds no model" in declined(gossamer, home, "sample", rendezvous.decline, "sample")
+    error = declined(gossamer, home, WEIGHTS_RUN, "sample", "sample", build=rendezvous_handlers)
+    assert "it holds no model" in error
 
 
 def test_merge_now_times_out_without_a_quorum(
     gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    from gossamer.node.weights.merges import MergeTracker
-
     monkeypatch.setattr("gossamer.node.daemon.handlers.MERGE_NOW_TIMEOUT_S", 0.01)
-    merges = MergeTracker.__new__(MergeTracker)
-    merges.last = None
-    merges._merger = SimpleNamespace(head_height=0, merge_now=lambda: None, problem="", waiting="")  # type: ignore[assignment]
-    merges._progress = SimpleNamespace(wait=trio.sleep_forever)  # type: ignore[assignment]
-    node = commands_of(GossipNode, merges=merges)
-    error = declined(gossamer, home, "merge_now", node.merge_now, "merge", "now")
+    error = declined(gossamer, home, WEIGHTS_RUN, "merge_now", "merge", "now")
     assert "no merge was committed" in error
     assert "too few members answered" in error
 
 
 def test_merged_weights_are_unavailable_before_the_first_merge(gossamer: Gossamer, home: Home) -> None:
-    node = commands_of(
-        GossipNode,
-        merge_host=SimpleNamespace(global_weights=None),
-        live=SimpleNamespace(in_background=trio.to_thread.run_sync),
-    )
-    error = declined(gossamer, home, "evaluate", node.evaluate, "eval", "--which", "anchor")
+    error = declined(gossamer, home, WEIGHTS_RUN, "evaluate", "eval", "--which", "anchor")
     assert "there is no merged model yet" in error
 
 
@@ -114,7 +151,6 @@ def test_control_socket_of_another_user_is_explained(
 
 
 def test_unusable_socket_path_is_explained(home: Home, tmp_path: Path) -> None:
-    from gossamer.common.errors import GossamerError
     from gossamer.node.daemon.control.socket import serve_control
 
     with pytest.raises(GossamerError, match="cannot listen on") as error:

@@ -88,7 +88,7 @@ async def a_long_partition(world: World) -> None:
     left, right = ([machine.peer for machine in world.machines[half::2]] for half in range(2))
     world.network.cut(left, right)
     await trio.sleep(150)
-    heads = {machine.node.merger.head for machine in world.machines if machine.node is not None}
+    heads = {machine.node.mode.merger.head for machine in world.machines if machine.node is not None}
     assert len(heads) == 2
     world.network.heal()
     world.fault_free_since_s = trio.current_time()
@@ -148,7 +148,7 @@ def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
         node = (await world.start_all())[0]
         for _ in range(45):
             await trio.sleep(1)
-            if committed := node.merger.head_record:
+            if committed := node.mode.merger.head_record:
                 by_update[committed.record.height] = bool(committed.record.updates)
 
     for spec, first in ((BY_UPDATES, True), (STREAMED, False)):
@@ -163,15 +163,15 @@ def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
 async def weights_overwritten(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(5)
-    node.trainer._live[3] = float("nan")  # type: ignore[attr-defined]
+    node.mode.trainer._live[3] = float("nan")  # type: ignore[attr-defined]
     await trio.sleep(20)
 
 
 async def global_weights_overwritten(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(45)
-    assert node.merge_host.state is not None
-    node.merge_host.state.partition(0).global_weights[3] += 1.0
+    assert node.mode.merge_host.state is not None
+    node.mode.merge_host.state.partition(0).global_weights[3] += 1.0
     await trio.sleep(1)
 
 
@@ -193,14 +193,14 @@ async def checkpoints_lost(world: World) -> None:
 
 async def no_checkpoint_taken(world: World) -> None:
     node = (await world.start_all())[1]
-    node.checkpointer.take = trio.lowlevel.checkpoint  # type: ignore[method-assign]
+    node.mode.checkpointer.take = trio.lowlevel.checkpoint  # type: ignore[method-assign]
     await trio.sleep(LAG_S_MAX + 15)
 
 
 async def no_checkpoint_at_the_end(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(45)
-    node._persist = trio.lowlevel.checkpoint  # type: ignore[method-assign]
+    node.mode.persist = trio.lowlevel.checkpoint  # type: ignore[method-assign]
     await world.leave(1)
 
 
@@ -243,20 +243,20 @@ async def chain_lost(world: World) -> None:
 async def step_back(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(20)
-    node.trainer.step -= 50  # type: ignore[misc]
+    node.mode.trainer.step -= 50  # type: ignore[misc]
     await trio.sleep(5)
 
 
 async def members_forgotten(world: World) -> None:
     nodes = await world.start_all()
-    nodes[1].members.record_heartbeat = lambda *_, said_s: None  # type: ignore[method-assign]
+    nodes[1].contact.members.record_heartbeat = lambda *_, said_s: None  # type: ignore[method-assign]
     await trio.sleep(130)
 
 
 async def dead_member_considered_alive(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(20)
-    nodes[1].members.alive = lambda now_s: [node.local for node in nodes[2:]]  # type: ignore[method-assign]
+    nodes[1].contact.members.alive = lambda now_s: [node.contact.local for node in nodes[2:]]  # type: ignore[method-assign]
     world.kill(2)
     await trio.sleep(OFF_S + 10)
 
@@ -265,15 +265,15 @@ async def honest_peer_banned(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
     for _ in range(30):
-        nodes[1].reputation.penalize(nodes[2].local, "stall")
+        nodes[1].contact.reputation.penalize(nodes[2].contact.local, "stall")
     await trio.sleep(1)
 
 
 async def honest_peer_blamed(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(5)
-    nodes[1].reputation.penalize(nodes[2].local, "hash", "a chunk")
-    nodes[1].reputation.penalize(nodes[3].local, "not-held")
+    nodes[1].contact.reputation.penalize(nodes[2].contact.local, "hash", "a chunk")
+    nodes[1].contact.reputation.penalize(nodes[3].contact.local, "not-held")
     await trio.sleep(10)
 
 
@@ -284,7 +284,7 @@ async def task_outlives_process(world: World) -> None:
         with trio.CancelScope(shield=True):
             await trio.sleep(20)
 
-    nodes[1].merger._nursery.start_soon(linger)
+    nodes[1].mode.merger._nursery.start_soon(linger)
     await trio.sleep(1)
     world.kill(1)
     await trio.sleep(15)
@@ -292,20 +292,20 @@ async def task_outlives_process(world: World) -> None:
 
 async def merges_never_proposed(world: World) -> None:
     for node in await world.start_all():
-        node.merger._propose = trio.sleep_forever  # type: ignore[method-assign]
+        node.mode.merger._propose = trio.sleep_forever  # type: ignore[method-assign]
     await trio.sleep(60 + COMMIT_S + 40)
 
 
 async def merges_never_due(world: World) -> None:
     for node in await world.start_all():
-        node.merger.due = lambda point: None  # type: ignore[method-assign]
+        node.mode.merger.due = lambda point: None  # type: ignore[method-assign]
     await trio.sleep(60 + COMMIT_S + 40)
 
 
 async def core_never_agrees(world: World) -> None:
     nodes = await world.start_all()
     await trio.sleep(15)
-    nodes[1].merger.chain.head = b"x" * 32
+    nodes[1].mode.merger.chain.head = b"x" * 32
     world.core = (0, 1)
     await trio.sleep(1)
 
@@ -342,9 +342,9 @@ def test_byzantine_machines_are_not_checked() -> None:
         world.machines[3].corrupt = lambda node: None
         nodes = await world.start_all()
         await trio.sleep(20)
-        nodes[3].trainer.step -= 50  # type: ignore[misc]
-        nodes[3].reputation.penalize(nodes[2].local, "hash")
-        nodes[2].reputation.penalize(nodes[3].local, "hash")
+        nodes[3].mode.trainer.step -= 50  # type: ignore[misc]
+        nodes[3].contact.reputation.penalize(nodes[2].contact.local, "hash")
+        nodes[2].contact.reputation.penalize(nodes[3].contact.local, "hash")
         await trio.sleep(20)
 
     assert simulate(script, spec=OFTEN) == []
@@ -357,7 +357,7 @@ def test_irrefutable_wrong_sum_is_not_a_failure() -> None:
         world.machines[3].corrupt = ATTACKERS["wrong-sums"].corrupt
         await world.start_all()
         await trio.sleep(45)
-        heights.update(m.node.merger.head_height for m in world.machines[:3] if m.node is not None)
+        heights.update(m.node.mode.merger.head_height for m in world.machines[:3] if m.node is not None)
 
     for replicas in (1, 2):
         heights: set[int] = set()
@@ -370,7 +370,7 @@ def test_checkers_do_not_change_the_simulation() -> None:
 
     async def script(world: World) -> None:
         await crashes_and_restarts(world)
-        weights = torch.cat([m.node.trainer.read() for m in world.machines if m.node is not None])
+        weights = torch.cat([m.node.mode.trainer.read() for m in world.machines if m.node is not None])
         ends.append((weights.numpy().tobytes(), world.network.deliveries, trio.current_time()))
 
     simulate(script, spec=OFTEN)

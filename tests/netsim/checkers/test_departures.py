@@ -56,7 +56,7 @@ def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
         await start_and_merge(world)
         for _ in range(4):
             number = rng.randrange(2)
-            await until(lambda: world.machines[0].node.merger.in_progress, PROMPTLY_S)
+            await until(lambda: world.machines[0].node.mode.merger.in_progress, PROMPTLY_S)
             await trio.sleep(rng.uniform(0, 0.4))
             await world.leave(number)
             await trio.sleep(rng.choice([0, 6]))
@@ -169,7 +169,7 @@ def test_a_damaged_departure_is_assumed_to_have_been_announced():
         cut_off(world, 1)
         node = await world.start(1)
         await trio.sleep(5)
-        assert node.merger.departures.own is not None
+        assert node.mode.merger.departures.own is not None
         world.network.heal()
         await wait_for_full_merge(world, 30)
 
@@ -184,9 +184,9 @@ class OlderVersion:
 
     def started(self, machine):
         if machine.number == self.number:
-            node, serve = machine.node, machine.node.swarm.serve
-            node.merger.status_changed = lambda peer, status: None
-            node.swarm.serve = lambda name, *args, **kwargs: (
+            node, serve = machine.node, machine.node.contact.swarm.serve
+            node.mode.merger.status_changed = lambda peer, status: None
+            node.contact.swarm.serve = lambda name, *args, **kwargs: (
                 name == REJOIN_PROTOCOL or serve(name, *args, **kwargs)
             )
 

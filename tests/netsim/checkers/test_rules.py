@@ -22,7 +22,6 @@ from gossamer.netsim.checkers.contributions import average, blob_ref_of
 from gossamer.netsim.checkers.order import Agreement
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.training.outer.averaging import weighted_average
 from tests.gossip.merge.world import CheapSigner, peer_named
 
@@ -60,7 +59,7 @@ def world_of(machines: int) -> WorldView:
             number=number,
             identity=CheapSigner(peer_named(number)),
             disk=SimDisk(),
-            node=None,
+            weights_node=None,
             honest=True,
         )
         for number in range(machines)
@@ -154,8 +153,8 @@ def test_weights_are_capped_at_twice_the_median() -> None:
 # --- agreement at the end -----------------------------------------------------------------------------------------
 
 
-class Member(GossipNode):
-    """A stub node with only a head."""
+class StubMode:
+    """A stub mode with only a head."""
 
     def __init__(self) -> None:
         self.merger: Any = SimpleNamespace(head=b"", head_height=0)
@@ -177,15 +176,15 @@ def test_core_must_stay_converged_until_the_end(
     all_take: dict[int, int], only_one_takes: dict[int, int], what: str | None, failures: list[FAILURE]
 ) -> None:
     world: Any = world_of(3)
-    nodes = [Member() for _ in world.machines]
-    for machine, node in zip(world.machines, nodes, strict=True):
-        machine.node = node
+    modes = [StubMode() for _ in world.machines]
+    for machine, mode in zip(world.machines, modes, strict=True):
+        machine.weights_node = SimpleNamespace(mode=mode)
     checker = FinalAgreement(world, lambda *failure: failures.append(failure))
     world.core = (0, 1, 2)
     for now_s in range(101):
-        for merges, takers in ((all_take, nodes), (only_one_takes, nodes[:1])):
-            for node in takers if now_s in merges else ():
-                node.merger.head, node.merger.head_height = bytes([merges[now_s]]), merges[now_s]
+        for merges, takers in ((all_take, modes), (only_one_takes, modes[:1])):
+            for mode in takers if now_s in merges else ():
+                mode.merger.head, mode.merger.head_height = bytes([merges[now_s]]), merges[now_s]
         checker.sample(now_s)
     checker.finished(100)
     assert bool(failures) == bool(what)

@@ -28,7 +28,7 @@ from gossamer.gossip.probes.messages import (
     WantBatches,
     WantHeads,
 )
-from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.one_byte.mode import OneByteNode
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId
@@ -62,7 +62,7 @@ def _periodically(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[On
             honest(nursery)
             nursery.start_soon(keep_on, node)
 
-        _patch(node, "_begin", begin)
+        _patch(node.mode, "start", begin)
 
     return spoil
 
@@ -83,57 +83,57 @@ async def _push(node: OneByteNode, batches: Sequence[bytes]) -> None:
 
 async def _forge(node: OneByteNode) -> None:
     """Push the next batch of other authors' logs, signed with this node's key."""
-    ends = [node.logs.last(head.log) for head in node.logs.heads()]
+    ends = [node.mode.logs.last(head.log) for head in node.mode.logs.heads()]
     signer = node.runtime.signer
     await _push(
         node,
         [
-            make_batch(node.run_id, signer, end, end.incarnation, end.clock, b"\x7f" * 5)
+            make_batch(node.contact.run_id, signer, end, end.incarnation, end.clock, b"\x7f" * 5)
             for end in ends
-            if end is not None and end.author != node.local
+            if end is not None and end.author != node.contact.local
         ],
     )
 
 
 async def _replay(node: OneByteNode) -> None:
     """Push the first batches of every log many times."""
-    await _push(node, 20 * [batch.packed for batch in node.logs.batches() if batch.number < 3])
+    await _push(node, 20 * [batch.packed for batch in node.mode.logs.batches() if batch.number < 3])
 
 
 async def _decrease_clock(node: OneByteNode) -> None:
     """Push a log whose clock decreases after its first batch."""
     incarnation = int(trio.current_time())
     signer = node.runtime.signer
-    packed = make_batch(node.run_id, signer, None, incarnation, 5, b"\x70")
+    packed = make_batch(node.contact.run_id, signer, None, incarnation, 5, b"\x70")
     first = _checked(node, packed, None)
-    await _push(node, [packed, make_batch(node.run_id, signer, first, incarnation, 4, b"\x70")])
+    await _push(node, [packed, make_batch(node.contact.run_id, signer, first, incarnation, 4, b"\x70")])
 
 
 async def _use_huge_clock(node: OneByteNode) -> None:
     """Push one log with a huge clock and more batches than a node keeps waiting."""
-    if node.logs.head(log_name(node.run_id, node.local, 1)) is not None:
+    if node.mode.logs.head(log_name(node.contact.run_id, node.contact.local, 1)) is not None:
         return
     last: ProbeBatch | None = None
     packed = []
     for _ in range(100):
-        packed.append(make_batch(node.run_id, node.runtime.signer, last, 1, FAR, b"\x70"))
+        packed.append(make_batch(node.contact.run_id, node.runtime.signer, last, 1, FAR, b"\x70"))
         last = _checked(node, packed[-1], last)
-        node.logs.offer(packed[-1])
+        node.mode.logs.offer(packed[-1])
     await _push(node, packed)
 
 
 async def _flood(node: OneByteNode) -> None:
     """Push a log that exceeds the allowance for a clock of 0."""
-    size = node._rules.probes_max
-    last = node.logs.last(log_name(node.run_id, node.local, 2))
+    size = node.mode._rules.probes_max
+    last = node.mode.logs.last(log_name(node.contact.run_id, node.contact.local, 2))
     if last is None:
         packed = []
-        for _ in range(node._rules.allowance // size):
-            packed.append(make_batch(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size))
+        for _ in range(node.mode._rules.allowance // size):
+            packed.append(make_batch(node.contact.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size))
             last = _checked(node, packed[-1], last)
-            node.logs.offer(packed[-1])
+            node.mode.logs.offer(packed[-1])
         await _push(node, packed)
-    await _push(node, [make_batch(node.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size)])
+    await _push(node, [make_batch(node.contact.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size)])
 
 
 async def _open_logs(node: OneByteNode) -> None:
@@ -142,14 +142,16 @@ async def _open_logs(node: OneByteNode) -> None:
     await _push(
         node,
         [
-            make_batch(node.run_id, node.runtime.signer, None, start - number, 0, b"\x70\x71")
+            make_batch(node.contact.run_id, node.runtime.signer, None, start - number, 0, b"\x70\x71")
             for number in range(200)
         ],
     )
 
 
 def _checked(node: OneByteNode, packed: bytes, before: ProbeBatch | None) -> ProbeBatch:
-    return check_batch(node.run_id, packed, parse_batch(packed), before, node._rules, node.runtime.signer)
+    return check_batch(
+        node.contact.run_id, packed, parse_batch(packed), before, node.mode._rules, node.runtime.signer
+    )
 
 
 def _serve_other_bytes(node: OneByteNode) -> None:
@@ -158,8 +160,8 @@ def _serve_other_bytes(node: OneByteNode) -> None:
     def after(honest: Callable[..., list[bytes]], *asked: Any) -> list[bytes]:
         return [_altered(packed) for packed in honest(*asked)]
 
-    _patch(node.logs, "after", after)
-    _patch(node.broadcast, "_push", lambda honest, *_: None)
+    _patch(node.mode.logs, "after", after)
+    _patch(node.mode.broadcast, "_push", lambda honest, *_: None)
 
 
 def _altered(packed: bytes) -> bytes:
@@ -182,21 +184,21 @@ def _advertise_false_vectors(node: OneByteNode) -> None:
         return held + row + node.runtime.rng.randbytes(32) + b"\0"
 
     _patch(node, "_heartbeat", beat)
-    _patch(node.logs, "rows", rows)
+    _patch(node.mode.logs, "rows", rows)
 
 
 def _stall(node: OneByteNode) -> None:
     """Accept sync requests, send half a reply and hang."""
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
-        await receive_message(stream, WantHeads | WantBatches, bytes_max=node.limits.frame_bytes_max)
+        await receive_message(stream, WantHeads | WantBatches, bytes_max=node.contact.limits.frame_bytes_max)
         await stream.send_all(b"\0\0\1\0 and so on")
         await trio.sleep_forever()
 
     def serve(honest: Callable[[], None]) -> None:
         node.runtime.transport.serve(LOG_SYNC_PROTOCOL, answer)
 
-    _patch(node.broadcast.sync, "serve", serve)
+    _patch(node.mode.broadcast.sync, "serve", serve)
 
 
 def _advertise_false_state(node: OneByteNode) -> None:
@@ -221,7 +223,7 @@ def _vote_for_false_snapshots(node: OneByteNode) -> None:
         state = await honest(settled)
         return None if state is None else bytes(len(state))
 
-    _patch(node.keeper, "state_of", state_of)
+    _patch(node.mode.keeper, "state_of", state_of)
 
 
 def _vote_for_the_future(node: OneByteNode) -> None:
@@ -234,8 +236,8 @@ def _vote_for_the_future(node: OneByteNode) -> None:
     async def state_of(honest: Callable[[Settlement], Awaitable[bytes | None]], settled: Settlement) -> bytes:
         return bytes(len(await honest(Settlement(logs=[])) or b"none"))
 
-    _patch(node.keeper, "settlement", settlement)
-    _patch(node.keeper, "state_of", state_of)
+    _patch(node.mode.keeper, "settlement", settlement)
+    _patch(node.mode.keeper, "state_of", state_of)
 
 
 def _patch(part: object, method: str, lie: Callable[..., Any]) -> None:

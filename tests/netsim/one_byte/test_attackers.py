@@ -19,7 +19,7 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
 from gossamer.node.daemon.control.describe import describe
-from gossamer.node.one_byte.one_byte_node import FINISH_S, OneByteNode
+from gossamer.node.one_byte.mode import FINISH_S, OneByteMode, OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.one_byte.attackers import PROBE_ATTACKERS
@@ -68,7 +68,7 @@ async def swarm_under_attack(
         for number in random.Random(seed).sample(range(HONEST + liars), HONEST + liars):
             node = await world.start(number, bootstrap=0 if number else None)
             if world.machines[number].honest:
-                assert isinstance(node, OneByteNode)
+                assert isinstance(node.mode, OneByteMode)
                 honest.append(node)
             await trio.sleep(random.Random(seed).uniform(0, 2))
         yield world, honest
@@ -86,20 +86,22 @@ async def run_with_attacker(seed: int, name: str, log_entries: LogEntries, refus
             world.kill(HONEST)
             while not agree(honest):
                 await trio.sleep(1)
-        refusals.update(sum((node.reputation.refusals for node in honest), Counter()))
+        refusals.update(sum((node.contact.reputation.refusals for node in honest), Counter()))
         fresh = synthetic_learner(SPEC, run_id(SPEC), "fresh").digest()
         for node in honest:
             assert node.step == STEPS
-            assert node.learner.digest() != fresh
+            assert node.mode.learner.digest() != fresh
             for other in honest:
-                assert not node.reputation.is_banned(other.local), node.reputation.last_problem(other.local)
-                assert node.applied.probes_of(other.local) == STEPS, "all probes are applied"
-            assert (await node.keeper.verify()).comes_back
-            assert node.diverged is None
+                assert not node.contact.reputation.is_banned(other.contact.local), (
+                    node.contact.reputation.last_problem(other.contact.local)
+                )
+                assert node.mode.applied.probes_of(other.contact.local) == STEPS, "all probes are applied"
+            assert (await node.mode.keeper.verify()).comes_back
+            assert node.mode.diverged is None
             status = describe(node, device="cpu", parameters=1, unit="byte", name="")
-            assert status.refusals == dict(node.reputation.refusals)
+            assert status.refusals == dict(node.contact.reputation.refusals)
             assert status.records is not None
-            assert status.records.duplicates == node.broadcast.duplicates
+            assert status.records.duplicates == node.mode.broadcast.duplicates
         assert set(refusals) - {attacker.offence} <= MAY_HAPPEN
         if attacker.offence:
             reasons = {
@@ -112,9 +114,12 @@ async def run_with_attacker(seed: int, name: str, log_entries: LogEntries, refus
 
 def agree(nodes: list[OneByteNode]) -> bool:
     """Return whether all nodes hold the same probes and the same state."""
-    if len({node.logs.digest() for node in nodes}) > 1:
+    if len({node.mode.logs.digest() for node in nodes}) > 1:
         return False
-    return len({node.keeper.state_hash for node in nodes}) == 1 and nodes[0].keeper.state_hash is not None
+    return (
+        len({node.mode.keeper.state_hash for node in nodes}) == 1
+        and nodes[0].mode.keeper.state_hash is not None
+    )
 
 
 def simulated(seed: int, name: str, log_entries: LogEntries) -> Counter[str]:
@@ -143,7 +148,7 @@ def test_member_that_never_finishes_does_not_block_the_others(name: str) -> None
         async with swarm_under_attack(seed, name) as (_, honest):
             with trio.fail_after(60 + 2 * FINISH_S):
                 for node in honest:
-                    await node.wait_finished()
+                    await node.mode.wait_finished()
                 # A node that has just received the last probe has no state hash yet.
                 while not agree(honest):
                     await trio.sleep(0.1)

@@ -11,7 +11,7 @@ from gossamer.gossip.probes.archive import BASE
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.checkpoints import checkpoint_step_of
 from gossamer.node.costs import Costs
-from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.one_byte.mode import OneByteMode, OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 from tests.netsim.one_byte.test_swarm import SNAPPING, all_finish, nodes, world
 
@@ -20,7 +20,7 @@ STEPS = 400
 
 def records_of(node: OneByteNode) -> int:
     """Return the number of the node's own applied probes, which is one per step."""
-    return node.applied.probes_of(node.local)
+    return node.mode.applied.probes_of(node.contact.local)
 
 
 @pytest.mark.parametrize("lost", ["nothing", CHECKPOINTS, "records"])
@@ -33,7 +33,7 @@ async def test_killed_node_takes_no_step_twice(autojump_clock: object, lost: str
         for path in disk.files_in(lost) if lost != "nothing" else ():
             await disk.delete(path)
         again = await sim.start(1)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         assert len(await all_finish(sim, within_s=120)) == 1
         assert records_of(again) == again.step == STEPS
 
@@ -42,15 +42,15 @@ async def test_corrupt_base_file_is_recovered_without_peers(autojump_clock: obje
     async with world(9, 3, SNAPPING) as sim:
         await sim.start_all()
         await all_finish(sim, within_s=120)
-        (state,) = {node.learner.digest() for node in nodes(sim)}
+        (state,) = {node.mode.learner.digest() for node in nodes(sim)}
         await trio.sleep(30)
         for number in range(3):
             await sim.leave(number)
         sim.machines[1].disk.flip_bit(BASE, 50)
         again = await sim.start(1)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         await trio.sleep(1)
-        assert again.learner.digest() == state
+        assert again.mode.learner.digest() == state
 
 
 async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: object) -> None:
@@ -65,10 +65,10 @@ async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: 
         disk.on_operation = fail_checkpoints
         await all_finish(sim, within_s=120)
         await trio.sleep(60)
-        assert "No space left" in nodes(sim)[1].keeper.problem
+        assert "No space left" in nodes(sim)[1].mode.keeper.problem
         disk.on_operation = None
         await trio.sleep(60)
-        assert not nodes(sim)[1].keeper.problem
+        assert not nodes(sim)[1].mode.keeper.problem
         assert [checkpoint_step_of(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
 
 
@@ -83,9 +83,9 @@ async def test_node_catches_up_before_training_after_a_long_absence(autojump_clo
         await sim.leave(2)
         await trio.sleep(80)
         again = await sim.start(2)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         await trio.sleep(0.5)
         before = again.step
         while again.step <= before + 1:
             await trio.sleep(0.1)
-        assert again.applied.probes > 0.9 * nodes(sim)[0].applied.probes
+        assert again.mode.applied.probes > 0.9 * nodes(sim)[0].mode.applied.probes

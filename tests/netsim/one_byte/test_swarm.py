@@ -19,7 +19,7 @@ from gossamer.gossip.probes.messages import LOG_PROTOCOL, Push
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.one_byte.one_byte_node import OneByteNode
+from gossamer.node.one_byte.mode import OneByteMode, OneByteNode
 from gossamer.p2p.streams.frames import send_message
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
@@ -66,15 +66,15 @@ async def world(
 
 
 def nodes(world: World) -> list[OneByteNode]:
-    return [machine.node for machine in world.up() if isinstance(machine.node, OneByteNode)]
+    return [machine.node for machine in world.up()]
 
 
 async def all_finish(world: World, *, within_s: float) -> set[bytes]:
     """Wait until every running node has finished, and return their state hashes."""
     with trio.fail_after(within_s):
         for node in nodes(world):
-            await node.wait_finished()
-    return {node.learner.digest() for node in nodes(world)}
+            await node.mode.wait_finished()
+    return {node.mode.learner.digest() for node in nodes(world)}
 
 
 async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> None:
@@ -82,10 +82,10 @@ async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> 
         await sim.start_all()
         hashes = await all_finish(sim, within_s=120)
         assert len(hashes) == 1
-        assert all(node.logs.probes == 4 * 400 for node in nodes(sim))
-        assert all(node.diverged is None for node in nodes(sim))
+        assert all(node.mode.logs.probes == 4 * 400 for node in nodes(sim))
+        assert all(node.mode.diverged is None for node in nodes(sim))
         node = nodes(sim)[0]
-        verification = await node.keeper.verify()
+        verification = await node.mode.keeper.verify()
         assert verification.comes_back
         assert verification.damaged == []
         disk = sim.machines[0].disk
@@ -93,22 +93,22 @@ async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> 
         for path in (segment, OWN):
             data = await disk.read(path)
             await disk.write_atomic(path, data[:-1] + bytes([data[-1] ^ 1]))
-        verification = await node.keeper.verify()
+        verification = await node.mode.keeper.verify()
         assert verification.damaged == [segment, OWN]
         assert verification.comes_back, "the state in memory is intact"
-        node.learner.state.values[3] += 1
-        assert not (await node.keeper.verify()).comes_back
+        node.mode.learner.state.values[3] += 1
+        assert not (await node.mode.keeper.verify()).comes_back
 
 
 async def test_weights_are_identical_ten_seconds_after_the_last_probe(autojump_clock: object) -> None:
     async with world(1, 5) as sim:
         await sim.start_all()
         with trio.fail_after(120):
-            while any(node.learner.step < 400 for node in nodes(sim)):
+            while any(node.mode.learner.step < 400 for node in nodes(sim)):
                 await trio.sleep(0.1)
         await trio.sleep(10)
-        assert all(node.logs.probes == 5 * 400 for node in nodes(sim))
-        assert len({node.learner.digest() for node in nodes(sim)}) == 1
+        assert all(node.mode.logs.probes == 5 * 400 for node in nodes(sim))
+        assert len({node.mode.learner.digest() for node in nodes(sim)}) == 1
 
 
 @pytest.mark.parametrize("seed", range(20, 23))
@@ -121,7 +121,7 @@ async def test_step_size_halving_between_probe_and_seal_does_not_diverge(
     async with world(seed, 4, spec) as sim:
         await sim.start_all()
         assert len(await all_finish(sim, within_s=300)) == 1
-        assert all(node.diverged is None for node in nodes(sim))
+        assert all(node.mode.diverged is None for node in nodes(sim))
 
 
 async def test_killed_node_continues_its_log(autojump_clock: object) -> None:
@@ -129,36 +129,36 @@ async def test_killed_node_continues_its_log(autojump_clock: object) -> None:
         await sim.start_all()
         await trio.sleep(6)
         victim = nodes(sim)[1]
-        log, made = victim.author.log, victim.logs.head(victim.author.log)
+        log, made = victim.mode.author.log, victim.mode.logs.head(victim.mode.author.log)
         sim.kill(1)
         await trio.sleep(3)
         again = await sim.start(1)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         await trio.sleep(1)
-        assert again.author.log == log
-        after = again.logs.head(log)
+        assert again.mode.author.log == log
+        after = again.mode.logs.head(log)
         assert made is not None
         assert after is not None
         assert after.number >= made.number
-        assert again.logs._batches[made.name].number == made.number - 1
+        assert again.mode.logs._batches[made.name].number == made.number - 1
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert not any(head.forked for head in again.logs.heads())
+        assert not any(head.forked for head in again.mode.logs.heads())
 
 
 async def test_node_that_lost_its_archive_opens_a_new_log(autojump_clock: object) -> None:
     async with world(3, 3) as sim:
         await sim.start_all()
         await trio.sleep(6)
-        log = nodes(sim)[1].author.log
+        log = nodes(sim)[1].mode.author.log
         sim.kill(1)
         for path, _ in await sim.machines[1].disk.list("records"):
             await sim.machines[1].disk.delete(path)
         again = await sim.start(1)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         await trio.sleep(1)
-        assert again.author.log != log
+        assert again.mode.author.log != log
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert not any(head.forked for head in again.logs.heads())
+        assert not any(head.forked for head in again.mode.logs.heads())
 
 
 async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object) -> None:
@@ -167,7 +167,7 @@ async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object
         await trio.sleep(6)
         disk = sim.machines[1].disk
         backup = {path: data for folder in FOLDERS for path, data in disk.files_in(folder).items()}
-        log = nodes(sim)[1].author.log
+        log = nodes(sim)[1].mode.author.log
         await trio.sleep(6)
         sim.kill(1)
         for folder in FOLDERS:
@@ -178,12 +178,12 @@ async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object
         peers = [machine.peer for machine in sim.machines]
         cut = sim.network.cut([peers[1]], [peers[0], peers[2]])
         again = await sim.start(1)
-        assert isinstance(again, OneByteNode)
+        assert isinstance(again.mode, OneByteMode)
         await trio.sleep(4)
         sim.network.heal([cut])
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert again.author.log != log
-        assert not any(head.forked for head in again.logs.heads())
+        assert again.mode.author.log != log
+        assert not any(head.forked for head in again.mode.logs.heads())
 
 
 async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_clock: object) -> None:
@@ -195,9 +195,9 @@ async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_cl
         await trio.sleep(40)
         assert all(len(node.runtime.transport.peers()) > 2 for node in nodes(sim))
         newcomer = await sim.start(7, bootstrap=0)
-        assert isinstance(newcomer, OneByteNode)
+        assert isinstance(newcomer.mode, OneByteMode)
         with trio.fail_after(30):
-            while newcomer.logs.probes < 7 * 400:
+            while newcomer.mode.logs.probes < 7 * 400:
                 await trio.sleep(1)
 
 
@@ -208,11 +208,11 @@ async def test_two_halves_converge_after_a_network_split(autojump_clock: object)
         peers = [machine.peer for machine in sim.machines]
         cut = sim.network.cut(peers[:3], peers[3:])
         await trio.sleep(60)
-        assert len({node.logs.digest() for node in nodes(sim)}) == 2
+        assert len({node.mode.logs.digest() for node in nodes(sim)}) == 2
         sim.network.heal([cut])
         await trio.sleep(30)
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert nodes(sim)[0].logs.probes == 6 * 400
+        assert nodes(sim)[0].mode.logs.probes == 6 * 400
 
 
 async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None:
@@ -222,7 +222,7 @@ async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None
         await trio.sleep(30)
         await sim.start(3, bootstrap=1)
         await trio.sleep(5)
-        assert nodes(sim)[3].applied.probes >= 3 * 400
+        assert nodes(sim)[3].mode.applied.probes >= 3 * 400
         assert len(await all_finish(sim, within_s=120)) == 1
 
 
@@ -237,33 +237,35 @@ async def test_first_member_behind_a_rendezvous_starts_and_later_ones_catch_up(
     """A rendezvous handshakes and lists members like any neighbor, but never has probes to sync."""
     async with world(17, 4) as sim, rendezvous_on(sim, sim.machines[3]):
         first = await sim.start(0, bootstrap=3)
-        assert isinstance(first, OneByteNode)
+        assert isinstance(first.mode, OneByteMode)
         with trio.fail_after(10):
             await wait_first_step(first)
         await trio.sleep(10)
-        made = first.logs.probes
+        made = first.mode.logs.probes
         second = await sim.start(1, bootstrap=3)
-        assert isinstance(second, OneByteNode)
+        assert isinstance(second.mode, OneByteMode)
         with trio.fail_after(10):
             await wait_first_step(second)
-        assert second.applied.probes >= made > 0
+        assert second.mode.applied.probes >= made > 0
         for number in (0, 1):
             sim.kill(number)
         third = await sim.start(2, bootstrap=3)
-        assert isinstance(third, OneByteNode)
+        assert isinstance(third.mode, OneByteMode)
         with trio.fail_after(60):  # It waits for as long as the members that the rendezvous lists may be up.
             await wait_first_step(third)
 
 
 async def forge(liar: OneByteNode, recipients: list[OneByteNode]) -> None:
     """Push a rival of the liar's last batch to ``recipients``."""
-    last = liar.logs.last(liar.author.log)
+    last = liar.mode.logs.last(liar.mode.author.log)
     assert last is not None
-    before = None if last.previous is None else liar.logs._batches[last.previous]
-    packed = make_batch(liar.run_id, liar.runtime.signer, before, last.incarnation, last.clock, b"\x7f" * 5)
+    before = None if last.previous is None else liar.mode.logs._batches[last.previous]
+    packed = make_batch(
+        liar.contact.run_id, liar.runtime.signer, before, last.incarnation, last.clock, b"\x7f" * 5
+    )
     for node in recipients:
         with contextlib.suppress(TransportError):
-            stream = await liar.runtime.transport.open_stream(node.local, LOG_PROTOCOL)
+            stream = await liar.runtime.transport.open_stream(node.contact.local, LOG_PROTOCOL)
             await send_message(stream, Push(batches=[packed]))
 
 
@@ -276,9 +278,10 @@ async def test_equivocating_peer_is_excluded(autojump_clock: object) -> None:
         await trio.sleep(20)
         sim.kill(0)
         assert len(await all_finish(sim, within_s=200)) == 1
-        assert all(node.logs.head(liar.author.log).forked for node in honest)
+        assert all(node.mode.logs.head(liar.mode.author.log).forked for node in honest)
         assert all(
-            liar.local in node.reputation.refusals or node.reputation.refusals["equivocation"]
+            liar.contact.local in node.contact.reputation.refusals
+            or node.contact.reputation.refusals["equivocation"]
             for node in honest
         )
 
@@ -290,13 +293,13 @@ async def test_snapshots_are_certified_and_older_batches_pruned(autojump_clock: 
         assert len(await all_finish(sim, within_s=300)) == 1
         await trio.sleep(60)
         for node in nodes(sim):
-            certified = node.snapshots.certified
+            certified = node.mode.snapshots.certified
             assert certified is not None
             assert certified.snapshot.probes >= 2100
             assert len(certified.certificate.votes) >= 2
-            assert sum(len(batch.probes) for batch in node.logs.counting()) < 1200
-            assert node.logs.probes == 4 * 600
-            verification = await node.keeper.verify()
+            assert sum(len(batch.probes) for batch in node.mode.logs.counting()) < 1200
+            assert node.mode.logs.probes == 4 * 600
+            verification = await node.mode.keeper.verify()
             assert verification.comes_back
             assert verification.counts_alike
             assert verification.settled > 0
@@ -308,13 +311,13 @@ async def test_a_newcomer_begins_from_a_snapshot(autojump_clock: object) -> None
             await sim.start(number, bootstrap=0 if number else None)
         await trio.sleep(60)
         newcomer = await sim.start(4, bootstrap=1)
-        assert isinstance(newcomer, OneByteNode)
+        assert isinstance(newcomer.mode, OneByteMode)
         await trio.sleep(10)
-        assert newcomer.applied.probes >= 4 * 400
-        assert sum(len(batch.probes) for batch in newcomer.logs.counting()) < 1000
+        assert newcomer.mode.applied.probes >= 4 * 400
+        assert sum(len(batch.probes) for batch in newcomer.mode.logs.counting()) < 1000
         assert len(await all_finish(sim, within_s=120)) == 1
         fresh = synthetic_learner(SNAPPING, run_id(SNAPPING), "fresh")
-        assert newcomer.learner.digest() != fresh.digest()
+        assert newcomer.mode.learner.digest() != fresh.digest()
 
 
 async def test_unsealed_batch_survives_adopting_a_snapshot(
@@ -332,25 +335,25 @@ async def test_unsealed_batch_survives_adopting_a_snapshot(
         await trio.sleep(36)
         sim.network.heal([cut])
         late = nodes(sim)[2]
-        log, unsealed_at_reset = late.author.log, []
-        begin_from = late.applied.begin_from
+        log, unsealed_at_reset = late.mode.author.log, []
+        begin_from = late.mode.applied.begin_from
 
         def begin(*args: Any) -> None:
-            unsealed_at_reset.append(late.author.unsealed)
+            unsealed_at_reset.append(late.mode.author.unsealed)
             begin_from(*args)
 
-        late.applied.begin_from = begin  # type: ignore[method-assign]
+        late.mode.applied.begin_from = begin  # type: ignore[method-assign]
         assert len(await all_finish(sim, within_s=300)) == 1
         assert unsealed_at_reset[0] > 0
-        assert late.author.log == log
-        assert late.applied.exact
+        assert late.mode.author.log == log
+        assert late.mode.applied.exact
 
 
 async def test_node_restarts_from_a_snapshot_and_its_archive(autojump_clock: object) -> None:
     async with world(9, 3, SNAPPING) as sim:
         await sim.start_all()
         await trio.sleep(60)
-        assert nodes(sim)[1].keeper.archive.base is not None
+        assert nodes(sim)[1].mode.keeper.archive.base is not None
         sim.kill(1)
         for path, _ in await sim.machines[1].disk.list("checkpoints"):
             await sim.machines[1].disk.delete(path)
@@ -364,15 +367,15 @@ async def test_false_snapshot_gets_no_votes(autojump_clock: object) -> None:
     async with world(10, 4, SNAPPING) as sim:
         await sim.start_all()
         liar = nodes(sim)[0]
-        honest_state = liar.learner.state_without
-        liar.learner.state_without = lambda gone: bytes(len(honest_state(gone)))  # type: ignore[method-assign]
+        honest_state = liar.mode.learner.state_without
+        liar.mode.learner.state_without = lambda gone: bytes(len(honest_state(gone)))  # type: ignore[method-assign]
         await all_finish(sim, within_s=300)
         await trio.sleep(60)
         for node in nodes(sim)[1:]:
-            assert node.snapshots.certified is not None
-            votes = node.snapshots.certified.certificate.votes
-            assert all(liar.local.encode() not in packed for packed in votes)
-        assert sum(node.reputation.refusals["false-snapshot"] for node in nodes(sim)) > 0
+            assert node.mode.snapshots.certified is not None
+            votes = node.mode.snapshots.certified.certificate.votes
+            assert all(liar.contact.local.encode() not in packed for packed in votes)
+        assert sum(node.contact.reputation.refusals["false-snapshot"] for node in nodes(sim)) > 0
 
 
 # --- random faults -------------------------------------------------------------------------------------------
@@ -408,8 +411,8 @@ async def run_random_faults(seed: int, spec: RunSpec = SPEC) -> None:
                     sim.network.break_all(sim.machines[number].peer)
                 case "fork" if liar is not None and sim.machines[liar].node is not None:
                     node = sim.machines[liar].node
-                    assert isinstance(node, OneByteNode)
-                    if node.logs.last(node.author.log) is not None:
+                    assert isinstance(node.mode, OneByteMode)
+                    if node.mode.logs.last(node.mode.author.log) is not None:
                         others = [other for other in nodes(sim) if other is not node]
                         await forge(node, rng.sample(others, rng.randint(0, len(others))))
                 case "start" if not up:
@@ -426,13 +429,15 @@ async def run_random_faults(seed: int, spec: RunSpec = SPEC) -> None:
             sim.kill(liar)
         await trio.sleep(60)
         hashes = await all_finish(sim, within_s=1800)
-        assert len(hashes) == 1, {node.local[-4:]: node.learner.digest().hex()[:8] for node in nodes(sim)}
+        assert len(hashes) == 1, {
+            node.contact.local[-4:]: node.mode.learner.digest().hex()[:8] for node in nodes(sim)
+        }
         if spec is SPEC:
             fresh = synthetic_learner(SPEC, run_id(SPEC), "fresh")
-            counting = nodes(sim)[0].logs.counting()
+            counting = nodes(sim)[0].mode.logs.counting()
             fresh.apply([ProbeRun(b.log, b.first, b.clock, b.probes) for b in counting])
             assert hashes == {fresh.digest()}
-        assert all(node.diverged is None for node in nodes(sim))
+        assert all(node.mode.diverged is None for node in nodes(sim))
 
 
 @pytest.mark.parametrize("seed", range(2))

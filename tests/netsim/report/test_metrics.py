@@ -4,6 +4,7 @@ import math
 from collections.abc import Callable
 from types import SimpleNamespace
 from typing import Any
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -12,26 +13,29 @@ import trio
 from gossamer.netsim.report.metrics import MEMBER_AFTER_S, SimMetrics, dispersion
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import SimMachine
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
 
 
-class StubNode(GossipNode):
+class StubNode:
     """A stub with only the attributes that the metrics read."""
 
     def __init__(self, weights: list[float], loss: float = 1.0) -> None:
         self.due_points: list[int] = []
         self.traffic = SimpleNamespace(bytes_sent=0, bytes_received=0)
-        self.losses = SimpleNamespace(loss=loss)
-        self.merger = SimpleNamespace(due=self.due_points.append, head_height=0)
-        self.merge_host = SimpleNamespace(adopt=self._adopt)
-        self.exchanger = SimpleNamespace(mixes=0, mixes_failed=0)
-        self.members = SimpleNamespace(alive=lambda now_s: [])
-        self.runtime = SimpleNamespace(transport=SimpleNamespace(traffic=lambda: self.traffic))
-        self.trainer = SimpleNamespace(
-            step=0, evaluate=lambda values=None: self.loss, read=lambda: torch.tensor(weights)
+        self.loss = loss
+        self.mode = Mock(
+            WeightsMode,
+            merger=SimpleNamespace(due=self.due_points.append, head_height=0),
+            merge_host=SimpleNamespace(adopt=self._adopt),
+            exchanger=SimpleNamespace(mixes=0, mixes_failed=0),
+            trainer=SimpleNamespace(
+                step=0, evaluate=lambda values=None: self.loss, read=lambda: torch.tensor(weights)
+            ),
         )
+        self.contact = SimpleNamespace(members=SimpleNamespace(alive=lambda now_s: []))
+        self.runtime = SimpleNamespace(transport=SimpleNamespace(traffic=lambda: self.traffic))
         self.adopted: list[bytes] = []
 
     async def _adopt(self, committed: object, record_hash: bytes, *, extra: int = 0) -> None:
@@ -86,14 +90,14 @@ class StubWorld:
     def due(self, number: int, point: int) -> None:
         """Make a merge come due on a machine."""
         node: Any = self.machines[number].node
-        node.merger.due(point)
+        node.mode.merger.due(point)
 
     async def commit(self, by: int, name: bytes, point: int, contributors: list[int]) -> None:
         """Make machine ``by`` adopt a record."""
         peers = [SimpleNamespace(peer=f"peer-{number}") for number in contributors]
         record = SimpleNamespace(height=point, point=point, contributors=peers)
         node: Any = self.machines[by].node
-        await node.merge_host.adopt(SimpleNamespace(record=record), name, extra=1)
+        await node.mode.merge_host.adopt(SimpleNamespace(record=record), name, extra=1)
 
     def summary(self) -> dict[str, float]:
         return self.metrics.summary()
@@ -318,11 +322,11 @@ def test_mixes_are_scaled_by_uptime() -> None:
         first, second = world.on(0, 1)
         await trio.sleep(10)
         world.metrics.sample(0, "")
-        first.exchanger.mixes, second.exchanger.mixes, second.exchanger.mixes_failed = 4, 2, 2
+        first.mode.exchanger.mixes, second.mode.exchanger.mixes, second.mode.exchanger.mixes_failed = 4, 2, 2
         world.off(1)
         await trio.sleep(10)
         world.metrics.sample(0, "")
-        first.exchanger.mixes = 8
+        first.mode.exchanger.mixes = 8
         world.network.deliveries, world.network.messages = 240, 120
         summary = world.summary()
         assert summary["up_share"] == 0.75  # 30 of 40 s
@@ -340,8 +344,8 @@ def test_sample_has_the_state_of_each_machine() -> None:
         world = StubWorld(3, founders=3)
         (first,) = world.on(0, weights=1.0, loss=2.0)
         (third,) = world.on(2, weights=3.0, loss=math.nan)
-        first.members.alive = lambda now_s: ["peer-2"]
-        first.merger.head_height, third.trainer.step = 4, 30
+        first.contact.members.alive = lambda now_s: ["peer-2"]
+        first.mode.merger.head_height, third.mode.trainer.step = 4, 30
         await trio.sleep(5)
         sample = world.metrics.sample(7, "wide")
         assert (sample.seed, sample.variant, sample.at_s, sample.up) == (7, "wide", 5.0, 2)

@@ -133,7 +133,7 @@ def test_newcomer_bootstraps_from_others_if_the_founder_is_down() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(20)
         assert sorted(scene.machine(3).bootstrap) == [1, 2]
-        assert len(scene.machine(3).node.members.alive(trio.current_time())) == 2  # type: ignore[union-attr]
+        assert len(scene.machine(3).node.contact.members.alive(trio.current_time())) == 2  # type: ignore[union-attr]
 
     play(scenario('kind = "kill"\nat_s = 5\nmachines = ["founder"]', more=more), script)
 
@@ -148,7 +148,7 @@ def test_machine_stops_and_restarts(kind: str) -> None:
         assert scene.up() == [0, 1, 3]
         assert node._stopping.is_set() == (kind == "leave")
         assert scene.machine(2).disk._power_cuts == cuts + (kind == "power-cut")
-        others = [host for host in scene.world.network.hosts.values() if node.local in host.peers()]
+        others = [host for host in scene.world.network.hosts.values() if node.contact.local in host.peers()]
         assert bool(others) == (kind == "power-cut"), "only a power cut goes unnoticed at first"
         await trio.sleep(5)
         assert scene.up() == list(ALL)
@@ -365,16 +365,16 @@ def test_a_suspended_machine_computes_nothing() -> None:
     async def script(scene: Scene) -> None:
         await trio.sleep(FIRST_S + 1)
         nodes = [machine.node for machine in scene.world.machines]
-        steps = [node.trainer.step for node in nodes if node is not None]
+        steps = [node.mode.trainer.step for node in nodes if node is not None]
         await trio.sleep(8)
         moved = [
-            node.trainer.step - step for node, step in zip(nodes, steps, strict=True) if node is not None
+            node.mode.trainer.step - step for node, step in zip(nodes, steps, strict=True) if node is not None
         ]
         assert moved[1] == 0
         assert min(moved[0], *moved[2:]) > 20
         await trio.sleep(10)
         assert nodes[1] is not None
-        assert nodes[1].trainer.step > steps[1] + 20
+        assert nodes[1].mode.trainer.step > steps[1] + 20
 
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [1]'), script)
 
@@ -385,12 +385,12 @@ def test_a_suspension_lasts_until_the_faults_end(for_s: float) -> None:
         await trio.sleep(FIRST_S + 1)
         node = scene.machine(1).node
         assert node is not None
-        before = node.trainer.step
+        before = node.mode.trainer.step
         await trio.sleep(20)
-        assert node.trainer.step == before
+        assert node.mode.trainer.step == before
         scene.scope.cancel()
         await trio.sleep(5)
-        assert node.trainer.step > before + 20
+        assert node.mode.trainer.step > before + 20
 
     play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = {for_s}\nmachines = [1]'), script)
 
@@ -400,9 +400,9 @@ def test_slow_fault_multiplies_the_step_time() -> None:
         await trio.sleep(FIRST_S + 1)
         node = scene.machine(1).node
         assert node is not None
-        before = node.trainer.step
+        before = node.mode.trainer.step
         await trio.sleep(25)
-        assert 8 <= node.trainer.step - before <= 11
+        assert 8 <= node.mode.trainer.step - before <= 11
 
     play(scenario(f'kind = "slow"\nat_s = {FIRST_S}\nfor_s = 30\nmachines = [1]\ntimes = 25'), script)
 

@@ -21,7 +21,8 @@ from gossamer.netsim.results import Event, Sample, SeedResult
 from gossamer.netsim.run import runner
 from gossamer.netsim.run.runner import fit_to_duration, plan, run_seed
 from gossamer.netsim.scenario import Scenario
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.node import Node
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.streams import protocols
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
@@ -212,11 +213,11 @@ def test_unwritable_trace_is_reported_before_the_run(tmp_path: Path) -> None:
     assert "--trace FILE" in caught.value.fix
 
 
-def ends_with(error: Exception) -> Callable[[GossipNode], Awaitable[None]]:
+def ends_with(error: Exception) -> Callable[[WeightsNode], Awaitable[None]]:
     """Return a heartbeat loop that raises ``error`` after five seconds on the second node to start."""
-    begun: list[GossipNode] = []
+    begun: list[WeightsNode] = []
 
-    async def beat(node: GossipNode) -> None:
+    async def beat(node: WeightsNode) -> None:
         begun.append(node)
         mine = len(begun)
         await trio.sleep(5)
@@ -228,7 +229,7 @@ def ends_with(error: Exception) -> Callable[[GossipNode], Awaitable[None]]:
 
 
 def test_node_exception_is_a_failure_with_machine_time_and_location() -> None:
-    with patch.object(GossipNode, "_beat", ends_with(ZeroDivisionError("it is zero"))):
+    with patch.object(Node, "_beat", ends_with(ZeroDivisionError("it is zero"))):
         lines = lines_of(scenario())
     result = result_of(lines)
     assert result.verdict == "failed"
@@ -242,24 +243,24 @@ def test_node_exception_is_a_failure_with_machine_time_and_location() -> None:
 
 
 def test_a_node_that_stops_by_itself_is_a_failure() -> None:
-    async def beat(node: GossipNode) -> None:
+    async def beat(node: WeightsNode) -> None:
         await trio.sleep(5)
         node.stop()
 
-    with patch.object(GossipNode, "_beat", beat):
+    with patch.object(Node, "_beat", beat):
         (failure, *_) = result_of(lines_of(scenario())).failures
     assert failure.checker == "crash"
     assert "without being asked" in failure.what
 
 
 def test_logged_error_is_a_failure() -> None:
-    async def beat(node: GossipNode) -> None:
+    async def beat(node: WeightsNode) -> None:
         await trio.sleep(3)
         structlog.get_logger().error("beyond repair", part="heart")
         protocols._log.error("%s broke", "stream", exc_info=ValueError("by itself"))
         await trio.sleep_forever()
 
-    with patch.object(GossipNode, "_beat", beat):
+    with patch.object(Node, "_beat", beat):
         result = result_of(lines_of(scenario()))
     failures = {(failure.checker, failure.what) for failure in result.failures}
     assert ("log", "beyond repair: {'part': 'heart'}") in failures
@@ -268,12 +269,12 @@ def test_logged_error_is_a_failure() -> None:
 
 
 def test_warnings_are_neither_failures_nor_printed(capfd: pytest.CaptureFixture[str]) -> None:
-    async def beat(node: GossipNode) -> None:
+    async def beat(node: WeightsNode) -> None:
         structlog.get_logger().warning("a problem")
         protocols._log.warning("a problem")
         await trio.sleep_forever()
 
-    with patch.object(GossipNode, "_beat", beat):
+    with patch.object(Node, "_beat", beat):
         assert "log" not in {
             failure.checker for failure in result_of(lines_of(scenario(), until_s=2)).failures
         }
@@ -299,12 +300,12 @@ def test_default_disk_grows_with_the_model() -> None:
 
 
 def test_number_of_failures_is_capped() -> None:
-    async def beat(node: GossipNode) -> None:
+    async def beat(node: WeightsNode) -> None:
         for number in range(100):
             structlog.get_logger().error(f"error {number}")
         await trio.sleep_forever()
 
-    with patch.object(GossipNode, "_beat", beat):
+    with patch.object(Node, "_beat", beat):
         assert len(result_of(lines_of(scenario())).failures) == runner.FAILURES_MAX
 
 
@@ -405,19 +406,19 @@ undiallable = 0.5
 def test_topology_restricts_mixing() -> None:
     def partners(topology: str) -> set[tuple[int, int]]:
         met: set[tuple[int, int]] = set()
-        original = GossipNode._may_mix_with
+        original = WeightsMode._may_mix_with
 
-        def seen(node: GossipNode, peer: PeerId) -> bool:
-            may = original(node, peer)
+        def seen(mode: WeightsMode, peer: PeerId) -> bool:
+            may = original(mode, peer)
             if may:
-                met.add((numbers[node.local], numbers[peer]))
+                met.add((numbers[mode.merge_host.local], numbers[peer]))
             return may
 
         numbers: dict[object, int] = {}
         stub = runner._stub_signer
         for number in range(6):
             numbers[stub(1, number).peer] = number
-        with patch.object(GossipNode, "_may_mix_with", seen):
+        with patch.object(WeightsMode, "_may_mix_with", seen):
             lines_of(scenario(nodes=5, topology=topology))
         return met
 

@@ -15,17 +15,17 @@ def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> N
         world.fault_free_since_s = None
         nodes = await world.start_all()
         for node in nodes:
-            node.merger._conclude = lambda *_: trio.sleep_forever()  # type: ignore[method-assign]
+            node.mode.merger._conclude = lambda *_: trio.sleep_forever()  # type: ignore[method-assign]
         with trio.fail_after(80):
-            while any(node.merger.member._state.accepted is None for node in nodes):
+            while any(node.mode.merger.member._state.accepted is None for node in nodes):
                 await trio.sleep(0.01)
-        assert all(node.merger.head_height == 0 for node in nodes)
+        assert all(node.mode.merger.head_height == 0 for node in nodes)
         for machine in world.machines:
             world.power_cut(machine.number)
             world.switch_on(machine.number)
         await trio.sleep(60)
-        heads = {machine.node.merger.head for machine in world.machines if machine.node is not None}
+        heads = {machine.node.mode.merger.head for machine in world.machines if machine.node is not None}
         assert len(heads) == 1
-        assert min(machine.node.merger.head_height for machine in world.machines if machine.node) >= 1
+        assert min(machine.node.mode.merger.head_height for machine in world.machines if machine.node) >= 1
 
     assert simulate(script, seed=seed) == []

@@ -22,7 +22,7 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
         nodes = await world.start_all()
         others, limited = nodes[:2], nodes[2]
         keeper = BudgetKeeper(
-            limited,
+            limited.contact,
             upload_bytes_max=BUDGET_BYTES,
             download_bytes_max=0,
             disk=world.machines[2].disk,
@@ -32,48 +32,49 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
         await keeper.load()
         async with trio.open_nursery() as nursery:
             await nursery.start(keeper.run)
-            await until(lambda: bool(limited.reputation.pause_reason), seconds=MIDNIGHT_S / 2)
+            await until(lambda: bool(limited.contact.reputation.pause_reason), seconds=MIDNIGHT_S / 2)
             await trio.sleep(2 * PAUSED_HELLO_WAIT_S)
-            before, step, start_s = limited.transport.traffic(), limited.step, trio.current_time()
+            before, step, start_s = limited.contact.transport.traffic(), limited.step, trio.current_time()
             assert BUDGET_BYTES <= before.bytes_sent < 1.5 * BUDGET_BYTES
             while trio.current_time() < MIDNIGHT_S - 12:
                 await trio.sleep(10)
-                assert limited.connections.neighbours == []
+                assert limited.contact.connections.neighbours == []
                 for node in others:
-                    assert node.members.state(limited.local, trio.current_time()) == "left"
+                    assert node.contact.members.state(limited.contact.local, trio.current_time()) == "left"
             paused_s = trio.current_time() - start_s
-            traffic = limited.transport.traffic()
+            traffic = limited.contact.transport.traffic()
             assert paused_s > 120
             # Peers that probe the paused node are refused and back off.
             assert traffic.bytes_sent - before.bytes_sent < 1000
             assert traffic.bytes_received - before.bytes_received < 1000
             assert limited.step - step > 9 * paused_s
-            assert limited.merger.head_height >= 1
+            assert limited.mode.merger.head_height >= 1
             status = describe(limited, device="cpu", parameters=1, unit="byte", name="sparing")
-            assert status.problem == limited.reputation.pause_reason
+            assert status.problem == limited.contact.reputation.pause_reason
             assert status.problem.startswith("today's data budget is spent: ")
             assert status.bytes_sent_today == traffic.bytes_sent
 
-            await until(lambda: len(limited.connections.neighbours) == 2, seconds=30)
+            await until(lambda: len(limited.contact.connections.neighbours) == 2, seconds=30)
             assert trio.current_time() > MIDNIGHT_S
             await until(
                 lambda: all(
-                    node.members.state(limited.local, trio.current_time()) == "alive" for node in others
+                    node.contact.members.state(limited.contact.local, trio.current_time()) == "alive"
+                    for node in others
                 ),
                 seconds=20,
             )
             assert keeper.budget.today.bytes_sent < BUDGET_BYTES / 2
             nursery.cancel_scope.cancel()
         # The node adopts the others' branch of the chain and contributes to their next merge.
-        await until(lambda: len({node.merger.head for node in nodes}) == 1, seconds=30)
-        height = others[0].merger.head_height
-        await until(lambda: all(node.merger.head_height > height for node in nodes), seconds=90)
-        last = others[0].merger.head_record
+        await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, seconds=30)
+        height = others[0].mode.merger.head_height
+        await until(lambda: all(node.mode.merger.head_height > height for node in nodes), seconds=90)
+        last = others[0].mode.merger.head_record
         assert last is not None
-        assert limited.local in {entry.peer for entry in last.record.contributors}
+        assert limited.contact.local in {entry.peer for entry in last.record.contributors}
         for node in others:
-            assert node.reputation.refusals["resting"] > 0
-            assert node.reputation.score(limited.local) > 98
-            assert limited.reputation.score(node.local) > 98
+            assert node.contact.reputation.refusals["resting"] > 0
+            assert node.contact.reputation.score(limited.contact.local) > 98
+            assert limited.contact.reputation.score(node.contact.local) > 98
 
     assert simulate(script, machines=3) == []

@@ -7,23 +7,23 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from tests.netsim.checked_world import simulate
 
 
-async def wait_for_merge(world: World, number: int, height: int) -> GossipNode:
+async def wait_for_merge(world: World, number: int, height: int) -> WeightsNode:
     """Return machine ``number``'s node once it has recorded a merge at ``height`` or later."""
     node = world.machines[number].node
-    assert isinstance(node, GossipNode)
+    assert isinstance(node.mode, WeightsMode)
     with trio.fail_after(600):
-        while (last := node.merges._memory.state.last_merge) is None or last.height < height:
+        while (last := node.mode.merges._memory.state.last_merge) is None or last.height < height:
             await trio.sleep(0.05)
     return node
 
 
-def unmerged_tokens(node: GossipNode) -> int:
+def unmerged_tokens(node: WeightsNode) -> int:
     """Return the number of tokens that ``node`` has trained on since the last merge."""
-    return node.trainer.tokens - node.merge_host.tokens_at_last_merge
+    return node.mode.trainer.tokens - node.mode.merge_host.tokens_at_last_merge
 
 
 @pytest.mark.parametrize("damaged", [CHECKPOINTS, "merges/records"])
@@ -37,13 +37,13 @@ def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
         disk = world.machines[2].disk
         disk.flip_bit(max(disk.files_in(damaged)), 100)
         restarted = await world.start(2)
-        assert isinstance(restarted, GossipNode)
+        assert isinstance(restarted.mode, WeightsMode)
         with trio.fail_after(60):
-            while restarted.merge_host.global_weights is None:
+            while restarted.mode.merge_host.global_weights is None:
                 await trio.sleep(0.05)
         assert unmerged_tokens(restarted) > 0.7 * before
-        assert restarted.checkpointer.resumed is not None
-        assert not restarted.checkpointer.resumed.state, "a copy of the model would stay in memory"
+        assert restarted.mode.checkpointer.resumed is not None
+        assert not restarted.mode.checkpointer.resumed.state, "a copy of the model would stay in memory"
 
     simulate(script, machines=3, checked=False)
 

@@ -16,15 +16,15 @@ def test_goodbye_is_not_retracted_during_the_final_checkpoint() -> None:
         observer, leaver = (await world.start_all())[:2]
 
         def on_change(author: PeerId, kind: str, body: GossipMessage | None) -> None:
-            if author == leaver.local and isinstance(body, Heartbeat):
+            if author == leaver.contact.local and isinstance(body, Heartbeat):
                 leaving_flags.append(body.leaving)
 
-        observer.registers.on_change(on_change)
+        observer.contact.registers.on_change(on_change)
         await trio.sleep(20)
         world.machines[1].disk.operation_s = 2.0
         await world.leave(1)
         await trio.sleep(5)
-        assert observer.members.state(leaver.local, trio.current_time()) == "left"
+        assert observer.contact.members.state(leaver.contact.local, trio.current_time()) == "left"
 
     assert simulate(script) == []
     assert leaving_flags == sorted(leaving_flags)

@@ -3,27 +3,27 @@
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from tests.netsim.checked_world import simulate
 
 
-async def wait_until_merging(world: World, number: int) -> GossipNode:
+async def wait_until_merging(world: World, number: int) -> WeightsNode:
     """Return machine ``number``'s node as soon as a merge that it contributed to is in progress."""
     node = world.machines[number].node
-    assert isinstance(node, GossipNode)
+    assert isinstance(node.mode, WeightsMode)
     with trio.fail_after(120):
-        while not node.merger.in_progress:
+        while not node.mode.merger.in_progress:
             await trio.sleep(0.02)
     return node
 
 
-async def restart(world: World, number: int) -> GossipNode:
+async def restart(world: World, number: int) -> WeightsNode:
     """Restart machine ``number`` and return its node once it has restored the last merge."""
     await world.start(number)
     node = world.machines[number].node
-    assert isinstance(node, GossipNode)
+    assert isinstance(node.mode, WeightsMode)
     with trio.fail_after(60):
-        while node.merges.last is None:
+        while node.mode.merges.last is None:
             await trio.sleep(0.1)
     return node
 
@@ -32,15 +32,15 @@ def test_hand_over_during_a_merge_loses_no_progress() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        height = node.merger.head_height
+        height = node.mode.merger.head_height
         with trio.fail_after(30):
-            await node.wait_settled()
-        assert node.merger.head_height == height + 1
+            await node.mode.wait_settled()
+        assert node.mode.merger.head_height == height + 1
         await world.leave(1)
         restarted = await restart(world, 1)
-        assert restarted.merger.head_height == height + 1
-        assert restarted.merge_host.tokens_at_last_merge == node.merge_host.tokens_at_last_merge
-        assert restarted.merges.last == node.merges.last
+        assert restarted.mode.merger.head_height == height + 1
+        assert restarted.mode.merge_host.tokens_at_last_merge == node.mode.merge_host.tokens_at_last_merge
+        assert restarted.mode.merges.last == node.mode.merges.last
 
     assert simulate(script) == []
 
@@ -49,12 +49,12 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        height = node.merger.head_height
+        height = node.mode.merger.head_height
         await world.leave(1)
-        assert node.merger.head_height == height + 1
+        assert node.mode.merger.head_height == height + 1
         restarted = await restart(world, 1)
-        assert restarted.merge_host.tokens_at_last_merge == node.merge_host.tokens_at_last_merge
-        assert restarted.merges.last == node.merges.last
+        assert restarted.mode.merge_host.tokens_at_last_merge == node.mode.merge_host.tokens_at_last_merge
+        assert restarted.mode.merges.last == node.mode.merges.last
 
     assert simulate(script) == []
 
@@ -65,19 +65,19 @@ def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
     async def script(world: World) -> None:
         await world.start_all()
         node = await wait_until_merging(world, 1)
-        merge_height = node.merger.head_height + 1
+        merge_height = node.mode.merger.head_height + 1
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 1.0
         await world.leave(1)
-        assert node.merger.head_height < merge_height
+        assert node.mode.merger.head_height < merge_height
         for other in (0, 2, 3):
             world.machines[other].disk.operation_s = 0.0
         await trio.sleep(10)
         restarted = await restart(world, 1)
         with trio.fail_after(60):
-            while restarted.merges.last is None or restarted.merges.last.height < merge_height:
+            while restarted.mode.merges.last is None or restarted.mode.merges.last.height < merge_height:
                 await trio.sleep(0.1)
-        assert restarted.merge_host.tokens_at_last_merge > node.trainer.tokens
+        assert restarted.mode.merge_host.tokens_at_last_merge > node.mode.trainer.tokens
 
     assert simulate(script) == []
 
@@ -87,7 +87,7 @@ def test_hand_over_does_not_wait_when_no_merge_is_in_progress() -> None:
         node = (await world.start_all())[0]
         await trio.sleep(5)
         start_s = trio.current_time()
-        await node.wait_settled()
+        await node.mode.wait_settled()
         assert trio.current_time() == start_s
 
     assert simulate(script) == []

@@ -52,16 +52,16 @@ async def test_oversized_weights_are_not_mixed_in(
     reason = ATTACKERS[name].offence
     async with open_world(EARLY_MERGE_SPEC, corpus, machines=2, seed=11) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.merges.count for node in nodes), seconds=60)
+        await until(lambda: all(node.mode.merges.count for node in nodes), seconds=60)
         await add_attacker(world, name)
-        await until(lambda: all(node.reputation.refusals[reason] for node in nodes), seconds=60)
-        assert max(node.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
+        await until(lambda: all(node.contact.reputation.refusals[reason] for node in nodes), seconds=60)
+        assert max(node.mode.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
         await until(lambda: finished(nodes), seconds=180)
         for node in nodes:
-            assert node.exchanger.mixes_failed <= node.reputation.refusals[reason], (
+            assert node.mode.exchanger.mixes_failed <= node.contact.reputation.refusals[reason], (
                 "a banned peer must not be asked again"
             )
-            assert bool(torch.isfinite(node.trainer.read()).all())
+            assert bool(torch.isfinite(node.mode.trainer.read()).all())
         assert len(global_weights_by_node(nodes)) == 1
 
 
@@ -80,22 +80,24 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
 
         def reject_slow_member(values, base, inputs, arrived):
             peers = [peer for peer, _, _ in inputs.blobs]
-            if slow.local in peers:
-                return InputFault(peers.index(slow.local), RejectedValues("late", "too much at a time"))
+            if slow.contact.local in peers:
+                return InputFault(
+                    peers.index(slow.contact.local), RejectedValues("late", "too much at a time")
+                )
             return made(values, base, inputs, arrived)
 
         monkeypatch.setattr(MergeValues, "_compute_sum", reject_slow_member)
         progress_retained: list[bool] = []
-        rebase = slow.merge_host.rebase
+        rebase = slow.mode.merge_host.rebase
 
         def observe_rebase(global_weights, base, moved):
             progress_retained.append(base is not None)
             rebase(global_weights, base, moved)
 
-        slow.merge_host.rebase = observe_rebase
+        slow.mode.merge_host.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
         assert progress_retained[:6] == [True, True, True, False, True, True]
-        assert not any(node.reputation.is_banned(slow.local) for node in nodes)
+        assert not any(node.contact.reputation.is_banned(slow.contact.local) for node in nodes)
 
 
 @pytest.mark.parametrize(
@@ -109,15 +111,15 @@ async def test_invalid_weights_are_excluded_from_merges(
     async with open_world(SPEC, corpus, machines=3, seed=13) as world:
         nodes = await world.start_all()
         mallory = await add_attacker(world, name)
-        await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=120)
+        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            assert node.merges.last.contributors == sorted(node.local for node in nodes)
-            assert set(node.reputation.refusals) <= {reason, "not-held"}
-            assert bool(torch.isfinite(node.trainer.read()).all())
+            assert node.mode.merges.last.contributors == sorted(node.contact.local for node in nodes)
+            assert set(node.contact.reputation.refusals) <= {reason, "not-held"}
+            assert bool(torch.isfinite(node.mode.trainer.read()).all())
         # If the attacker proposed every merge and omitted its own weights, no peer ever saw them.
-        proposers = {node.merger.head_record.record.ballot.proposer for node in nodes}
-        assert any(node.reputation.refusals[reason] for node in nodes) or proposers == {mallory.peer}
+        proposers = {node.mode.merger.head_record.record.ballot.proposer for node in nodes}
+        assert any(node.contact.reputation.refusals[reason] for node in nodes) or proposers == {mallory.peer}
 
 
 @pytest.mark.parametrize("loss", [math.nan, 1e30])
@@ -126,15 +128,18 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
 ) -> None:
     async with open_world(SPEC, corpus, machines=2, seed=14) as world:
         nodes = await world.start_all()
-        train = nodes[0].trainer.run_slice
+        train = nodes[0].mode.trainer.run_slice
         losses = iter([loss])
 
         def overflow_once(steps: int) -> SliceReport:
             report = train(steps)
             return replace(report, loss=next(losses, report.loss))
 
-        await until(lambda: nodes[0].trainer.step >= 100, seconds=60)
-        nodes[0].trainer.run_slice = overflow_once
-        await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
-        assert all(node.merges.last.contributors == sorted(node.local for node in nodes) for node in nodes)
-        assert all(node.reputation.refusals.total() == 0 for node in nodes)
+        await until(lambda: nodes[0].mode.trainer.step >= 100, seconds=60)
+        nodes[0].mode.trainer.run_slice = overflow_once
+        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
+        assert all(
+            node.mode.merges.last.contributors == sorted(node.contact.local for node in nodes)
+            for node in nodes
+        )
+        assert all(node.contact.reputation.refusals.total() == 0 for node in nodes)

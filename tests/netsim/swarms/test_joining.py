@@ -20,7 +20,7 @@ from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.model import last_result
 from gossamer.node.status import WeightsDownload
 from gossamer.node.weights import retention
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
 from tests.netsim.world.test_world import until
@@ -73,7 +73,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
             for _ in range(MEMBERS):
                 world.add_machine()
             nodes = await world.start_all()
-            await until(lambda: all(node.merges.count >= MERGES_BEFORE for node in nodes), seconds=600)
+            await until(lambda: all(node.mode.merges.count >= MERGES_BEFORE for node in nodes), seconds=600)
             await main(world)
             nursery.cancel_scope.cancel()
 
@@ -81,42 +81,42 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
         trio.run(run, clock=SimClock())
 
 
-async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> tuple[GossipNode, float]:
+async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> tuple[WeightsNode, float]:
     """Start an additional member on a slow link, and return its node and start time."""
     machine = world.add_machine()
     world.network.set_bandwidth(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
     start_s = trio.current_time()
     node = await world.start(machine.number, bootstrap=0)
-    assert isinstance(node, GossipNode)
+    assert isinstance(node.mode, WeightsMode)
     return node, start_s
 
 
-async def catch_up_slowdown(node: GossipNode, start_s: float) -> float:
+async def catch_up_slowdown(node: WeightsNode, start_s: float) -> float:
     """Wait for the global weights, and return the elapsed time as a multiple of the ideal transfer time."""
-    await until(lambda: node.merge_host.global_weights is not None, seconds=120)
+    await until(lambda: node.mode.merge_host.global_weights is not None, seconds=120)
     return (trio.current_time() - start_s) / (STATE_BYTES / LINK_BYTES_PER_S)
 
 
-async def collect_arrivals(node: GossipNode, arrivals: list[WeightsDownload]) -> None:
+async def collect_arrivals(node: WeightsNode, arrivals: list[WeightsDownload]) -> None:
     """Sample the download progress that ``node`` reports, until cancelled."""
     while True:
-        if (arrival := node.merges.arrival) is not None:
+        if (arrival := node.mode.merges.arrival) is not None:
             arrivals.append(arrival)
         await trio.sleep(0.1)
 
 
-async def merges_until_contributing(node: GossipNode) -> int:
+async def merges_until_contributing(node: WeightsNode) -> int:
     """Wait until ``node`` contributes to a merge, and return the number of merges that this took."""
-    first_height = node.merger.head_height
+    first_height = node.mode.merger.head_height
     await until(
-        lambda: node.merges.last is not None and node.merges.last.contributed,
+        lambda: node.mode.merges.last is not None and node.mode.merges.last.contributed,
         seconds=120,
     )
-    assert node.merges.last is not None
-    return node.merges.last.height - first_height
+    assert node.mode.merges.last is not None
+    return node.mode.merges.last.height - first_height
 
 
-def source_count(node: GossipNode) -> int:
+def source_count(node: WeightsNode) -> int:
     """Return the number of peers that supplied a significant share of the download."""
     pulled = node.fetcher.bytes_fetched
     return sum(size > STATE_BYTES / 50 for size in pulled.values())
@@ -147,7 +147,7 @@ def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None
     async def main(world: World) -> None:
         node, _ = await add_newcomer(world, bytes_per_s=STATE_BYTES / 20.0)
         await until(
-            lambda: node.merges.last is not None and node.merges.last.contributed,
+            lambda: node.mode.merges.last is not None and node.mode.merges.last.contributed,
             seconds=60,
         )
         assert node.fetcher.bytes_fetched.total() < 1.5 * STATE_BYTES
@@ -179,9 +179,9 @@ def test_lying_holder_is_dropped_and_reported() -> None:
         node, start_s = await add_newcomer(world)
         # All partitions are requested at once, so the liar sends parts of several before the first is verified.
         assert await catch_up_slowdown(node, start_s) < 1.5
-        assert node.reputation.last_problem(liar.local).startswith("hash")
+        assert node.contact.reputation.last_problem(liar.contact.local).startswith("hash")
         assert source_count(node) >= 3
-        assert bool(torch.isfinite(node.trainer.read()).all())
+        assert bool(torch.isfinite(node.mode.trainer.read()).all())
         assert await merges_until_contributing(node) <= 2
 
     run_after_merges(main)

@@ -38,9 +38,9 @@ async def merge_times(how, latecomers):
     async with open_sim_network(random.Random(1), link=link) as network, trio.open_nursery() as nursery:
         world = World(network, nursery, spec=SPEC, seed=1, learners=learner)
         founder = await world.start(world.add_machine().number)
-        await until(lambda: founder.merges.count >= HEAD_START, seconds=600)
+        await until(lambda: founder.mode.merges.count >= HEAD_START, seconds=600)
         nodes = [await world.start(world.add_machine().number, bootstrap=0) for _ in range(latecomers)]
-        merges = nodes[0].merges
+        merges = nodes[0].mode.merges
         await until(lambda: merges.last and len(merges.last.contributors) == 1 + latecomers, seconds=120)
         times = {merges.last_s}
         if how == "leave":
@@ -48,7 +48,7 @@ async def merge_times(how, latecomers):
         else:
             world.kill(0)
         with trio.fail_after(1000):
-            while nodes[0].schedule.points_passed < POINTS:
+            while nodes[0].mode.schedule.points_passed < POINTS:
                 await trio.sleep(0.5)
                 times.add(merges.last_s)
         nursery.cancel_scope.cancel()

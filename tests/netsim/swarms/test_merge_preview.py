@@ -7,7 +7,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.checked_world import SPEC, Script, simulate
 
@@ -19,9 +19,9 @@ def run_checked(script: Script, *, machines: int = 4) -> None:
     assert simulate(script, spec=NO_EXCHANGE_SPEC, machines=machines) == []
 
 
-async def start_and_train(world: World) -> list[GossipNode]:
+async def start_and_train(world: World) -> list[WeightsNode]:
     """Start all nodes and let each train on its own for a while."""
-    nodes = [node for node in await world.start_all() if isinstance(node, GossipNode)]
+    nodes = [node for node in await world.start_all() if isinstance(node.mode, WeightsMode)]
     await trio.sleep(20)
     return nodes
 
@@ -29,17 +29,20 @@ async def start_and_train(world: World) -> list[GossipNode]:
 def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
     async def script(world: World) -> None:
         nodes = await start_and_train(world)
-        preview = await nodes[1].preview_merge(1 << 16)
-        assert set(preview.losses) == {str(node.local) for node in nodes}
-        models = [node.trainer.read() for node in nodes]
+        preview = await nodes[1].mode.preview_merge(1 << 16)
+        assert set(preview.losses) == {str(node.contact.local) for node in nodes}
+        models = [node.mode.trainer.read() for node in nodes]
         # Since the preview, the nodes have taken only one or two more steps out of several hundred.
-        own = [node.trainer.evaluate() for node in nodes]
-        merged = nodes[0].trainer.evaluate(torch.stack(models).mean(0))
+        own = [node.mode.trainer.evaluate() for node in nodes]
+        merged = nodes[0].mode.trainer.evaluate(torch.stack(models).mean(0))
         assert preview.local == pytest.approx(sum(own) / len(own), rel=0.1)
         assert preview.merged == pytest.approx(merged, rel=0.1)
         assert preview.merged < preview.local
-        assert all(node.merge_host.global_weights is None and node.merger.head_height == 0 for node in nodes)
-        assert all(node.exchanger.mixes == 0 for node in nodes)
+        assert all(
+            node.mode.merge_host.global_weights is None and node.mode.merger.head_height == 0
+            for node in nodes
+        )
+        assert all(node.mode.exchanger.mixes == 0 for node in nodes)
 
     run_checked(script)
 
@@ -48,7 +51,7 @@ def test_preview_without_peers_is_an_error() -> None:
     async def script(world: World) -> None:
         (node,) = await start_and_train(world)
         with pytest.raises(GossamerError, match="no other member"):
-            await node.preview_merge(1 << 16)
+            await node.mode.preview_merge(1 << 16)
 
     run_checked(script, machines=1)
 
@@ -56,11 +59,11 @@ def test_preview_without_peers_is_an_error() -> None:
 def test_preview_excludes_invalid_weights() -> None:
     async def script(world: World) -> None:
         nodes = await start_and_train(world)
-        read = nodes[2].trainer.read
-        nodes[2].trainer.read = lambda fragment=None: read(fragment) * 1e6  # type: ignore[method-assign]
-        preview = await nodes[0].preview_merge(1 << 16)
-        nodes[2].trainer.read = read  # type: ignore[method-assign]
-        assert set(preview.losses) == {str(nodes[n].local) for n in (0, 1, 3)}
-        assert nodes[0].reputation.refusals["norm"] == 1
+        read = nodes[2].mode.trainer.read
+        nodes[2].mode.trainer.read = lambda fragment=None: read(fragment) * 1e6  # type: ignore[method-assign]
+        preview = await nodes[0].mode.preview_merge(1 << 16)
+        nodes[2].mode.trainer.read = read  # type: ignore[method-assign]
+        assert set(preview.losses) == {str(nodes[n].contact.local) for n in (0, 1, 3)}
+        assert nodes[0].contact.reputation.refusals["norm"] == 1
 
     assert {failure.checker for failure in simulate(script, spec=NO_EXCHANGE_SPEC)} <= {"honest-not-banned"}

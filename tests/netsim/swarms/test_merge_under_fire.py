@@ -19,8 +19,8 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.weights import merge_host, recovery
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import (
     NesterovSpec,
@@ -87,8 +87,8 @@ class Trial:
 
     def _done(self, world: World) -> bool:
         # A member that sums incorrectly is banned, and merges alone from then on.
-        nodes = [machine.gossip_node for machine in world.machines if machine.number != self.liar]
-        return all(node is not None and node.phase == "finished" and node.merges.last for node in nodes)
+        nodes = [machine.weights_node for machine in world.machines if machine.number != self.liar]
+        return all(node is not None and node.phase == "finished" and node.mode.merges.last for node in nodes)
 
     async def _until(self, condition: Callable[[], bool]) -> None:
         with trio.fail_after(DONE_S):
@@ -96,9 +96,9 @@ class Trial:
                 await trio.sleep(0.1)
 
     def _time_first_merge(self, world: World, number: int) -> None:
-        node = world.machines[number].gossip_node
+        node = world.machines[number].weights_node
         assert node is not None
-        host = node.merge_host
+        host = node.mode.merge_host
         adopted = host.adopted
 
         def on_adopted(adoption: Adoption) -> None:
@@ -123,7 +123,7 @@ class Trial:
         await world.start(victim, bootstrap=others[0] if others else None)
 
     def _kill_at_event(self, world: World, victim: int, at: int, died: trio.Event) -> None:
-        merger = world.machines[victim].gossip_node.merger  # type: ignore[union-attr]
+        merger = world.machines[victim].weights_node.mode.merger  # type: ignore[union-attr]
         events = 0
 
         def event() -> None:
@@ -165,9 +165,9 @@ class Trial:
     async def _lie(self, world: World) -> None:
         """Make one partition owner compute sums that differ from its co-owners' sums."""
         machine = self.rng.choice(world.up())
-        self.liar, node = machine.number, machine.gossip_node
+        self.liar, node = machine.number, machine.weights_node
         assert node is not None
-        values = node.merge_host.values
+        values = node.mode.merge_host.values
         original = values._summing
 
         def wrong_summing(*arguments: object) -> object:
@@ -183,15 +183,15 @@ class Trial:
         """Make several members propose at once, out of turn."""
         await trio.sleep(FIRST_S + self.rng.uniform(-1.0, 1.0))
         for machine in world.up():
-            node = machine.gossip_node
+            node = machine.weights_node
             if node is not None and self.rng.random() < 0.6:
-                node.merger._rotation.turn_s = lambda *_, **__: 0.0  # type: ignore[method-assign]
+                node.mode.merger._rotation.turn_s = lambda *_, **__: 0.0  # type: ignore[method-assign]
                 self._restore_turns(node)
 
-    def _restore_turns(self, node: GossipNode) -> None:
-        node.merger.merge_now()
-        del node.merger._rotation.turn_s
-        node.merger.merge_now()
+    def _restore_turns(self, node: WeightsNode) -> None:
+        node.mode.merger.merge_now()
+        del node.mode.merger._rotation.turn_s
+        node.mode.merger.merge_now()
 
 
 def tapped(call: Callable[..., object], event: Callable[[], None]) -> Callable[..., object]:

@@ -9,7 +9,7 @@ import trio
 
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
@@ -22,23 +22,23 @@ BY_UPDATES = msgspec.structs.replace(LIGHT, init="shared", outer=NesterovSpec())
 Weights = dict[int, dict[str, int]]
 
 
-def capture_weights(node: GossipNode, weights: Weights) -> None:
+def capture_weights(node: WeightsNode, weights: Weights) -> None:
     """Store in ``weights``, by height, the averaging weights that ``node`` uses."""
-    host = node.merge_host
+    host = node.mode.merge_host
     original = host.sum_partition
 
     async def sum_partition(
         parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
     ) -> object:
-        weights[node.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
+        weights[node.mode.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
         return await original(parent, partition, inputs)
 
     host.sum_partition = sum_partition  # type: ignore[method-assign, assignment]
 
 
-async def wait_for_merge(node: GossipNode, height: int) -> None:
+async def wait_for_merge(node: WeightsNode, height: int) -> None:
     with trio.fail_after(200):
-        await wait_adopted(node.merger, height)
+        await wait_adopted(node.mode.merger, height)
 
 
 @pytest.mark.parametrize("spec", [LIGHT, BY_UPDATES], ids=["weights", "updates"])
@@ -50,7 +50,7 @@ def test_newcomer_has_low_weight_in_its_first_merge_only(spec: RunSpec) -> None:
         nonlocal newcomer
         for number in range(3):
             node = await world.start(number, bootstrap=0 if number else None)
-            assert isinstance(node, GossipNode)
+            assert isinstance(node.mode, WeightsMode)
             capture_weights(node, weights)
         await wait_for_merge(node, 2)
         newcomer = world.machines[3].peer

@@ -10,8 +10,8 @@ import torch
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.gossip_node import GossipNode
 from gossamer.node.weights.messages import PairReceipt
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.pairs import MEETING_S_MAX, RECEIPTS_MAX, PairExchanger
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner, SliceReport
@@ -22,9 +22,9 @@ PAIRS = msgspec.structs.replace(SPEC, outer=PairsSpec(), exchange=ExchangeSpec(e
 """A step takes 0.1 s, so members meet every 2 s."""
 
 
-def pairs_of(node: GossipNode) -> PairExchanger:
-    assert isinstance(node.exchanger, PairExchanger)
-    return node.exchanger
+def pairs_of(node: WeightsNode) -> PairExchanger:
+    assert isinstance(node.mode.exchanger, PairExchanger)
+    return node.mode.exchanger
 
 
 def start_variance(world: World) -> float:
@@ -67,7 +67,7 @@ def test_meetings_preserve_the_swarm_mean(seed: int) -> None:
     async def script(world: World) -> None:
         nodes = await world.start_all()
         for node in nodes:
-            node.trainer.run_slice = idle_run_slice(node.trainer)  # type: ignore[method-assign]
+            node.mode.trainer.run_slice = idle_run_slice(node.mode.trainer)  # type: ignore[method-assign]
         await trio.sleep(1)
         pairs = [pairs_of(node) for node in nodes]
         for each in pairs:
@@ -198,7 +198,7 @@ def test_invalid_values_are_rejected_with_a_reason(
                 return honest.encode(corrupt(values))
 
         hostile._codec = CorruptingCodec()  # type: ignore[assignment]
-        await until(lambda: nodes[0].reputation.refusals[code] > 0, seconds=60)
+        await until(lambda: nodes[0].contact.reputation.refusals[code] > 0, seconds=60)
         assert pairs_of(nodes[0]).mixes == 0
 
     assert {failure.checker for failure in simulate(script, spec=PAIRS, machines=2)} <= {"honest-not-banned"}

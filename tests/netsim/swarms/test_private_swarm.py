@@ -10,6 +10,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.reputation import NOT_ALLOWED
 from gossamer.netsim.world.world import World
+from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.replies import make_advert, make_invite
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
@@ -41,41 +42,46 @@ def test_private_swarm_merges_and_excludes_strangers() -> None:
             give_swarm_key(world, 0, 1)
             members = [await world.start(0), await world.start(1, bootstrap=0)]
             stranger = await world.start(2, bootstrap=0)
-            await until(lambda: all(node.merges.count == 1 for node in members), seconds=90)
+            await until(lambda: all(node.mode.merges.count == 1 for node in members), seconds=90)
             assert len(global_weights_by_node(members)) == 1
-            assert [node.members.peers() for node in members] == [[members[1].local], [members[0].local]]
+            assert [node.contact.members.peers() for node in members] == [
+                [members[1].contact.local],
+                [members[0].contact.local],
+            ]
             for node in members:
                 assert status_of(node).private
-                assert all(len(node.merges.last.contributors) == 2 for node in members)
+                assert all(len(node.mode.merges.last.contributors) == 2 for node in members)
             assert status_of(members[0]).refusals["swarm-key"] > 0
             outside = status_of(stranger)
             assert (outside.peers, outside.private) == ([], False)
             assert "swarm key" in outside.problem
             # A private swarm cannot be advertised.
             with pytest.raises(GossamerError, match="this swarm is private"):
-                make_advert(members[0], MakeAdvert(expires_s=60), lambda: 1_000_000)
+                make_advert(members[0].contact, MakeAdvert(expires_s=60), lambda: 1_000_000)
             options = ContactOptions(
-                agent="test/1", limits=members[0].limits, swarm_key=KEY, advertise="for all"
+                agent="test/1", limits=members[0].contact.limits, swarm_key=KEY, advertise="for all"
             )
             with pytest.raises(GossamerError, match="this swarm is private"):
                 Rendezvous(
-                    transport=members[0].transport,
-                    disk=MemoryDisk(),
-                    signer=members[0].signer,
-                    rng=random.Random(1),
-                    options=options,
-                    spec=SPEC,
-                    wall_time_s=trio.current_time,
+                    Contact(
+                        transport=members[0].contact.transport,
+                        disk=MemoryDisk(),
+                        signer=members[0].contact.signer,
+                        rng=random.Random(1),
+                        options=options,
+                        spec=SPEC,
+                        wall_time_s=trio.current_time,
+                    )
                 )
             # With the key from an invite, the stranger becomes a member.
-            answer = make_invite(members[0], MakeInvite(), lambda: 1_000_000)
+            answer = make_invite(members[0].contact, MakeInvite(), lambda: 1_000_000)
             assert answer["secret"] is True
             invite = Invite.parse(answer["invite"], now_unix_s=1_000_000)
             assert invite.swarm_key == KEY
             await world.leave(2)
             give_swarm_key(world, 2)
             joined = await world.start(2, bootstrap=0)
-            await until(lambda: len(joined.members.peers()) == 2, seconds=60)
+            await until(lambda: len(joined.contact.members.peers()) == 2, seconds=60)
             # A node with an outdated swarm key reports the problem, even if it was started without a
             # bootstrap peer.
             await world.leave(1)
@@ -96,13 +102,13 @@ def test_peer_missing_from_the_allow_list_is_shown_as_banned() -> None:
                 await world.start(0, bootstrap=1),
                 await world.start(2, bootstrap=1),
             ]
-            await until(lambda: len(nodes[1].members.peers()) == 2, seconds=60)
+            await until(lambda: len(nodes[1].contact.members.peers()) == 2, seconds=60)
             await trio.sleep(30)
-            assert nodes[1].transport.peers() == {friend}
+            assert nodes[1].contact.transport.peers() == {friend}
             shown = {peer.peer: peer for peer in status_of(nodes[1]).peers}
             assert (shown[other].state, shown[other].last_problem) == ("banned", NOT_ALLOWED)
             assert shown[friend].state == "alive"
             assert status_of(nodes[1]).refusals["not-allowed"] > 0
-            assert nodes[0].transport.peers() == {restricted, other}
+            assert nodes[0].contact.transport.peers() == {restricted, other}
 
     simulated(main, 10)

@@ -43,8 +43,8 @@ def test_merges_wait_for_slow_steps() -> None:
         nodes = await world.start_all()
         with trio.fail_after(100 * STEP_S):
             for node in nodes:
-                await node.wait_finished()
-        chain = nodes[0].merger.chain
+                await node.mode.wait_finished()
+        chain = nodes[0].mode.merger.chain
         record = chain.head_record
         while record is not None:
             assert len(record.record.contributors) == len(nodes), f"merge {record.record.height}"
@@ -64,7 +64,7 @@ def test_node_with_slow_steps_checkpoints_its_last_step_on_stop() -> None:
         assert all(node.checkpoints.step > 10 for node in nodes), "slow steps must not delay checkpoints"
         for number, node in enumerate(nodes):
             await world.leave(number)
-            assert node.checkpoints.step == node.trainer.step
+            assert node.checkpoints.step == node.mode.trainer.step
 
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []
 
@@ -93,7 +93,7 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
 
         monkeypatch.setattr(newcomer.fetcher, "fetch_blob", slowly)
         with trio.fail_after(2 * takes_s):
-            await wait_adopted(newcomer.merger, 1)
+            await wait_adopted(newcomer.mode.merger, 1)
 
     spec = parse_run_spec(BY_UPDATES.format(steps=300, every=3))
     assert simulate(script, machines=3, spec=spec, checked=False) == []
@@ -110,6 +110,6 @@ def test_unusable_checkpoint_is_skipped() -> None:
         await disk.write_atomic(f"{FOLDER}/{99:012d}-900-{blake3(data).hexdigest()}.safetensors", data)
         node = await world.start(1, bootstrap=0)
         await trio.sleep(5)
-        assert node.trainer.step >= saved_step
+        assert node.mode.trainer.step >= saved_step
 
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []

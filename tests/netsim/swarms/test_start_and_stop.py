@@ -19,7 +19,7 @@ def test_a_held_node_is_a_member_and_trains_once_released():
         first, second = await world.start_all()
         await trio.sleep(20)
         assert (first.phase, first.step, first.problems()) == ("waiting", 0, [])
-        assert first.members.alive(trio.current_time()) == [second.local]
+        assert first.contact.members.alive(trio.current_time()) == [second.contact.local]
         first.release_training()
         await trio.sleep(5)
         assert first.phase == "training"

@@ -21,7 +21,7 @@ from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import NesterovSpec
 from tests.conftest import LogEntries, deterministic_run
@@ -82,8 +82,8 @@ async def attack(world: World, name: str) -> SimMachine:
     return mallory
 
 
-def refusals(nodes: list[GossipNode]) -> Counter[str]:
-    return sum((node.reputation.refusals for node in nodes), start=Counter())
+def refusals(nodes: list[WeightsNode]) -> Counter[str]:
+    return sum((node.contact.reputation.refusals for node in nodes), start=Counter())
 
 
 def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) -> None:
@@ -119,23 +119,28 @@ async def besieged_by(
     attacker = ATTACKERS[name]
     async with besieged_world(seed, spec) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.merges.count for node in nodes), seconds=60)
+        await until(lambda: all(node.mode.merges.count for node in nodes), seconds=60)
         mallory = await attack(world, name)
         await until(lambda: finished(nodes), seconds=240)
         noted.update(refusals(nodes))
         assert set(noted) - {attacker.offence} <= MAY_HAPPEN
-        assert not any(node.reputation.is_banned(other.local) for node in nodes for other in nodes)
+        assert not any(
+            node.contact.reputation.is_banned(other.contact.local) for node in nodes for other in nodes
+        )
         assert len(global_weights_by_node(nodes)) == 1
         for node in nodes:
-            assert bool(torch.isfinite(node.trainer.read()).all())
+            assert bool(torch.isfinite(node.mode.trainer.read()).all())
             # The initial value is between 1.3 and 2.2.
-            assert (node.merge_host.global_weights - node.trainer.optimum).square().mean() < 0.2
+            assert (node.mode.merge_host.global_weights - node.mode.trainer.optimum).square().mean() < 0.2
             # Banned peers are not asked, but the attacker may itself have banned honest members and refuse them.
-            blocked = mallory.node is not None and mallory.node.reputation.score(node.local) < SCORE_MAX
-            assert blocked or node.exchanger.mixes_failed <= node.reputation.refusals.total()
+            blocked = (
+                mallory.node is not None
+                and mallory.node.contact.reputation.score(node.contact.local) < SCORE_MAX
+            )
+            assert blocked or node.mode.exchanger.mixes_failed <= node.contact.reputation.refusals.total()
             # At the optimum, contributions are pure noise, so a negated one cannot be detected.
             if name != "turned-inputs":
-                assert not (name.endswith("-inputs") and mallory.peer in node.merges.last.contributors)
+                assert not (name.endswith("-inputs") and mallory.peer in node.mode.merges.last.contributors)
 
         refused = [
             entry for entry in log_entries if entry["event"] == "refused" and entry["peer"] == mallory.peer
@@ -169,21 +174,21 @@ def test_replayed_register_does_not_replace_a_newer_one() -> None:
             for _ in range(40):
                 await trio.sleep(0.5)
                 for number, node in enumerate(nodes):
-                    for author in node.registers.authors():
-                        register = node.registers.get(author, "heartbeat")
+                    for author in node.contact.registers.authors():
+                        register = node.contact.registers.get(author, "heartbeat")
                         assert register is not None
                         stamp = (register.incarnation, register.sequence)
                         assert stamp >= newest.get((number, author), (0, 0))
                         newest[number, author] = stamp
-            assert mallory.anti_entropy.syncs > 10
+            assert mallory.contact.anti_entropy.syncs > 10
             replies = [
                 decode(packed, SignedRegister, bytes_max=1 << 14)
-                for packed in mallory.registers.compare(b"").missing
+                for packed in mallory.contact.registers.compare(b"").missing
             ]
             replayed = {register.author: register for register in replies}
             for node in nodes:
-                old = replayed[node.local]
-                stamps = [stamp for (_, author), stamp in newest.items() if author == node.local]
+                old = replayed[node.contact.local]
+                stamps = [stamp for (_, author), stamp in newest.items() if author == node.contact.local]
                 assert (old.incarnation, old.sequence) < min(stamps)
             assert not refusals(nodes)
 
@@ -208,9 +213,10 @@ def test_member_of_another_run_is_rejected() -> None:
             assert set(refusals(nodes)) == {"wrong-run"}
             assert len(global_weights_by_node(nodes)) == 1
             assert all(
-                node.merges.last.contributors == sorted(other.local for other in nodes) for node in nodes
+                node.mode.merges.last.contributors == sorted(other.contact.local for other in nodes)
+                for node in nodes
             )
-            assert not any(stranger.local in node.registers.authors() for node in nodes)
+            assert not any(stranger.contact.local in node.contact.registers.authors() for node in nodes)
 
     simulated(main, 24)
 

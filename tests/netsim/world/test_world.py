@@ -14,7 +14,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import World, open_world
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.daemon.control.describe import describe
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.outer.averaging import weights_hash
@@ -65,15 +65,15 @@ async def until(condition: Callable[[], bool], *, seconds: float) -> float:
     return trio.current_time() - began_s
 
 
-def finished(nodes: list[GossipNode]) -> bool:
-    return all(node.phase == "finished" and node.merges.last is not None for node in nodes)
+def finished(nodes: list[WeightsNode]) -> bool:
+    return all(node.phase == "finished" and node.mode.merges.last is not None for node in nodes)
 
 
-def global_weights_by_node(nodes: list[GossipNode]) -> set[str]:
-    return {node.merges.last.weights_hash for node in nodes if node.merges.last is not None}
+def global_weights_by_node(nodes: list[WeightsNode]) -> set[str]:
+    return {node.mode.merges.last.weights_hash for node in nodes if node.mode.merges.last is not None}
 
 
-def live(world: World) -> list[GossipNode]:
+def live(world: World) -> list[WeightsNode]:
     return [machine.node for machine in world.machines if machine.node is not None]
 
 
@@ -83,11 +83,14 @@ async def test_four_nodes_train_mix_and_end_with_equal_global_weights(
     async with open_world(SPEC, corpus, machines=4, seed=1) as world:
         nodes = await world.start_all()
         await until(lambda: finished(nodes), seconds=60)
-        assert all(node.merges.count == 2 for node in nodes)
+        assert all(node.mode.merges.count == 2 for node in nodes)
         assert len(global_weights_by_node(nodes)) == 1
-        assert all(node.exchanger.mixes > 5 for node in nodes)
-        assert all(node.merges.last is not None and len(node.merges.last.contributors) == 4 for node in nodes)
-        assert all(node.reputation.refusals.total() == 0 for node in nodes)
+        assert all(node.mode.exchanger.mixes > 5 for node in nodes)
+        assert all(
+            node.mode.merges.last is not None and len(node.mode.merges.last.contributors) == 4
+            for node in nodes
+        )
+        assert all(node.contact.reputation.refusals.total() == 0 for node in nodes)
 
 
 async def test_chunks_of_an_abandoned_download_expire(
@@ -97,7 +100,7 @@ async def test_chunks_of_an_abandoned_download_expire(
     async with open_small_world(SPEC, machines=1, seed=1) as world:
         (node,) = await world.start_all()
         node.fetcher.partial_downloads.put(blob, [bytes(32)] * 2, [bytes(CHUNK_BYTES), b""], {})
-        await trio.sleep(2.5 * node.limits.kept_chunks_s)
+        await trio.sleep(2.5 * node.contact.limits.kept_chunks_s)
         assert not node.fetcher.partial_downloads.size_of(blob)
 
 
@@ -107,12 +110,15 @@ async def test_chunks_of_an_abandoned_download_expire(
 async def test_any_node_can_die_and_the_rest_merge_without_it(autojump_clock: MockClock, victim: int) -> None:
     async with open_small_world(SPEC, machines=4, seed=2) as world:
         nodes = await world.start_all()
-        await until(lambda: nodes[victim].trainer.step >= 50, seconds=60)
+        await until(lambda: nodes[victim].mode.trainer.step >= 50, seconds=60)
         world.kill(victim)
         rest = live(world)
         await until(lambda: finished(rest), seconds=90)
         assert len(global_weights_by_node(rest)) == 1
-        assert all(node.merges.last is not None and len(node.merges.last.contributors) == 3 for node in rest)
+        assert all(
+            node.mode.merges.last is not None and len(node.mode.merges.last.contributors) == 3
+            for node in rest
+        )
 
 
 async def test_killed_node_resumes_with_its_id_and_joins_the_next_merge(
@@ -120,18 +126,18 @@ async def test_killed_node_resumes_with_its_id_and_joins_the_next_merge(
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=3) as world:
         nodes = await world.start_all()
-        name = nodes[0].local
+        name = nodes[0].contact.local
         await until(lambda: nodes[0].checkpoints.step >= 100, seconds=60)
         world.kill(0)
         await trio.sleep(1.0)
         again = await world.start(0)
-        assert again.local == name
-        await until(lambda: again.trainer.step >= 100, seconds=0.5)
+        assert again.contact.local == name
+        await until(lambda: again.mode.trainer.step >= 100, seconds=0.5)
         nodes = live(world)
         await until(lambda: finished(nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
-        assert again.merges.last is not None
-        assert name in again.merges.last.contributors
+        assert again.mode.merges.last is not None
+        assert name in again.mode.merges.last.contributors
 
 
 async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
@@ -139,15 +145,17 @@ async def test_node_killed_between_commit_and_checkpoint_adopts_the_merge_again(
 ) -> None:
     async with open_small_world(SPEC, machines=3, seed=6) as world:
         nodes = await world.start_all()
-        await until(lambda: nodes[1].merger.head_height == 1, seconds=60)
+        await until(lambda: nodes[1].mode.merger.head_height == 1, seconds=60)
         world.kill(1)
         again = await world.start(1, bootstrap=0)
-        await until(lambda: all(node.merges.count == 1 for node in (again, nodes[0], nodes[2])), seconds=5)
-        assert again.merge_host.global_weights is not None
+        await until(
+            lambda: all(node.mode.merges.count == 1 for node in (again, nodes[0], nodes[2])), seconds=5
+        )
+        assert again.mode.merge_host.global_weights is not None
         assert global_weights_by_node([again, nodes[0], nodes[2]]) == global_weights_by_node([nodes[0]])
-        assert again.merges.last is not None
-        assert again.local in again.merges.last.contributors
-        assert again.merges.last.contributed
+        assert again.mode.merges.last is not None
+        assert again.contact.local in again.mode.merges.last.contributors
+        assert again.mode.merges.last.contributed
 
 
 async def test_restarted_node_reports_its_last_merge_in_full(
@@ -156,16 +164,16 @@ async def test_restarted_node_reports_its_last_merge_in_full(
     """This includes the loss before the merge, which cannot be measured again."""
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
+        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
         before = describe(nodes[1], device="cpu", parameters=0, unit="byte", name="").last_merge
         assert before is not None
         assert before.contributed
         assert before.loss_before is not None
         world.kill(1)
         again = await world.start(1, bootstrap=0)
-        await until(lambda: again.merge_host.global_weights is not None, seconds=1)
+        await until(lambda: again.mode.merge_host.global_weights is not None, seconds=1)
         assert describe(again, device="cpu", parameters=0, unit="byte", name="").last_merge == before
-        assert weights_hash(again.trainer.read()) == weights_hash(nodes[0].trainer.read())
+        assert weights_hash(again.mode.trainer.read()) == weights_hash(nodes[0].mode.trainer.read())
 
 
 @pytest.mark.parametrize(("lost", "rotten"), [(1, True), (1, False), (2, True)])
@@ -175,8 +183,8 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
     """It loses all checkpoints, or only the newest, which is the only one taken after the last merge."""
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.merges.count == 2 for node in nodes), seconds=60)
-        global_weights, disk = nodes[1].merge_host.global_weights, world.machines[1].disk
+        await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
+        global_weights, disk = nodes[1].mode.merge_host.global_weights, world.machines[1].disk
         world.kill(1)
         for path in sorted(disk.files_in(CHECKPOINTS), reverse=True)[:lost]:
             if rotten:
@@ -184,9 +192,9 @@ async def test_node_that_lost_checkpoints_resumes_from_the_last_merge(
             else:
                 await disk.delete(path)
         again = await world.start(1, bootstrap=0)
-        apart = (again.trainer.read() - global_weights).norm()
-        await until(lambda: again.merge_host.global_weights is not None, seconds=1)
-        assert (again.trainer.read() - global_weights).norm() < 0.1 * apart
+        apart = (again.mode.trainer.read() - global_weights).norm()
+        await until(lambda: again.mode.merge_host.global_weights is not None, seconds=1)
+        assert (again.mode.trainer.read() - global_weights).norm() < 0.1 * apart
 
 
 async def test_full_disk_is_reported_until_a_checkpoint_fits(autojump_clock: MockClock) -> None:
@@ -194,7 +202,7 @@ async def test_full_disk_is_reported_until_a_checkpoint_fits(autojump_clock: Moc
         machine = world.machines[0]
         node = await world.start(0)
         machine.disk.capacity_bytes = 0
-        await until(lambda: "free disk space" in node.checkpointer.problem, seconds=30)
+        await until(lambda: "free disk space" in node.mode.checkpointer.problem, seconds=30)
         assert node.current_problem()
         machine.disk.capacity_bytes = 1 << 30
         await until(lambda: node.checkpoints.step > 0 and not node.current_problem(), seconds=60)
@@ -206,12 +214,14 @@ async def test_heads_of_dead_members_do_not_mislead_a_newcomer(
     """While they are few, dead members are still gossiped, along with the head that they had when they died."""
     async with open_small_world(SPEC, machines=4, seed=5) as world:
         nodes = [await world.start(number, bootstrap=0 if number else None) for number in range(3)]
-        await until(lambda: len(nodes[0].members) == 2, seconds=10)
+        await until(lambda: len(nodes[0].contact.members) == 2, seconds=10)
         world.kill(1)
         world.kill(2)
         late = await world.start(3, bootstrap=0)
-        await until(lambda: len(late.swarm.heads()) == 3, seconds=5)
-        await until(lambda: list(late.swarm.heads()) == [nodes[0].local], seconds=SUSPECT_S_MIN + 2.0)
+        await until(lambda: len(late.contact.swarm.heads()) == 3, seconds=5)
+        await until(
+            lambda: list(late.contact.swarm.heads()) == [nodes[0].contact.local], seconds=SUSPECT_S_MIN + 2.0
+        )
 
 
 async def test_late_node_adopts_the_global_weights_and_joins_the_next_merge(
@@ -219,11 +229,11 @@ async def test_late_node_adopts_the_global_weights_and_joins_the_next_merge(
 ) -> None:
     async with open_small_world(SPEC, machines=4, seed=4) as world:
         nodes = [await world.start(number, bootstrap=0 if number else None) for number in range(3)]
-        await until(lambda: all(node.merges.count == 1 for node in nodes), seconds=60)
+        await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=60)
         late = await world.start(3, bootstrap=1)
-        await until(lambda: late.merges.count == 1, seconds=10)
-        assert late.merges.last is not None
-        assert not late.merges.last.contributed
+        await until(lambda: late.mode.merges.count == 1, seconds=10)
+        assert late.mode.merges.last is not None
+        assert not late.mode.merges.last.contributed
         assert global_weights_by_node([late]) == global_weights_by_node(nodes)
         await until(lambda: finished([*nodes, late]), seconds=120)
         assert len(global_weights_by_node([*nodes, late])) == 1
@@ -237,13 +247,13 @@ async def test_newcomer_mixes_one_way_while_it_is_warming_up(autojump_clock: Moc
     )
     async with open_small_world(spec, machines=2, seed=5) as world:
         ahead = await world.start(0)
-        await until(lambda: ahead.trainer.step >= 1000, seconds=90)
+        await until(lambda: ahead.mode.trainer.step >= 1000, seconds=90)
         newcomer = await world.start(1, bootstrap=0)
-        await until(lambda: newcomer.exchanger.mixes > 0, seconds=20)
-        assert newcomer.trainer.step < 0.1 * ahead.trainer.step
-        assert ahead.exchanger.mixes == 0
-        await until(lambda: ahead.exchanger.mixes > 0, seconds=60)
-        assert newcomer.trainer.step >= 0.1 * ahead.trainer.step
+        await until(lambda: newcomer.mode.exchanger.mixes > 0, seconds=20)
+        assert newcomer.mode.trainer.step < 0.1 * ahead.mode.trainer.step
+        assert ahead.mode.exchanger.mixes == 0
+        await until(lambda: ahead.mode.exchanger.mixes > 0, seconds=60)
+        assert newcomer.mode.trainer.step >= 0.1 * ahead.mode.trainer.step
 
 
 async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockClock) -> None:
@@ -255,12 +265,12 @@ async def test_merge_with_a_newcomer_includes_both_members(autojump_clock: MockC
     )
     async with open_small_world(spec, machines=2, seed=6) as world:
         ahead = await world.start(0)
-        await until(lambda: ahead.trainer.step >= 400, seconds=90)
+        await until(lambda: ahead.mode.trainer.step >= 400, seconds=90)
         newcomer = await world.start(1, bootstrap=0)
-        await until(lambda: len(ahead.members.alive(trio.current_time())) == 1, seconds=20)
-        report = await ahead.merges.merge_now(30)
+        await until(lambda: len(ahead.contact.members.alive(trio.current_time())) == 1, seconds=20)
+        report = await ahead.mode.merges.merge_now(30)
         assert len(report.contributors) == 2
-        assert ahead.reputation.refusals.total() == newcomer.reputation.refusals.total() == 0
+        assert ahead.contact.reputation.refusals.total() == newcomer.contact.reputation.refusals.total() == 0
 
 
 async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
@@ -269,12 +279,12 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
     """A restarted node catches up with a new merge before it has fetched the results of its old one."""
     async with open_small_world(SPEC, machines=4, seed=11) as world:
         nodes = await world.start_all()
-        await until(lambda: all(node.merges.count == 1 for node in nodes), seconds=120)
-        results_before = set(nodes[0].merger.head_record.record.results)
+        await until(lambda: all(node.mode.merges.count == 1 for node in nodes), seconds=120)
+        results_before = set(nodes[0].mode.merger.head_record.record.results)
         world.kill(3)
-        await nodes[0].merges.merge_now(120)
+        await nodes[0].mode.merges.merge_now(120)
         late = await world.start(3, bootstrap=0)
-        fetch, slowed = late.merge_host.fetch, []
+        fetch, slowed = late.mode.merge_host.fetch, []
 
         async def slow_fetch(
             ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
@@ -284,10 +294,10 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
                 await trio.sleep(20)
             await fetch(ref, holders, timeout_s, volatile=volatile)
 
-        late.merge_host.fetch = slow_fetch
-        await until(lambda: late.merger.head_height >= 2, seconds=15)
+        late.mode.merge_host.fetch = slow_fetch
+        await until(lambda: late.mode.merger.head_height >= 2, seconds=15)
         assert slowed
         await trio.sleep(60)
-        assert late.merges.last is not None
-        assert late.merges.last.height == late.merger.head_height
+        assert late.mode.merges.last is not None
+        assert late.mode.merges.last.height == late.mode.merger.head_height
         assert global_weights_by_node([late]) == global_weights_by_node([nodes[0]])

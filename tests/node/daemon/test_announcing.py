@@ -29,16 +29,18 @@ async def test_provider_records_and_adverts_follow_the_addresses(autojump_clock)
         ) as founder,
     ):
         await trio.sleep(100)
-        founder.adverts.sample()
-        founder.own_addresses.set_mapped([PUBLIC])
-        founder.own_addresses.set_circuits("public relays", [RSA_CIRCUIT, CIRCUITS[0]])
+        founder.contact.adverts.sample()
+        founder.contact.own_addresses.set_mapped([PUBLIC])
+        founder.contact.own_addresses.set_circuits("public relays", [RSA_CIRCUIT, CIRCUITS[0]])
         await trio.sleep(15)
 
-        (record,) = gate.dht.store.sample(run_key(founder.run_id), now_unix_s=trio.current_time())
-        advert = read_advert(founder.adverts.sample()[0], trio.current_time())
+        (record,) = gate.contact.dht.store.sample(
+            run_key(founder.contact.run_id), now_unix_s=trio.current_time()
+        )
+        advert = read_advert(founder.contact.adverts.sample()[0], trio.current_time())
         assert {PUBLIC, CIRCUITS[0]} <= set(record.addresses)
-        assert {f"{each}/p2p/{founder.local}" for each in (PUBLIC, CIRCUITS[0])} <= set(
+        assert {f"{each}/p2p/{founder.contact.local}" for each in (PUBLIC, CIRCUITS[0])} <= set(
             advert.claim.addresses
         )
-        assert IDENTITIES[1].peer in founder.reachability.relays
+        assert IDENTITIES[1].peer in founder.contact.reachability.relays
         assert RSA_CIRCUIT not in record.addresses, "earlier releases penalize the sender of such a record"

@@ -79,7 +79,7 @@ class Friends:
         machine = self.world.machines[number]
         stored = await load_gate_state(machine.disk)
         machine.corrupt = lambda node: self._lobby(
-            node.transport, number, stored, wait_for, name, bootstrap
+            node.contact.transport, number, stored, wait_for, name, bootstrap
         ).attach(node)
         return await self.world.start(number, bootstrap=bootstrap)
 
@@ -110,13 +110,16 @@ async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
         assert [(node.phase, node.step) for node in nodes] == [("waiting", 0)] * 2
         status = friends.status(1)
         assert status.waiting.wanted == 3
-        assert status.waiting.ready == [f"Bo ({nodes[1].local[-8:]})", f"Ada ({nodes[0].local[-8:]})"]
+        assert status.waiting.ready == [
+            f"Bo ({nodes[1].contact.local[-8:]})",
+            f"Ada ({nodes[0].contact.local[-8:]})",
+        ]
         assert [(peer.name, peer.phase) for peer in status.peers] == [("Ada", "waiting")]
         nodes.append(await friends.start(2, bootstrap=1))
         await until(lambda: all(node.step for node in nodes), seconds=8)
         await until(lambda: finished(nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
-        assert len(nodes[0].merges.last.contributors) == 3
+        assert len(nodes[0].mode.merges.last.contributors) == 3
         await until(lambda: {peer.phase for peer in friends.status(0).peers} == {"finished"}, seconds=10)
 
 
@@ -172,14 +175,14 @@ async def test_member_of_an_older_release_counts_as_ready_without_penalty(autoju
         await until(lambda: nodes[0].step > 0, seconds=6)
         nodes.append(await friends.start(2, bootstrap=1))
         await until(lambda: nodes[2].step > 0, seconds=4)
-        assert [node.refusals() for node in nodes] == [{}] * 3
+        assert [node.contact.refusals() for node in nodes] == [{}] * 3
 
 
 async def test_downloading_peer_is_shown_but_not_counted(autojump_clock):
     async with open_friends() as friends:
         founder = await friends.start(0, wait_for=2)
         async with friends.world.network.open_host(friends.world.machines[1].peer) as transport:
-            await transport.connect(founder.transport.local)
+            await transport.connect(founder.contact.transport.local)
             lobby = await friends.lobby_on(transport, 1, name="Bo", bootstrap=0)
             with lobby.downloading():
                 await trio.sleep(90)
@@ -203,11 +206,11 @@ async def test_a_peer_that_does_not_know_the_run_learns_nothing(autojump_clock):
     async with open_friends() as friends:
         founder = await friends.start(0, wait_for=2, name="Ada")
         async with friends.world.network.open_host(friends.world.machines[1].peer) as transport:
-            await transport.connect(founder.transport.local)
+            await transport.connect(founder.contact.transport.local)
             with pytest.raises(CallRefused):
                 await call(
                     transport,
-                    founder.local,
+                    founder.contact.local,
                     PRESENCE_PROTOCOL,
                     WantPresence(proof=bytes(32)),
                     Presence,

@@ -13,6 +13,7 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, key_of_run
+from gossamer.node.contact import Contact
 from gossamer.node.daemon import public_run
 from gossamer.node.daemon.public_run import PublicRun
 from gossamer.node.home.disk import LocalDisk
@@ -38,17 +39,19 @@ async def public_node(folder: Path, bootstrap: str, seed: int) -> AsyncIterator[
         open_service_nursery() as tasks,
     ):
         rendezvous = Rendezvous(
-            transport=transport,
-            disk=LocalDisk(folder / str(seed)),
-            signer=identity,
-            rng=random.Random(seed),
-            options=ContactOptions(agent="test", limits=Limits(), advertise="open to all"),
-            spec=parse_run_spec(f'name = "same"\nseed = {seed}'),
-            wall_time_s=lambda: 1e9,
+            Contact(
+                transport=transport,
+                disk=LocalDisk(folder / str(seed)),
+                signer=identity,
+                rng=random.Random(seed),
+                options=ContactOptions(agent="test", limits=Limits(), advertise="open to all"),
+                spec=parse_run_spec(f'name = "same"\nseed = {seed}'),
+                wall_time_s=lambda: 1e9,
+            )
         )
         tasks.start_soon(rendezvous.run)
         keeper = PublicRun(
-            rendezvous, transport=transport, public_bootstrap=[bootstrap], rng=random.Random(seed)
+            rendezvous.contact, transport=transport, public_bootstrap=[bootstrap], rng=random.Random(seed)
         )
         tasks.start_soon(keeper.run)
         yield rendezvous
@@ -75,14 +78,17 @@ async def test_run_is_republished_after_a_move_and_name_clashes_are_logged(
     monkeypatch.setattr(public_run, "POLL_S", 0.05)
     monkeypatch.setattr(public_run, "REPUBLISH_S_MIN", 0.1)
     async with open_nodes(2) as nodes, public_node(tmp_path, nodes[0].address, 1) as first:
-        await until_published(nodes[1], key_of_run(first.run_id))
+        await until_published(nodes[1], key_of_run(first.contact.run_id))
         await until_published(nodes[1], PUBLIC_RUNS)
-        assert set(nodes[1].held[PUBLIC_RUNS]) == {first.local}
-        first.transport.announce([MOVED])
-        await until_published(nodes[1], key_of_run(first.run_id), MOVED)
+        assert set(nodes[1].held[PUBLIC_RUNS]) == {first.contact.local}
+        first.contact.transport.announce([MOVED])
+        await until_published(nodes[1], key_of_run(first.contact.run_id), MOVED)
         async with public_node(tmp_path, nodes[0].address, 2) as second:
             warning = await until_logged(log_entries, "same name")
-            assert {warning["this"], warning["other"]} == {first.run_id.hex(), second.run_id.hex()}
+            assert {warning["this"], warning["other"]} == {
+                first.contact.run_id.hex(),
+                second.contact.run_id.hex(),
+            }
 
 
 async def test_unreachable_dht_is_logged_and_the_node_keeps_running(
@@ -91,7 +97,7 @@ async def test_unreachable_dht_is_logged_and_the_node_keeps_running(
     unreachable = f"/ip4/127.0.0.1/tcp/9/p2p/{Identity.generate().peer}"
     async with public_node(tmp_path, unreachable, 3) as node:
         await until_logged(log_entries, "no node of the public DHT")
-        assert node.problems() == []
+        assert node.contact.problems() == []
 
 
 async def test_lan_addresses_are_not_published(tmp_path: Path, log_entries: LogEntries) -> None:
@@ -111,6 +117,6 @@ async def test_records_are_republished_and_identify_never_names_their_addresses(
     monkeypatch.setattr(public_run, "REPUBLISH_S_MAX", 0.05)
     async with open_nodes(1) as (node,), public_node(tmp_path, node.address, 5) as member:
         for _ in range(3):
-            await until_published(node, key_of_run(member.run_id))
+            await until_published(node, key_of_run(member.contact.run_id))
             node.held.clear()
     assert set(node.identified) == {()}

@@ -25,12 +25,14 @@ from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import World, open_world
+from gossamer.node.contact import Contact
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
+from gossamer.node.node import Node
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.node.status import NodeStatus
-from gossamer.node.weights.gossip_node import GossipNode
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
@@ -87,8 +89,7 @@ async def world(machines: int, spec: RunSpec = LONG, *, of_text: bool = False) -
         yield world
 
 
-def status_getter(node: object) -> GetStatus:
-    assert isinstance(node, GossipNode)
+def status_getter(node: Node) -> GetStatus:
     return partial(status_of, node)
 
 
@@ -106,13 +107,13 @@ async def the_rate_is_too_high() -> AsyncIterator[GetStatus]:
 async def the_loss_is_nan() -> AsyncIterator[GetStatus]:
     """Simulates an overflow caused by the GPU or the data."""
 
-    def overflow(node: GossipNode) -> None:
-        take = node.trainer.run_slice
+    def overflow(node: WeightsNode) -> None:
+        take = node.mode.trainer.run_slice
 
         def run_slice(steps: int) -> SliceReport:
             return SliceReport(steps, take(steps).tokens, math.nan)
 
-        node.trainer.run_slice = run_slice  # type: ignore[method-assign]
+        node.mode.trainer.run_slice = run_slice  # type: ignore[method-assign]
 
     async with world(1) as alone:
         alone.machines[0].corrupt = overflow
@@ -134,13 +135,17 @@ async def joining(peer: str, address: str) -> AsyncIterator[GetStatus]:
     identity = Identity.generate()
     async with open_libp2p(identity, listen=[]) as transport, open_service_nursery() as nursery:
         node = Rendezvous(
-            transport=transport,
-            disk=MemoryDisk(),
-            signer=identity,
-            rng=random.Random(0),
-            options=ContactOptions(agent="test", bootstrap=[f"{address}/p2p/{peer}"], limits=DEFAULT_LIMITS),
-            spec=LONG,
-            wall_time_s=trio.current_time,
+            Contact(
+                transport=transport,
+                disk=MemoryDisk(),
+                signer=identity,
+                rng=random.Random(0),
+                options=ContactOptions(
+                    agent="test", bootstrap=[f"{address}/p2p/{peer}"], limits=DEFAULT_LIMITS
+                ),
+                spec=LONG,
+                wall_time_s=trio.current_time,
+            )
         )
         nursery.start_soon(node.run)
         yield RendezvousHandlers(node, "node", node.stop).snapshot
@@ -196,20 +201,22 @@ async def no_member_can_be_reached() -> AsyncIterator[GetStatus]:
 async def its_home_was_copied() -> AsyncIterator[GetStatus]:
     """Both copies run, and only a third node is connected to the copy."""
 
-    async def run_copy(original: GossipNode, third: GossipNode) -> None:
-        copy = RegisterTable(signer=original.signer, run=third.run_id, incarnation=1, limits=DEFAULT_LIMITS)
+    async def run_copy(original: WeightsNode, third: WeightsNode) -> None:
+        copy = RegisterTable(
+            signer=original.contact.signer, run=third.contact.run_id, incarnation=1, limits=DEFAULT_LIMITS
+        )
         while True:
             # Each process has its own clock.
             copy.publish("heartbeat", original._heartbeat(), 1_000 + trio.current_time())
-            for mine, theirs in ((copy, third.registers), (third.registers, copy)):
+            for mine, theirs in ((copy, third.contact.registers), (third.contact.registers, copy)):
                 for packed in mine.compare(theirs.versions()).missing:
                     theirs.offer(packed, trio.current_time())
             await trio.sleep(2)
 
     async with world(2) as swarm, trio.open_nursery() as nursery:
         original, third = await swarm.start(0), await swarm.start(1, bootstrap=0)
-        assert isinstance(original, GossipNode)
-        assert isinstance(third, GossipNode)
+        assert isinstance(original.mode, WeightsMode)
+        assert isinstance(third.mode, WeightsMode)
         nursery.start_soon(run_copy, original, third)
         yield status_getter(original)
         nursery.cancel_scope.cancel()

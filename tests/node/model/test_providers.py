@@ -21,12 +21,12 @@ async def test_connections_stay_open_during_a_long_fetch(autojump_clock: object)
         async with world.network.open_host(Identity.generate().peer) as transport:
             holders = BaseProviders(
                 transport=transport,
-                seeds=[PeerInfo(nodes[0].local, (address_of(nodes[0].local),))],
+                seeds=[PeerInfo(nodes[0].contact.local, (address_of(nodes[0].contact.local),))],
                 run=run_id(SPEC),
                 agent="test",
                 limits=world.network.limits,
             )
             await holders.refresh()
-            assert transport.peers() == {node.local for node in nodes}
+            assert transport.peers() == {node.contact.local for node in nodes}
             await trio.sleep(2 * HELLO_WAIT_S)
-            assert transport.peers() == {node.local for node in nodes}
+            assert transport.peers() == {node.contact.local for node in nodes}

@@ -1,4 +1,4 @@
-"""The one-byte node. It probes random directions on its own data and applies the probes of all members.
+"""One-byte mode: a node probes random directions on its own data and applies the probes of all members.
 
 A probe is evaluated and applied locally (``node.one_byte.applied_probes``), sealed into a signed and durable batch
 (``gossip.probes.author``), broadcast (``gossip.probes.broadcast``), and then counted (``gossip.probes.logs``) and
@@ -7,26 +7,40 @@ applied on every node. There is no consensus: nodes that hold the same batches h
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+from functools import partial
+
 import structlog
 import trio
+from msgspec.structs import replace
 
-from gossamer.gossip.blobs.server import BlobServer
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
 from gossamer.gossip.probes.broadcast import LogBroadcast
 from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, weights_ref
-from gossamer.node.node import HEARTBEAT_LOSS_MAX, STOP_TIMEOUT_S, Node, Weights, WeightsKind
+from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import ProbeSnapshots
-from gossamer.node.persistent_state import NodeState
-from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.status import (
+    LogStatus,
+    LogVerification,
+    MergePreview,
+    MergeReport,
+    NodeStatus,
+    PeerStatus,
+    ProbeStatus,
+)
 from gossamer.p2p.transport import PeerId
-from gossamer.training.one_byte.learner import ProbeLearner
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.one_byte.learner import OneByteLearner, ProbeLearner
 from gossamer.training.spec.sections import OneByteSpec
 
+ONE_BYTE_PACE = 5.0
+"""Slowdown factor for heartbeats and anti-entropy. In this mode, no member waits for a heartbeat."""
 WAIT_WARNING_S = 30.0
 """Warn after the log has had no capacity for this long. Short waits are normal if shares are limited."""
 POLL_S = 1.0
@@ -47,42 +61,34 @@ FINISH_S = 120.0
 log = structlog.get_logger()
 
 
-class OneByteNode(Node):
-    """One peer of one run in one-byte mode."""
+class OneByteMode:
+    """Implements ``node.mode.Mode``."""
 
-    pace = 5.0
-
-    def __init__(
-        self,
-        runtime: Runtime,
-        options: NodeOptions,
-        *,
-        spec: RunSpec,
-        state: NodeState,
-        learner: ProbeLearner,
-        blobs: BlobServer | None = None,
-    ) -> None:
-        super().__init__(runtime, options, spec=spec, state=state, blobs=blobs)
+    def __init__(self, node: Node[Mode], *, learner: ProbeLearner) -> None:
+        self._node = node
+        self._contact = node.contact
+        self._problem = ""
+        runtime, spec = node.runtime, node.spec
         assert isinstance(spec.one_byte, OneByteSpec)
         self.learner = learner
         self._one_byte: OneByteSpec = spec.one_byte
         self._rules = rules_of(spec.one_byte)
         self.keeper = ProbeKeeper(
             runtime,
-            run=self.run_id,
+            run=self._contact.run_id,
             rules=self._rules,
             learner=learner,
-            checkpoints=self.checkpoints,
+            checkpoints=self._node.checkpoints,
             changed=self._state_known,
         )
         self.logs = self.keeper.logs
         self.applied = self.keeper.applied
-        self.broadcast = LogBroadcast(self.swarm, self.logs, changed=self._on_new_batches)
+        self.broadcast = LogBroadcast(self._contact.swarm, self.logs, changed=self._on_new_batches)
         self.snapshots = ProbeSnapshots(
-            self.swarm,
-            self.registers,
-            store=self.store,
-            fetcher=self.fetcher,
+            self._contact.swarm,
+            self._contact.registers,
+            store=self._node.store,
+            fetcher=self._node.fetcher,
             keeper=self.keeper,
             probe_holders=self._probe_holders,
             spec=spec.one_byte,
@@ -101,18 +107,97 @@ class OneByteNode(Node):
         self._contradicted: dict[PeerId, Heartbeat] = {}
         """The last heartbeat of each member that reported a different state for one of this node's vectors."""
 
-    # --- status ---------------------------------------------------------------------------------------------------
+    # --- commands and status --------------------------------------------------------------------------------------
 
-    @property
-    def step(self) -> int:
-        return self.learner.step
+    async def merge_now(self, timeout_s: float) -> MergeReport:
+        raise _nothing_to_merge()
 
-    @property
-    def tokens(self) -> int:
-        return self.learner.tokens
+    async def preview_merge(self, bytes_max: int) -> MergePreview:
+        raise _nothing_to_merge()
 
-    def log_counters(self) -> dict[str, int]:
-        return {"records": self.applied.probes}
+    def describe_logs(self) -> list[LogStatus]:
+        self._check_loaded()
+        statuses = []
+        for head in self.logs.heads():
+            author, incarnation, probes, waiting = self.logs.describe(head.log)
+            last = self.logs.last(head.log)
+            statuses.append(
+                LogStatus(
+                    log=head.log.hex(),
+                    author=author,
+                    incarnation=incarnation,
+                    batches=head.number,
+                    records=probes,
+                    waiting=waiting,
+                    clock=0 if last is None else last.clock,
+                    last=head.name.hex(),
+                    forked=head.forked,
+                )
+            )
+        return sorted(statuses, key=lambda status: -status.records)
+
+    async def verify_logs(self) -> LogVerification:
+        self._check_loaded()
+        return await self.keeper.verify()
+
+    def _check_loaded(self) -> None:
+        if not self.is_loaded:
+            raise GossamerError(
+                "the node is still loading its probe logs",
+                why="a long run has many probes, and each is verified at startup",
+                fix="try again in a minute",
+            )
+
+    def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
+        if isinstance(
+            self.learner, OneByteLearner
+        ):  # It trains without gradients, so requires_grad is not set.
+            trained = sum(span.stop - span.start for span in self.learner.state.grid.spans)
+            common = replace(common, parameters_trained=trained if trained < common.parameters else None)
+        vector = self.logs.digest()
+        return replace(
+            common,
+            records=self._probe_status(vector) if self.is_loaded else None,
+            peers=list(map(partial(self._peer_status, vector), members, common.peers)),
+        )
+
+    def _probe_status(self, vector: bytes) -> ProbeStatus:
+        heads, state = self.logs.heads(), self.keeper.state_hash
+        beats = [beat for _, beat, _ in self._contact.members.latest_heartbeats(trio.current_time())]
+        return ProbeStatus(
+            applied=self.applied.probes,
+            waiting=self.logs.waiting,
+            unsent=self.author.unsealed,
+            duplicates=self.broadcast.duplicates,
+            logs=len(heads),
+            forked=sum(head.forked for head in heads),
+            log=self.author.log.hex(),
+            vector=vector.hex(),
+            state=None if state is None else state.hex(),
+            agree=sum(beat.vector == vector and beat.state == state for beat in beats),
+            ceiling=self.keeper.ceiling,
+        )
+
+    def _peer_status(self, vector: bytes, member: Member, common: PeerStatus) -> PeerStatus:
+        beat, state = member.heartbeat, self.keeper.state_hash
+        is_comparable = beat.vector == vector and bool(beat.state) and state is not None
+        return replace(
+            common,
+            phase="finished" if member.state == "alive" and beat.step >= beat.steps_total else common.phase,
+            records=self.applied.probes_of(member.peer),
+            behind=self.logs.probes - beat.records,
+            influence=self.applied.influence_of(member.peer),
+            agrees=beat.state == state if is_comparable else None,
+        )
+
+    def provenance(self, which: WeightsKind) -> Provenance:
+        return Provenance(self.learner.tokens)
+
+    async def initial_loss(self) -> float | None:
+        return None
+
+    async def record_loss(self, weights: Weights, loss: float) -> None:
+        pass
 
     async def weights(self, which: WeightsKind) -> Weights:
         """Return the weights with all counted probes applied, and their state hash. ``which`` is ignored."""
@@ -120,45 +205,48 @@ class OneByteNode(Node):
             weights = await self.keeper.on_training_worker(self.keeper.weights)
             if weights is not None:
                 return weights
-            await self._progress.wait()
+            await self._node.changed.wait()
 
     async def wait_finished(self) -> None:
         """Wait until this node and all live members have taken their steps and report the same version vector."""
         while not self._finished():
-            await self._progress.wait()
+            await self._node.changed.wait()
 
     def _finished(self) -> bool:
-        if self.phase != "finished" or self.keeper.state_hash is None:
+        if self._node.phase != "finished" or self.keeper.state_hash is None:
             return False
         now_s = trio.current_time()
         if now_s - self._last_change_s > max(FINISH_S, 3 * self._one_byte.batch_s_max):
             return True
-        beats = [beat for _, beat, _ in self.members.latest_heartbeats(now_s)]
+        beats = [beat for _, beat, _ in self._contact.members.latest_heartbeats(now_s)]
         return all(beat.step >= beat.steps_total and beat.vector == self.logs.digest() for beat in beats)
 
     @property
     def diverged(self) -> PeerId | None:
         """A member with the same probes but a different state. None if there is none, or any member confirms ours."""
-        beats = self.members.latest_heartbeats(trio.current_time())
+        beats = self._contact.members.latest_heartbeats(trio.current_time())
         if any(beat.state and beat.state == self.keeper.state_at(beat.vector) for _, beat, _ in beats):
             return None
         return next((peer for peer, beat, _ in beats if self._contradicted.get(peer) is beat), None)
 
     def problems(self) -> list[str]:
-        own = [
+        return [
             self._divergence_problem(),
-            *super().problems(),
-            self.losses.problem(finished=self.phase == "finished"),
-            self._stall_problem(),
+            *self._contact.problems(),
+            self._node.losses.problem(finished=self._node.phase == "finished"),
+            self._node.stall_problem(),
             self._capacity_problem(),
             self.keeper.problem,
             self.snapshots.problem,
             self._problem,
         ]
-        return [problem for problem in own if problem]
 
     def _capacity_problem(self) -> str:
-        if self._held or self.phase != "waiting" or trio.current_time() - self._stepped_s < WAIT_WARNING_S:
+        if (
+            self._node.is_held
+            or self._node.phase != "waiting"
+            or trio.current_time() - self._node.stepped_s < WAIT_WARNING_S
+        ):
             return ""
         return (
             f"this node is waiting for probes from other members: it has made as many as log_share_percent"
@@ -174,84 +262,70 @@ class OneByteNode(Node):
             "Run on both: gossamer log verify"
         )
 
-    def _heartbeat(self) -> Heartbeat:
-        return Heartbeat(
-            addresses=list(self.runtime.transport.local.addresses)[: self.limits.addresses_per_peer_max],
-            agent=self._agent,
-            step=self.learner.step,
-            steps_total=self.spec.train.steps,
-            steps_per_s=self.steps_per_s,
-            tokens=self.learner.tokens,
-            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
-            head=bytes(32),
-            head_height=0,
-            head_participants=0,
-            leaving=self._leaving,
-            records=self.logs.probes,
-            vector=self.logs.digest(),
-            state=self.keeper.state_hash or b"",
-        )
+    def heartbeat(self, common: Heartbeat) -> Heartbeat:
+        state = self.keeper.state_hash or b""
+        return replace(common, records=self.logs.probes, vector=self.logs.digest(), state=state)
 
-    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if beat.vector:
             self.broadcast.heard_digest(author, beat.vector)
         ours = self.keeper.state_at(beat.vector)
         if beat.state and ours is not None and beat.state != ours:
-            members = self.members.peers()
+            members = self._contact.members.peers()
             self._contradicted = {peer: last for peer, last in self._contradicted.items() if peer in members}
             self._contradicted[author] = beat
-            self.reputation.penalize(author, "other-state", "a different state for the same probes")
+            self._contact.reputation.penalize(author, "other-state", "a different state for the same probes")
             if self.diverged is not None:
                 log.error("weights differ for the same probes", peer=author, vector=beat.vector.hex())
         else:
             self._contradicted.pop(author, None)
-        if (alive := self.swarm.alive()) != self._last_alive:
+        if (alive := self._contact.swarm.alive()) != self._last_alive:
             self._last_alive, self._last_change_s = alive, trio.current_time()
-        self._progress.notify()
+        self._node.changed.notify()
 
     def _probe_holders(self) -> list[PeerId]:
-        heartbeats = self.members.latest_heartbeats(trio.current_time())
+        heartbeats = self._contact.members.latest_heartbeats(trio.current_time())
         holding = [peer for peer, beat, _ in heartbeats if beat.records]
-        return [*holding, self.local] if self.logs.probes else holding
+        return [*holding, self._contact.local] if self.logs.probes else holding
 
     def _on_new_batches(self) -> None:
         self._last_change_s = trio.current_time()
-        self._progress.notify()
+        self._node.changed.notify()
 
     # --- starting and stopping ------------------------------------------------------------------------------------
 
-    async def _restore(self) -> None:
-        for ref in (files_ref(self.spec), weights_ref(self.spec)):
+    async def restore(self) -> None:
+        for ref in (files_ref(self._node.spec), weights_ref(self._node.spec)):
             if ref is not None:
-                self.store.pin(ref, "base")  # Newcomers fetch it.
-        certified = await self.keeper.load(self.store)
+                self._node.store.pin(ref, "base")  # Newcomers fetch it.
+        certified = await self.keeper.load(self._node.store)
         if certified is not None:
             await self.snapshots.resume(certified)
         self.author = ProbeAuthor(
-            run=self.run_id,
-            signer=self.runtime.signer,
+            run=self._contact.run_id,
+            signer=self._node.runtime.signer,
             logs=self.logs,
             archive=self.keeper.archive,
             rules=self._rules,
-            rng=self.runtime.rng,
+            rng=self._node.runtime.rng,
         )
         self.is_loaded = True
 
-    def _start_tasks(self, nursery: trio.Nursery) -> None:
+    def start(self, nursery: trio.Nursery) -> None:
         nursery.start_soon(self._take_part, nursery)
 
     async def _take_part(self, nursery: trio.Nursery) -> None:
         """Catch up with the swarm, then start training. A newcomer waits longer than a returning node."""
         joining = not self.logs.probes
         until_s = trio.current_time() + (JOIN_S if joining else RETURN_S)
-        if joining and len(self.book):
-            self.phase = "joining"
+        if joining and len(self._contact.book):
+            self._node.phase = "joining"
             with trio.move_on_at(until_s):
                 await self._find_snapshot()
         nursery.start_soon(self.broadcast.run)
         nursery.start_soon(self._apply_loop)
         nursery.start_soon(self.snapshots.run)
-        if len(self.book):
+        if len(self._contact.book):
             with trio.move_on_at(until_s):
                 await self._catch_up(joining)
             if not joining:
@@ -264,7 +338,7 @@ class OneByteNode(Node):
         while self.snapshots.certified is None and polls < JOIN_POLLS:
             await trio.sleep(JOIN_POLL_S)
             await self.snapshots.poll()
-            heard = self._is_first() or bool(self.members.peers())
+            heard = self._is_first() or bool(self._contact.members.peers())
             polls += heard and not self.snapshots.offered
 
     async def _catch_up(self, joining: bool) -> None:
@@ -282,19 +356,22 @@ class OneByteNode(Node):
         """Wait for a snapshot if members have pruned batches missing here, to avoid training on old weights."""
         with trio.move_on_after(RETURN_S):
             while self._one_byte.snapshot_records and self.broadcast.sync.behind:
-                self.phase = "joining"
+                self._node.phase = "joining"
                 await trio.sleep(JOIN_POLL_S)
         await self.keeper.apply_changes()
 
     def _is_first(self) -> bool:
         """Return whether a neighbor has shared its members and none may be up: a rendezvous, with no probes to sync."""
-        return self.anti_entropy.syncs > 0 and not self.swarm.heads()
+        return self._contact.anti_entropy.syncs > 0 and not self._contact.swarm.heads()
 
     async def wait_settled(self) -> None:
         """Return at once. The node can stop at any time, because it seals and stores its pending probes."""
 
-    async def _persist(self) -> None:
-        self._progress.notify()  # Wake the training task if it is waiting for log capacity.
+    async def withdraw(self) -> None:
+        """Return at once. No other member depends on work in progress here."""
+
+    async def persist(self) -> None:
+        self._node.changed.notify()  # Wake the training task if it is waiting for log capacity.
         with trio.move_on_after(STOP_TIMEOUT_S):
             await self._idle.wait()
             await self.keeper.apply_changes()
@@ -306,8 +383,8 @@ class OneByteNode(Node):
         """Probe until all steps are taken, pausing whenever this node's share of the probes is used up."""
         author, probes = self.author, self._one_byte.probes
         self._idle = trio.Event()
-        await self._wait_for_release()
-        while self.learner.step < self.spec.train.steps and not self._stopping.is_set():
+        await self._node.wait_for_release()
+        while self.learner.step < self._node.spec.train.steps and not self._node.is_stopping:
             if author.has_conflict:
                 await self._start_new_log("it was continued elsewhere")
             elif author.stranded:
@@ -315,20 +392,20 @@ class OneByteNode(Node):
             if author.capacity < probes and author.unsealed:
                 await self._seal()
             if author.capacity < probes:
-                self.phase = "waiting"
-                await self._progress.wait()
+                self._node.phase = "waiting"
+                await self._node.changed.wait()
                 continue
-            self.phase = "training"
+            self._node.phase = "training"
             await self._take_step()
             aged_s = trio.current_time() - self._began_batch_s
             if author.capacity < probes or aged_s >= self._one_byte.batch_s_max:
                 await self._seal()
         if author.unsealed:
             await self._seal()
-        if not self._stopping.is_set():
-            self.phase = "finished"
+        if not self._node.is_stopping:
+            self._node.phase = "finished"
         self._idle.set()
-        self._progress.notify()
+        self._node.changed.notify()
 
     async def _start_new_log(self, why: str) -> None:
         """Start a new log, because another process wrote to this one or new batches in it would never count."""
@@ -342,12 +419,12 @@ class OneByteNode(Node):
         if not author.unsealed:
             self._began_batch_s = began_s
         tokens = self.learner.tokens
-        cost_s = self._one_byte.probes * self.runtime.costs.step_s
+        cost_s = self._one_byte.probes * self._node.runtime.costs.step_s
         clock = author.clock
         probed = await self.keeper.take_step(author.log, author.next, clock, cost_s=cost_s)
         author.add(probed.probes, clock)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._record_steps(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
+        self._node.record_steps(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
 
     async def _seal(self) -> None:
         """Sign, store and push the pending probes. Afterwards the weights include only probes that count."""
@@ -359,7 +436,8 @@ class OneByteNode(Node):
                 packed = await self.author.seal()
                 break
             except OSError as error:
-                self._report_problem(f"probes cannot be saved: {error.strerror}; {runtime_fix_for(error)}")
+                self._problem = f"probes cannot be saved: {error.strerror}; {runtime_fix_for(error)}"
+                log.warning("problem", text=self._problem)
                 await trio.sleep(RETRY_S)
         self._problem = ""
         self.broadcast.publish(packed)
@@ -373,12 +451,23 @@ class OneByteNode(Node):
             await self.keeper.apply_changes()
             await self.keeper.hash_and_save()
             with trio.move_on_after(POLL_S):
-                await self._progress.wait()
+                await self._node.changed.wait()
 
     def _state_known(self) -> None:
-        if self.phase == "finished":
-            self._publish_heartbeat()
-        self._progress.notify()
+        if self._node.phase == "finished":
+            self._node.publish_heartbeat()
+        self._node.changed.notify()
+
+
+OneByteNode = Node[OneByteMode]
+
+
+def _nothing_to_merge() -> GossamerError:
+    return GossamerError(
+        "there is nothing to merge in one-byte mode",
+        why="nodes that have the same probes always have the same weights",
+        fix="see which members are in sync: gossamer status",
+    )
 
 
 def rules_of(spec: OneByteSpec) -> LogRules:

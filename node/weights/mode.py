@@ -1,4 +1,4 @@
-"""The gossip-mode node. It trains its own replica, can mix with a few peers, and merges with all on schedule.
+"""Weights mode (gossip mode): a node trains its replica, can mix with a few peers, and merges with all on schedule.
 
 This module connects the parts. To follow a blob, read ``node.weights.exchange``, ``gossip.blobs.fetcher`` and
 ``gossip.blobs.store``. To follow a merge, read ``gossip.merge.merger``, ``node.weights.merge_host`` and
@@ -7,25 +7,35 @@ This module connects the parts. To follow a blob, read ``node.weights.exchange``
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
 
 import structlog
 import trio
 from msgspec import UNSET
+from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.node.loss_monitor import merged_problem
+from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
-from gossamer.node.node import HEARTBEAT_LOSS_MAX, STOP_TIMEOUT_S, Node, Weights, WeightsKind
+from gossamer.node.model.unmerged import far_behind
+from gossamer.node.node import STOP_TIMEOUT_S, Node, rate_limiter_for
 from gossamer.node.persistent_state import NodeState, NodeStateStore
-from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.status import MergePreview
+from gossamer.node.status import (
+    LogStatus,
+    LogVerification,
+    MergePreview,
+    MergeReport,
+    NodeStatus,
+    PeerStatus,
+)
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.live import LiveWeights
@@ -66,28 +76,26 @@ IDLE_WAIT_S = 2.0
 """A node that has taken all its steps keeps training if other members need longer than this."""
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
+INITIAL_WEIGHTS_MAX = 1 << 24
+"""The most parameters (64 MiB) of which a copy is kept to measure the initial loss at the end."""
 
 
-class GossipNode(Node):
-    """One peer of one run in gossip mode."""
+class WeightsMode:
+    """Implements ``node.mode.Mode``. ``eligible`` restricts the members that this node may mix with."""
 
     def __init__(
-        self,
-        runtime: Runtime,
-        options: NodeOptions,
-        *,
-        spec: RunSpec,
-        state: NodeState,
-        trainer: Learner,
-        eligible: Callable[[PeerId], bool] | None = None,
-        blobs: BlobServer | None = None,
+        self, node: Node[Mode], *, trainer: Learner, state: NodeState, eligible: Callable[[PeerId], bool]
     ) -> None:
-        """``eligible`` restricts the members that this node may mix with. None allows all."""
-        super().__init__(runtime, options, spec=spec, state=state, blobs=blobs)
+        self._node = node
+        self._contact = node.contact
+        self._eligible = eligible
+        self._problem = ""
+        self._initial_weights: Tensor | None = None
+        runtime, spec = node.runtime, node.spec
         self.trainer = trainer
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
-        self.live = LiveWeights(trainer, runtime.compute, runtime.costs, options.measures)
-        self._eligible = eligible or (lambda peer: True)
+        self.live = LiveWeights(trainer, runtime.compute, runtime.costs, node.options.measures)
+        self._download_limiter = rate_limiter_for(node.options.download_bytes_per_s_max)
         self._exchanges_in, self._exchanges_out = trio.open_memory_channel[Exchange](1)
         schedule = Schedule.of(spec)
         self.schedule = NodeSchedule(
@@ -98,52 +106,50 @@ class GossipNode(Node):
             exchanging=schedule.exchanges,
         )
         self.progress = SwarmProgress(
-            self.swarm,
-            trainer,
-            self.schedule,
-            steps_per_s=lambda: self.steps_per_s,
-            others_known=lambda: len(self.book) > 0 and not self.merger.others_have_left,
-        )
-        self.checkpointer = Checkpointer(
-            self.checkpoints,
-            live=self.live,
-            based_on=lambda: self.merge_host.based_on,
-            on_saved=lambda head: self.merges.remember(head),
-            free_space=self.store.evict,
+            self._contact.swarm, trainer, self.schedule, steps_per_s=lambda: node.steps_per_s
         )
         self.snapshots = SnapshotServer(
-            self.swarm,
+            self._contact.swarm,
             self.live,
-            store=self.store,
+            store=self._node.store,
             peers_max=schedule.peers_max,
             wire=spec.exchange.wire,
         )
         self._puller = SnapshotPuller(
-            self.swarm,
+            self._contact.swarm,
             self.live,
-            fetcher=self.fetcher,
+            fetcher=self._node.fetcher,
             codec=WEIGHT_CODECS[spec.exchange.wire],
             pacer=self._download_limiter,
         )
         self.exchanger = self._build_exchanger(spec)
         self._build_merges(spec, state)
+        self.checkpointer = Checkpointer(
+            node.checkpoints,
+            live=self.live,
+            based_on=lambda: self.merge_host.based_on,
+            on_saved=self.merges.remember,
+            free_space=node.store.evict,
+        )
 
     def _build_merges(self, spec: RunSpec, state: NodeState) -> None:
-        values = MergeValues(self.live, MergeFormat.of(spec), store=self.store, ledger=self.reputation)
+        values = MergeValues(
+            self.live, MergeFormat.of(spec), store=self._node.store, ledger=self._contact.reputation
+        )
         self.merge_host = NodeMergeHost(
-            self.swarm,
+            self._contact.swarm,
             self.live,
-            store=self.store,
-            fetcher=self.fetcher,
+            store=self._node.store,
+            fetcher=self._node.fetcher,
             values=values,
-            cancel_mixes=lambda: self.exchanger.cancel_mixes(),
+            cancel_mixes=self.exchanger.cancel_mixes,
             is_far_ahead=self._is_far_ahead,
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
         self.merger = Merger(
-            self.swarm,
+            self._contact.swarm,
             host=self.merge_host,
-            disk=self.runtime.disk,
+            disk=self._node.runtime.disk,
             rules=MergeRules(
                 values.shape,
                 spec.merge.replicas,
@@ -159,32 +165,33 @@ class GossipNode(Node):
             schedule=self.schedule,
             merger=self.merger,
             host=self.merge_host,
-            memory=NodeStateStore(self.runtime.disk, state, self.registers),
+            memory=NodeStateStore(self._node.runtime.disk, state, self._contact.registers),
             swarm=self.progress,
-            progress=self._progress,
+            progress=self._node.changed,
+            others_known=lambda: len(self._contact.book) > 0 and not self.merger.others_have_left,
             settled=self._merge_settled,
         )
 
     def _build_exchanger(self, spec: RunSpec) -> Exchanger | PairExchanger:
         partners = Partners(
             spec.exchange.partners,
-            rng=self.swarm.rng,
-            members=self.members.peers,
+            rng=self._contact.swarm.rng,
+            members=self._contact.members.peers,
             may_mix_with=self._may_mix_with,
         )
         if isinstance(spec.outer, PairsSpec):
             return PairExchanger(
-                self.swarm,
+                self._contact.swarm,
                 self.live,
                 spec=spec,
-                store=self.store,
-                fetcher=self.fetcher,
+                store=self._node.store,
+                fetcher=self._node.fetcher,
                 partners=partners,
                 is_far_ahead=self._is_far_ahead,
                 pacer=self._download_limiter,
             )
         return Exchanger(
-            self.swarm,
+            self._contact.swarm,
             self.live,
             spec=spec,
             puller=self._puller,
@@ -192,23 +199,21 @@ class GossipNode(Node):
             is_far_ahead=self._is_far_ahead,
         )
 
+    # --- commands and status ----------------------------------------------------------------------------------
+
+    async def merge_now(self, timeout_s: float) -> MergeReport:
+        return await self.merges.merge_now(timeout_s)
+
     async def preview_merge(self, bytes_max: int) -> MergePreview:
-        """Evaluate what a merge would yield now, without adopting it. Raises GossamerError if there is no peer."""
-        return await preview_merge(self.swarm, self.live, self._puller, bytes_max=bytes_max)
+        return await preview_merge(self._contact.swarm, self.live, self._puller, bytes_max=bytes_max)
 
-    @property
-    def step(self) -> int:
-        return self.trainer.step
+    def describe_logs(self) -> list[LogStatus]:
+        raise _no_probe_logs()
 
-    @property
-    def tokens(self) -> int:
-        return self.trainer.tokens
-
-    def log_counters(self) -> dict[str, int]:
-        return {"mixes": self.exchanger.mixes}
+    async def verify_logs(self) -> LogVerification:
+        raise _no_probe_logs()
 
     async def weights(self, which: WeightsKind) -> Weights:
-        """Return the live or the global weights. Raises GossamerError if there are no global weights yet."""
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
         elif (
@@ -225,31 +230,84 @@ class GossipNode(Node):
             self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
         )
 
+    def provenance(self, which: WeightsKind) -> Provenance:
+        merges = self.merges
+        if which == "live":
+            return Provenance(merges.tokens, merges.loss_at_start)
+        behind = far_behind(
+            self._node.spec,
+            step=self.trainer.step,
+            tokens=self.trainer.tokens,
+            tokens_merged=self.merge_host.tokens_at_last_merge,
+            point=self.schedule.points_passed,
+        )
+        return Provenance(merges.tokens, merges.loss_at_start, merges.last, behind)
+
+    async def initial_loss(self) -> float | None:
+        loss = self.merges.loss_at_start
+        if loss is None and self._initial_weights is not None:
+            loss = await self.live.held_out_loss(self._initial_weights)
+            if self._is_pretrained():
+                await self.merges.record_loss_at_start(loss)
+        return loss
+
+    def _is_pretrained(self) -> bool:
+        return isinstance(self._node.spec.model, HuggingFaceSpec) or self._node.spec.start is not UNSET
+
+    async def record_loss(self, weights: Weights, loss: float) -> None:
+        await self.merges.measured(weights.hash.hex(), loss)
+
+    def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
+        exchanger, merges, head = self.exchanger, self.merges, self.merger.head_record
+        is_final = head is not None and head.record.point >= len(self.schedule.merge_points)
+        return replace(
+            common,
+            measuring=self._node.phase == "merging"
+            and is_final
+            and merges.arrival is None
+            and not merges.problem,
+            mixing=Schedule.of(self._node.spec).exchanges,
+            mixes=exchanger.mixes,
+            mixes_failed=exchanger.mixes_failed,
+            mixes_one_sided=exchanger.one_sided,
+            last_mix=exchanger.last_mix,
+            loss_at_start=merges.loss_at_start,
+            last_merge=merges.last,
+            last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
+            merges=merges.count,
+            arrival=merges.arrival,
+            peers=list(map(self._peer_status, members, common.peers)),
+        )
+
+    def _peer_status(self, member: Member, common: PeerStatus) -> PeerStatus:
+        has_final_merge = self._node.phase == "finished" and member.heartbeat.head == self.merger.head
+        return replace(common, phase="finished") if member.state == "alive" and has_final_merge else common
+
     async def wait_finished(self) -> None:
         """Wait until all inner steps are taken and all scheduled merges are committed, evaluated and saved."""
         while not isinstance(self.schedule.plan(), Finished):
-            await self._progress.wait()
+            await self._node.changed.wait()
 
     def problems(self) -> list[str]:
-        if self.reputation.pause_reason:
-            return super().problems()
-        parts = (self.merges, self.checkpointer)
-        own = [
+        if self._contact.reputation.pause_reason:
+            return self._contact.problems()
+        return [
+            *self._contact.problems(),
             self._learning_problem(),
-            self._stall_problem(),
+            self._node.stall_problem(),
             self._left_out_problem(),
             self.merger.member.problem or self.merges.waiting or self.merger.problem,
-            *(part.problem for part in parts),
+            self.merges.problem,
+            self.checkpointer.problem,
             self._problem,
         ]
-        return [*super().problems(), *(problem for problem in own if problem)]
 
     def _learning_problem(self) -> str:
         if (last := self.merges.last) is not None:
-            merged = merged_problem(self.spec, last.loss_merged, self.merges.loss_at_start)
+            merged = merged_problem(self._node.spec, last.loss_merged, self.merges.loss_at_start)
             if merged:
                 return merged
-        return self.losses.problem(finished=self.phase == "finished")
+        return self._node.losses.problem(finished=self._node.phase == "finished")
 
     def _left_out_problem(self) -> str:
         count = self.merge_host.merges_missed
@@ -263,10 +321,12 @@ class GossipNode(Node):
 
     # --- starting and stopping --------------------------------------------------------------------------------
 
-    async def _restore(self) -> None:
-        for ref in (files_ref(self.spec), start_ref(self.spec, self.trainer.layout.total)):
+    async def restore(self) -> None:
+        if self._node.options.keep_initial_weights and self.trainer.layout.total <= INITIAL_WEIGHTS_MAX:
+            self._initial_weights = await self.live.between_steps(self.trainer.read)
+        for ref in (files_ref(self._node.spec), start_ref(self._node.spec, self.trainer.layout.total)):
             if ref is not None:
-                self.store.pin(ref, "base")  # Newcomers fetch it.
+                self._node.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
         if await self.checkpointer.resume():
             self.schedule.resume(self.trainer.step)
@@ -275,7 +335,7 @@ class GossipNode(Node):
         if self.merger.head_record is not None:
             self.schedule.merge_committed(self.merger.head_record.record.point)
 
-    def _start_tasks(self, nursery: trio.Nursery) -> None:
+    def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery
         self.snapshots.serve()
         if isinstance(self.exchanger, PairExchanger):
@@ -294,15 +354,15 @@ class GossipNode(Node):
         """
         await self.merges.wait_settled()
 
-    async def _withdraw(self) -> None:
+    async def withdraw(self) -> None:
         deadline_s = trio.current_time() + FINISH_MERGE_S
         await self.merger.leave(deadline_s)
         with trio.move_on_at(deadline_s):
             await self.merges.wait_settled()
 
-    async def _persist(self) -> None:
+    async def persist(self) -> None:
         # The running step cannot be interrupted.
-        step_s = 1 / self.steps_per_s if self.steps_per_s else 0.0
+        step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
             await self.checkpointer.take()
 
@@ -313,8 +373,8 @@ class GossipNode(Node):
         then adopts the last global weights again and loses only the steps since.
         """
         self._problem = ""
-        self._publish_heartbeat()
-        self._progress.notify()
+        self._node.publish_heartbeat()
+        self._node.changed.notify()
         if isinstance(self.schedule.plan(), Train):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
@@ -323,45 +383,45 @@ class GossipNode(Node):
     # --- training and exchanging ------------------------------------------------------------------------------
 
     async def _train(self) -> None:
-        if isinstance(self.spec.model, HuggingFaceSpec) or self.spec.start is not UNSET:
+        if self._is_pretrained():
             await self.merges.measure_start()
-        await self._wait_for_release()
+        await self._node.wait_for_release()
         slice_steps = 1
         # No step may follow the last checkpoint.
-        while not self._stopping.is_set():
+        while not self._node.is_stopping:
             match self.schedule.plan():
                 case Train(steps_max=steps_max):
-                    self.phase = "training"
+                    self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, steps_max)
                 case AwaitFinalMerge() if has_stragglers(self.progress.of_alive(), longer_s=IDLE_WAIT_S):
                     # Merges without this node's progress would forget its data.
-                    self.phase = "training"
+                    self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
                 case AwaitFinalMerge():
-                    self.phase = "merging"
+                    self._node.phase = "merging"
                     with trio.move_on_after(IDLE_WAIT_S):
-                        await self._progress.wait()
+                        await self._node.changed.wait()
                 case Finished():
-                    self.phase = "finished"
-                    await self._progress.wait()
+                    self._node.phase = "finished"
+                    await self._node.changed.wait()
 
     async def _train_slice(self, steps: int, steps_max: int) -> int:
         """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
-        began_s, is_first = trio.current_time(), not self.steps_per_s
+        began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
         self.trainer.stage = self.schedule.stage
         report = await self.live.train(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+        self._node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
         due = self.schedule.trained(self.trainer.step)
         if due is not None:
             self._exchanges_in.send_nowait(due)
         if not is_extra and not isinstance(self.schedule.plan(), Train):
-            self._publish_heartbeat()
-            self._progress.notify()
+            self._node.publish_heartbeat()
+            self._node.changed.notify()
         elif is_first:
             # Until a heartbeat reports a speed, the others consider this node stalled and no merge becomes due.
-            self._publish_heartbeat()
+            self._node.publish_heartbeat()
         return max(1, round(SLICE_S * report.steps / elapsed_s))
 
     async def _exchange(self) -> None:
@@ -370,7 +430,8 @@ class GossipNode(Node):
                 await self.exchanger.exchange(due)
                 self._problem = ""
             except (GossamerError, OSError) as error:
-                self._report_problem(f"exchange skipped: {error}")
+                self._problem = f"exchange skipped: {error}"
+                log.warning("problem", text=self._problem)
             finally:
                 self.schedule.exchange_ended()
 
@@ -378,46 +439,46 @@ class GossipNode(Node):
 
     def _may_mix_with(self, peer: PeerId) -> bool:
         """Return whether ``peer`` is alive, not blocked, and not so far behind that mixing would undo progress."""
-        member = self.members.get(peer, trio.current_time())
+        member = self._contact.members.get(peer, trio.current_time())
         if member is None or member.state != "alive":
             return False
         warmed_up = member.heartbeat.tokens >= WARMING_UP_TOKENS_SHARE * self.trainer.tokens
-        return warmed_up and self._eligible(peer) and not self.reputation.is_blocked(peer)
+        return warmed_up and self._eligible(peer) and not self._contact.reputation.is_blocked(peer)
 
     def _is_far_ahead(self, peer: PeerId) -> bool:
         """Return whether ``peer`` reports so much more training that its weights cannot be checked against ours."""
-        beat = self._heartbeat_of(peer)
+        beat = self._node.heartbeat_of(peer)
         return beat is not None and self.trainer.tokens < WARMING_UP_TOKENS_SHARE * beat.tokens
 
-    def _on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
         self.merger.status_changed(author, self._voting_status(author, beat.records))
 
     def _announce(self) -> VotingStatus:
-        self._publish_heartbeat()
-        return self._voting_status(self.local, self.merger.departures.announced)
+        self._node.publish_heartbeat()
+        return self._voting_status(self._contact.local, self.merger.departures.announced)
 
     def _voting_status(self, member: PeerId, departure: int) -> VotingStatus:
-        register = self.registers.get(member, "heartbeat")
+        register = self._contact.registers.get(member, "heartbeat")
         assert register is not None
         return VotingStatus(incarnation=register.incarnation, sequence=register.sequence, departure=departure)
 
-    def _heartbeat(self) -> Heartbeat:
-        return Heartbeat(
-            addresses=list(self.runtime.transport.local.addresses)[: self.limits.addresses_per_peer_max],
-            agent=self._agent,
-            step=self.trainer.step,
-            steps_total=self.schedule.steps_total,
-            steps_per_s=self.steps_per_s,
-            tokens=self.trainer.tokens,
-            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
+    def heartbeat(self, common: Heartbeat) -> Heartbeat:
+        return replace(
+            common,
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,
-            # A stopping node sends heartbeats while it finishes merges and checkpoints. They must not undo
-            # its goodbye.
-            leaving=self._leaving,
             records=self.merger.departures.announced,
-            vector=b"",
-            state=b"",
         )
+
+
+WeightsNode = Node[WeightsMode]
+
+
+def _no_probe_logs() -> GossamerError:
+    return GossamerError(
+        "this run has no probe logs",
+        why="its nodes exchange weights and merge them (gossip mode)",
+        fix="see its merges: gossamer status",
+    )

@@ -1,0 +1,49 @@
+"""Builds a node in the mode that its run spec selects, for both the daemon and the simulator."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
+from gossamer.node.persistent_state import NodeState
+from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.weights.mode import WeightsMode
+from gossamer.p2p.transport import PeerId
+from gossamer.training.inner.learner import Learner
+from gossamer.training.one_byte.learner import ProbeLearner
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import OneByteSpec
+
+
+def build_node(
+    runtime: Runtime,
+    options: NodeOptions,
+    *,
+    spec: RunSpec,
+    state: NodeState,
+    learner: Learner | ProbeLearner,
+    eligible: Callable[[PeerId], bool] = lambda peer: True,
+    blobs: BlobServer | None = None,
+) -> Node[Mode]:
+    """``learner`` must suit the spec's mode. ``eligible`` restricts the members that the node may mix with."""
+    build_mode: Callable[[Node[Mode]], Mode]
+    if isinstance(spec.one_byte, OneByteSpec):
+        build_mode, pace = partial(OneByteMode, learner=cast(ProbeLearner, learner)), ONE_BYTE_PACE
+    else:
+        build_mode = partial(WeightsMode, trainer=cast(Learner, learner), state=state, eligible=eligible)
+        pace = 1.0
+    return Node(
+        runtime,
+        options,
+        spec=spec,
+        state=state,
+        learner=learner,
+        build_mode=build_mode,
+        pace=pace,
+        blobs=blobs,
+    )

@@ -1,0 +1,100 @@
+"""The interface between a node and its training mode.
+
+A mode decides how members share what they learn: ``node.weights.mode`` merges weights, and
+``node.one_byte.mode`` broadcasts probes. The node and the daemon use a mode only through this interface.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Literal, Protocol
+
+import trio
+from torch import Tensor
+
+from gossamer.gossip.membership.members import Member
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
+from gossamer.p2p.transport import PeerId
+
+WeightsKind = Literal["live", "anchor"]
+"""The live weights, or the global weights of the last merge."""
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class Weights:
+    """A copy of a model's fp32 tensors by name, and a hash with which users can compare nodes."""
+
+    tensors: dict[str, Tensor]
+    hash: bytes
+
+
+@dataclass(frozen=True, slots=True)
+class Provenance:
+    """What an export reports about how its weights were trained."""
+
+    tokens: int
+    loss_at_start: float | None = None
+    merge: MergeReport | None = None
+    behind: dict[str, int] | None = None
+    """Set if the weights lack much of this node's training (``node.model.unmerged``)."""
+
+
+class Mode(Protocol):
+    # --- called by the node, in this order ----------------------------------------------------------------------------
+
+    async def restore(self) -> None:
+        """Restore state from disk. The blob store and the address book are already loaded."""
+
+    def start(self, nursery: trio.Nursery) -> None:
+        """Start the mode's tasks, which the node cancels after ``persist``."""
+
+    async def withdraw(self) -> None:
+        """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
+
+    async def persist(self) -> None:
+        """Save state, within ``STOP_TIMEOUT_S`` plus the duration of one step."""
+
+    # --- called at any time -------------------------------------------------------------------------------------------
+
+    def heartbeat(self, common: Heartbeat) -> Heartbeat:
+        """Return ``common`` with this mode's fields filled in."""
+
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        """Handle another member's newest heartbeat."""
+
+    def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
+        """Return ``common`` with this mode's fields filled in. ``common.peers`` describes ``members``, in order."""
+
+    def problems(self) -> list[str]:
+        """Return the node's and its contact's problems, most serious first. Empty strings are ignored."""
+
+    async def wait_settled(self) -> None:
+        """Wait for a moment at which the node can stop without losing work."""
+
+    async def wait_finished(self) -> None:
+        """Wait until the run is complete and its result is on disk."""
+
+    async def initial_loss(self) -> float | None:
+        """Return the held-out loss of the run's initial weights, measuring it if necessary and still possible."""
+
+    async def record_loss(self, weights: Weights, loss: float) -> None:
+        """Remember the loss of the global ``weights`` on all held-out data, if the status reports it."""
+
+    def provenance(self, which: WeightsKind) -> Provenance: ...
+
+    # --- user commands: each raises GossamerError if the mode cannot do it, or not yet --------------------------------
+
+    async def weights(self, which: WeightsKind) -> Weights: ...
+
+    async def merge_now(self, timeout_s: float) -> MergeReport: ...
+
+    async def preview_merge(self, bytes_max: int) -> MergePreview:
+        """Evaluate what a merge would yield now, without adopting it."""
+
+    def describe_logs(self) -> list[LogStatus]:
+        """Return the status of every probe log, longest first."""
+
+    async def verify_logs(self) -> LogVerification:
+        """Verify all probe batches again, and check that the weights match them."""
