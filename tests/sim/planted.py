@@ -183,8 +183,8 @@ def member_forgotten() -> contextlib.AbstractContextManager[object]:
     """Each new member evicts the oldest entry from the member table."""
     original = MemberTable.record_heartbeat
 
-    def heard(table: MemberTable, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, said_s: float) -> None:
-        original(table, peer, heartbeat, now_s, said_s=said_s)
+    def heard(table: MemberTable, peer: PeerId, heartbeat: Heartbeat, now_s: float, *, sent_s: float) -> None:
+        original(table, peer, heartbeat, now_s, sent_s=sent_s)
         if len(table._entries) > 2:
             table.forget(next(iter(table._entries)))
 

@@ -17,6 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.compute import SimCompute
+from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.node.contact import Contact
@@ -72,14 +73,17 @@ def declined(
 ) -> str:
     """Run a command against a new peer of ``spec`` and return its error, after checking that its fix is valid."""
 
-    async def handler(request: Any) -> None:
+    async def rejection(request: Any) -> GossamerError:
         identity, rng = Identity.generate(), random.Random(0)
         async with open_sim_network(rng) as network, network.open_host(identity.peer) as transport:
             runtime = Runtime(transport, SimDisk(), SimCompute(), identity, rng, trio.current_time, Costs())
             handlers = await build(runtime, spec)
-            with pytest.raises(GossamerError) as raised:  # Otherwise the nurseries would wrap it in a group.
+            with pytest.raises(GossamerError) as raised:
                 await handlers[method](request)
-        raise raised.value
+        return raised.value
+
+    async def handler(request: Any) -> None:
+        raise await trio.to_thread.run_sync(lambda: trio.run(rejection, request, clock=SimClock()))
 
     with fake_node.running(home, {method: handler}):
         result = gossamer(*arguments)

@@ -249,7 +249,7 @@ async def step_back(world: World) -> None:
 
 async def members_forgotten(world: World) -> None:
     nodes = await world.start_all()
-    nodes[1].contact.members.record_heartbeat = lambda *_, said_s: None  # type: ignore[method-assign]
+    nodes[1].contact.members.record_heartbeat = lambda *_, sent_s: None  # type: ignore[method-assign]
     await trio.sleep(130)
 
 

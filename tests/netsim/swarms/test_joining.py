@@ -30,9 +30,9 @@ DIMENSION = 1 << 17
 STATE_BYTES = 8 * DIMENSION
 """Size of the global weights plus the momentum."""
 LINK_BYTES_PER_S = 0.15e6
-UPDATES_KEPT = 4
+UPDATES_RETAINED = 4
 """Lower than the default, so that members soon discard the earliest updates."""
-MERGES_BEFORE = UPDATES_KEPT + 1
+MERGES_BEFORE = UPDATES_RETAINED + 1
 """More merges than members retain updates for, so that a newcomer must fetch the full state."""
 SLOWDOWN_MAX = 1.3
 SPEC = parse_run_spec("""
@@ -55,7 +55,7 @@ kind = "nesterov"
 @pytest.fixture(autouse=True)
 def retain_few_updates(monkeypatch: pytest.MonkeyPatch) -> None:
     for module in (adopter, retention, last_result):
-        monkeypatch.setattr(module, "UPDATES_KEPT", UPDATES_KEPT)
+        monkeypatch.setattr(module, "UPDATES_RETAINED", UPDATES_RETAINED)
 
 
 def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:

@@ -29,7 +29,7 @@ async def test_dialling_a_missing_or_wrong_address(autojump_clock: object) -> No
 
 
 def test_a_stand_in_model_cannot_generate_text() -> None:
-    with pytest.raises(TaskError, match="writes no text"):
+    with pytest.raises(TaskError, match="cannot generate text"):
         SyntheticTask("peer").sample({}, b"", 1, 1.0)
 
 

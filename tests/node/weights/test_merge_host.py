@@ -88,11 +88,11 @@ class Workers:
         self.train = trio.Lock()
         self.takes_s = 0.1
 
-    def busy_s(self, lane):
+    def busy_s(self, worker):
         return 0.0
 
-    async def run(self, job, *, lane, cost_s):
-        if lane == "side":
+    async def run(self, job, *, worker, cost_s):
+        if worker == "side":
             await trio.sleep(self.takes_s)
             return job()
         async with self.train:
@@ -203,7 +203,7 @@ async def test_large_model_is_rebased_in_turns_unless_steps_are_slow(step_s, tur
     node = Node(1.0)
     node.workers.takes_s = step_s
     moved = defaultdict(list)
-    node.workers.busy_s = lambda lane: 0.015 * len(moved[trio.current_time()])
+    node.workers.busy_s = lambda worker: 0.015 * len(moved[trio.current_time()])
 
     def move(partition: int) -> None:
         moved[trio.current_time()].append(partition)
