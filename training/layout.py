@@ -9,8 +9,9 @@ frozen tensors are omitted.
 
 from __future__ import annotations
 
+import math
 import re
-from collections.abc import Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
@@ -44,26 +45,19 @@ class ParameterLayout:
     @classmethod
     def of(cls, model: nn.Module, fragments: int) -> ParameterLayout:
         """Lay out ``model``. ``fragments`` must not exceed the number of layers."""
-        by_fragment: list[list[tuple[str, Tensor, Kind]]] = [[] for _ in range(fragments)]
+        owned: list[list[tuple[str, Tensor, Kind]]] = [[] for _ in range(fragments)]
         rest = []
-        for name, parameter in model.named_parameters():  # yields tied tensors once
-            if not parameter.requires_grad:
-                continue
-            kind = _kind(model.get_submodule(name.rpartition(".")[0]), parameter)
+        for name, parameter, kind in _named_kinds(model):
             if layer := _LAYER.match(name):
-                by_fragment[int(layer.group(1)) % fragments].append((name, parameter, kind))
+                owned[int(layer.group(1)) % fragments].append((name, parameter, kind))
             else:
                 rest.append((name, parameter, kind))
         for item in sorted(rest, key=lambda item: (-item[1].numel(), item[0])):
-            min(by_fragment, key=lambda items: sum(parameter.numel() for _, parameter, _ in items)).append(
-                item
-            )
-        spans, bounds, stop = [], [0], 0
-        for items in by_fragment:
-            for name, tensor, kind in items:
-                start, stop = stop, stop + tensor.numel()
-                spans.append(TensorSpan(name, start, stop, tuple(parameter.shape), kind))
-            bounds.append(stop)
+            min(owned, key=lambda items: sum(parameter.numel() for _, parameter, _ in items)).append(item)
+        spans, bounds = [], [0]
+        for items in owned:
+            spans += list(_spans_of(items, start=bounds[-1]))
+            bounds.append(spans[-1].stop)
         return cls(tuple(spans), tuple(bounds))
 
     @property
@@ -96,6 +90,7 @@ class ParameterLayout:
         )
 
     def cut(self, values: Tensor, fragment: int) -> Tensor:
+        """Return a view of one fragment of a flat vector."""
         return values[self.fragment_slice(fragment)]
 
     def join(self, parts: Sequence[Tensor]) -> Tensor:
@@ -108,7 +103,15 @@ class ParameterLayout:
         return torch.cat(list(parts))
 
     def views(self, values: Tensor) -> dict[str, Tensor]:
+        """Return shaped views into a flat vector, by parameter name."""
         return {span.name: values[span.start : span.stop].view(span.shape) for span in self.spans}
+
+
+def _named_kinds(model: nn.Module) -> Iterator[tuple[str, Tensor, Kind]]:
+    for name, parameter in model.named_parameters():  # yields tied tensors once
+        if parameter.requires_grad:
+            module = model.get_submodule(name.rpartition(".")[0])
+            yield name, parameter, _kind(module, parameter)
 
 
 def _kind(module: nn.Module, parameter: Tensor) -> Kind:
@@ -119,3 +122,10 @@ def _kind(module: nn.Module, parameter: Tensor) -> Kind:
     if isinstance(module, nn.Embedding):
         return "embedding"
     return "bias" if parameter.dim() == 1 else "weight"
+
+
+def _spans_of(items: Iterable[tuple[str, Tensor, Kind]], *, start: int) -> Iterator[TensorSpan]:
+    for name, parameter, kind in items:
+        stop = start + math.prod(parameter.shape)
+        yield TensorSpan(name, start, stop, tuple(parameter.shape), kind)
+        start = stop
