@@ -104,7 +104,6 @@ class Checkpoints:
         return None
 
     async def _generations(self) -> list[str]:
-        """Return the checkpoint paths, newest first. Other files in the folder are ignored."""
         paths = [path for path, _ in await self._disk.list(FOLDER) if _is_generation(path)]
         return sorted(paths, reverse=True)
 

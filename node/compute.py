@@ -81,8 +81,6 @@ class ThreadCompute:
 
 
 class _LoopWatch(trio.abc.Instrument):
-    """Tracks whether the event loop is idle. Any thread may read ``is_idle``."""
-
     is_idle = False
 
     def before_io_wait(self, timeout: float) -> None:
@@ -93,8 +91,6 @@ class _LoopWatch(trio.abc.Instrument):
 
 
 class _WorkerThread:
-    """A daemon thread that runs submitted functions in order."""
-
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = trio.Lock()
@@ -103,7 +99,6 @@ class _WorkerThread:
 
     @property
     def has_waiters(self) -> bool:
-        """True if a caller is waiting for this worker. Thread-safe."""
         return self._lock.statistics().tasks_waiting > 0
 
     async def run(self, function: Callable[[], T]) -> T:

@@ -158,7 +158,6 @@ class Contact:
         return [problem for problem in problems if problem]
 
     def _out_of_reach_problem(self) -> str:
-        """Return a problem if members are known to be alive through gossip but none of them is connected."""
         now_s = trio.current_time()
         alive = set(self.members.alive(now_s))
         if not alive or alive & self.transport.peers() or now_s - self._in_touch_s < OUT_OF_REACH_S:
@@ -169,7 +168,6 @@ class Contact:
         )
 
     def current_problem(self) -> str:
-        """Return the most serious problem, or an empty string."""
         return next(iter(self.problems()), "")
 
     def refusals(self) -> dict[str, int]:
@@ -178,13 +176,10 @@ class Contact:
 
     @property
     def own_addresses(self) -> OwnAddresses:
-        """The addresses that this peer announces, and the source of each."""
         return self.reachability.addresses
 
     def known_addresses(self) -> list[str]:
-        """Return full addresses for invites and adverts: this peer's public ones (or its best), and one per
-        neighbour.
-        """
+        """Return full addresses for invites and adverts: our public ones (or our best), and one per neighbour."""
         ranked = self.own_addresses.ranked()
         own = [each for each in ranked if scope_of(each) in ("anyone", "ipv6")][
             :OWN_ADVERTISED_MAX
@@ -196,9 +191,7 @@ class Contact:
         ]
 
     def _best_address_of(self, neighbour: PeerInfo) -> str:
-        """Prefer a public address that we have dialled, or a relay circuit. Its other public addresses may be
-        guesses.
-        """
+        """Prefer a public address that we have dialled, or a relay circuit. Other addresses may be guesses."""
         dialled = self.transport.dialled(neighbour.peer)
         addresses = without_foreign_relays(neighbour.addresses)
         safe = [each for each in addresses if each == dialled or split_circuit(each) is not None]

@@ -37,7 +37,6 @@ from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 LAN_WAIT_S = 15.0
-"""How long to search the local network for a member of the run."""
 STARTING_ATTEMPTS, STARTING_RETRY_S = 40, 1.5
 """Retry for a minute if a peer accepts connections but is still starting."""
 DHT_WAIT_S, DHT_RETRY_S = 60.0, 2.0

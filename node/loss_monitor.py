@@ -44,7 +44,6 @@ class LossMonitor:
         self._initial_loss_sum = self._initial_steps = 0.0
         """The sum of the run's first losses and their number: the baseline for a pretrained model."""
         self._worse_steps = self._non_finite_steps = 0
-        """Lengths of the current streaks."""
 
     def update(self, step: int, steps: int, loss: float) -> None:
         """Record that the last ``steps`` steps, ending at ``step``, had the mean ``loss``."""
@@ -108,7 +107,6 @@ def merged_problem(spec: RunSpec, merged: float | None, at_start: float | None) 
 
 
 def advice(spec: RunSpec, change: str) -> str:
-    """Return the advice to ``change`` (for example "lower") the run's learning rate."""
     one_byte = isinstance(spec.one_byte, OneByteSpec)
     rate = "step_size under [one_byte]" if one_byte else "learning_rate under [optimizer]"
     return f"In the run spec, {change} {rate}, then start a new run: gossamer run --run SPEC.toml"

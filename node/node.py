@@ -127,7 +127,6 @@ class Node(Generic[M]):
 
     @property
     def step(self) -> int:
-        """Steps taken since the run began."""
         return self._learner.step
 
     @property
@@ -135,7 +134,6 @@ class Node(Generic[M]):
         return self._learner.tokens
 
     def problems(self) -> list[str]:
-        """Return the current problems as user-facing text, most serious first."""
         return [problem for problem in self.mode.problems() if problem]
 
     def current_problem(self) -> str:
@@ -286,5 +284,4 @@ def open_blobs(transport: Transport, disk: Disk, options: NodeOptions) -> BlobSe
 
 
 def rate_limiter_for(bytes_per_s_max: int) -> RateLimiter | None:
-    """Return a rate limiter, or None if the limit is 0."""
     return RateLimiter(bytes_per_s_max, late_s_max=LATE_S_MAX) if bytes_per_s_max else None

@@ -26,7 +26,6 @@ log = structlog.get_logger()
 
 class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     incarnation: int = 0
-    """Incremented on every start."""
     tokens_at_last_merge: int = msgspec.field(name="tokens_at_anchor", default=0)
     """This node's token count at the last adopted merge. Its weight in the next merge counts from here."""
     last_merge: MergeReport | None = None

@@ -40,7 +40,6 @@ class ContactOptions:
     """Bootstrap addresses, each ending in ``/p2p/<peer id>``."""
     limits: Limits
     allowed: frozenset[PeerId] = frozenset()
-    """The allow-list of peers. If empty, all peers are allowed."""
     swarm_key: SwarmKey | None = None
     """A private swarm's key, for use in invites. The transport has its own copy."""
     dht: bool = False

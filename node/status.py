@@ -55,7 +55,6 @@ class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Verified bytes so far, out of ``total``."""
     total: int
     holders: list[str]
-    """Peers that have sent data."""
 
 
 class ProbeStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,8 +102,6 @@ class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class LogVerification(msgspec.Struct, frozen=True, kw_only=True):
-    """The result of ``gossamer log verify``."""
-
     batches: int
     """Stored batches that were verified again."""
     records: int
@@ -112,7 +109,6 @@ class LogVerification(msgspec.Struct, frozen=True, kw_only=True):
     settled: int
     """Probes in the snapshot that the batches build on; 0 if they build on the base weights."""
     state: str
-    """The state hash, hex."""
     counts_alike: bool
     """True if the same probes count when the stored batches are read again."""
     comes_back: bool
@@ -205,15 +201,12 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     doing: str = ""
     """The current startup activity; empty once the node is up."""
     measuring: bool = False
-    """True if the final merge is done and the phase is still ``merging`` because the held-out loss is being
-    measured.
-    """
+    """True while the phase is ``merging`` only because the final merge's loss is being measured."""
     waiting: WaitStatus | None = None
     newcomers: list[JoiningPeer] = []
     problem: str
     """The most serious current problem and its fix; empty if there is none."""
     problems: list[str] = []
-    """All current problems, most serious first."""
     device: str
     parameters: int
     parameters_trained: int | None = None
@@ -221,7 +214,6 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     data: str = ""
     """One-line summary of the training data and of anything that was skipped; may be empty."""
     held_out_bytes: int | None = None
-    """Size of the held-out data."""
     held_out_digest: str | None = None
     """Digest of the held-out data, hex. Losses of nodes with the same digest are comparable."""
     step: int

@@ -60,7 +60,6 @@ class ContactHandlers(abc.ABC):
         return {}
 
     async def hand_over(self, _: HandOver) -> dict[str, Any]:
-        """Stop, so that another process can take over."""
         self.handed_over = True
         self._peer.stop()
         return {"settled": True}

@@ -62,8 +62,6 @@ LanPeers = trio.MemoryReceiveChannel[PeerInfo]
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class DaemonContext:
-    """The resources that exist before a node is built."""
-
     home: Home
     config: NodeConfig
     limits: Limits
@@ -73,13 +71,10 @@ class DaemonContext:
     disk: LocalDisk
     """The run folder."""
     bootstrap: Sequence[str]
-    """Bootstrap addresses, each ending in ``/p2p/<peer id>``."""
     public_bootstrap: Sequence[str]
     """Bootstrap nodes of libp2p's public DHT; empty without ``--public`` or ``--relays``."""
     allowed: frozenset[PeerId]
-    """The allow-list of peers. If empty, all peers are allowed."""
     swarm_key: SwarmKey | None
-    """None unless the swarm is private."""
     lan_peers: LanPeers | None
     """Peers discovered on the local network; None if LAN discovery is off."""
     addresses: OwnAddresses
@@ -87,7 +82,6 @@ class DaemonContext:
     relay_problem: Callable[[], str]
     """Returns the current problem with the public relays or their connections, or an empty string."""
     metrics: trio.SocketListener | None
-    """The listener for Prometheus; None if metrics are off."""
     startup: Startup
     """Answers on the control socket until the node takes over."""
 
@@ -255,7 +249,6 @@ async def run_with_status(home: Home, name: str, spec: RunSpec, work: Callable[[
 
 
 def wall_time_s() -> float:
-    """Return the seconds since the Unix epoch."""
     return time.time()  # noqa: TID251 - the one place that reads the wall clock
 
 

@@ -50,7 +50,6 @@ class NodeHandlers(ContactHandlers):
         self._lobby = lobby
 
     def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
-        """Set the function that stops the node immediately, and return self."""
         self._stop_now = stop_now
         return self
 

@@ -128,9 +128,7 @@ def _attach_relays(contact: Contact, context: DaemonContext) -> None:
 
 
 async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
-    """Call ``stop`` on the first SIGINT or SIGTERM, and cancel ``scope`` on a later one. SIGHUP is handled
-    elsewhere.
-    """
+    """Call ``stop`` on the first SIGINT or SIGTERM, and cancel ``scope`` on a later one."""
     with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
         ending = StopSignals()
         async for _ in signals:
@@ -169,6 +167,5 @@ async def _load_budget(contact: Contact, context: DaemonContext) -> BudgetKeeper
 
 
 async def _follow_lan(lan_peers: LanPeers, connections: ConnectionManager) -> None:
-    """Dial the peers discovered on the local network, until cancelled."""
     async for record in lan_peers:
         connections.add_hint(record, "lan")

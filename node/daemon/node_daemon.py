@@ -78,7 +78,6 @@ def run_node(
 
 
 async def serve_node(context: DaemonContext, *, linger: bool) -> bool:
-    """Run a node with the open resources in ``context``. Return whether it handed over."""
     remove_startup_marker(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")

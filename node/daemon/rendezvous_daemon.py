@@ -55,7 +55,6 @@ def run_rendezvous(
 
 
 async def serve_rendezvous(context: DaemonContext) -> bool:
-    """Run a rendezvous with the open resources in ``context``. Return whether it handed over."""
     config = context.config
     contact = Contact(
         transport=context.transport,

@@ -57,7 +57,6 @@ class Startup:
         self.scope = trio.CancelScope()
         """Encloses the startup. A stop request cancels it."""
         self.handed_over = False
-        """True if the startup was cancelled so that another process can take over."""
         self.handlers: dict[str, Handler] = {
             **dict.fromkeys(METHODS, self.decline),
             "status": self.status,
@@ -111,21 +110,17 @@ class Startup:
         return {}
 
     async def hand_over(self, _: HandOver) -> dict[str, Any]:
-        """Cancel the startup so that another process can take over."""
         self.handed_over = True
         self.scope.cancel()
         return {"settled": True}
 
     async def invite(self, request: MakeInvite) -> dict[str, Any]:
-        """Return an invite; peers that use it wait until this node is up. Raises NoDaemon if no address is
-        known yet.
-        """
+        """Return an invite, usable once this node is up. Raises NoDaemon if no address is known yet."""
         if not self.known_addresses():
             raise _not_yet()
         return make_invite(self, request, self._wall_time_s)
 
     def known_addresses(self) -> Sequence[str]:
-        """Return this node's first address and its bootstrap addresses."""
         return [*self._own_addresses()[:1], *self.bootstrap]
 
     def _own_addresses(self) -> list[str]:

@@ -59,9 +59,7 @@ async def build_learner(
     store: BlobStore,
     downloading: Callable[[], AbstractContextManager[None]] = nullcontext,
 ) -> Trainer | OneByteLearner:
-    """Build the run's learner, and put the base files that other members may need in ``store``. Raises
-    GossamerError.
-    """
+    """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     # Most integrated graphics can never be used, which is not worth a warning at every start.
     if (unused := await _in_thread(unused_gpu, context.config.device)) and unused.fix:
         log.warning(

@@ -149,9 +149,8 @@ class OneByteMode:
             )
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
-        if isinstance(
-            self.learner, OneByteLearner
-        ):  # It trains without gradients, so requires_grad is not set.
+        # This learner trains without gradients, so requires_grad is not set.
+        if isinstance(self.learner, OneByteLearner):
             trained = sum(span.stop - span.start for span in self.learner.state.grid.spans)
             common = replace(common, parameters_trained=trained if trained < common.parameters else None)
         vector = self.logs.digest()

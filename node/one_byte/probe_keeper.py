@@ -36,7 +36,6 @@ from gossamer.training.one_byte.learner import ProbeLearner, ProbeResult
 from gossamer.training.spec.sections import OneByteSpec
 
 STATE_HASH_S = 1.0
-"""Minimum interval between state hashes."""
 CHECKPOINT_S = 20.0
 STATES_REMEMBERED = 256
 """Number of this node's recent state hashes retained for comparison with other members'."""
@@ -97,7 +96,6 @@ class ProbeKeeper:
         return self._states.get(self.logs.digest())
 
     def state_at(self, vector: bytes) -> bytes | None:
-        """Return this node's state hash at a recent version vector, if known."""
         return self._states.get(vector)
 
     @property
@@ -331,7 +329,6 @@ class ProbeKeeper:
         log.warning("problem", text=text)
 
     async def on_training_worker(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
-        """Run ``work`` on the training worker, the only thread that may write the weights."""
         if cost_s is None:
             cost_s = self._runtime.costs.copy_s
         return await self._runtime.compute.run(work, worker="train", cost_s=cost_s)

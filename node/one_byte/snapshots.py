@@ -47,8 +47,6 @@ log = structlog.get_logger()
 
 
 class SnapshotHost(Protocol):
-    """The operations on probes and weights that snapshots need."""
-
     @property
     def probes(self) -> int:
         """Number of probes that count."""
@@ -171,7 +169,6 @@ class ProbeSnapshots:
                 await self._store.release(owner)
 
     async def _publish_vote(self) -> None:
-        """Publish this node's vote and the certificate that it relies on."""
         assert self._voted is not None
         if self.certified is not None:
             try:

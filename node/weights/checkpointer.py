@@ -81,7 +81,6 @@ class Checkpointer:
         return False
 
     async def run(self) -> None:
-        """Take a checkpoint at each interval in which training has advanced, until cancelled."""
         while True:
             await trio.sleep(self._interval_s)
             is_due = self.problem or self._trainer.step != self._checkpoints.step

@@ -36,8 +36,6 @@ WARM_UP_MIXES = 10
 
 
 class Exchanger:
-    """Runs one exchange at a time."""
-
     def __init__(
         self,
         swarm: Swarm,
@@ -68,10 +66,7 @@ class Exchanger:
         self.last_mix: MixReport | None = None
 
     def cancel_mixes(self) -> None:
-        """Invalidate any mix in progress, because its weights were contributed to a merge or rebased.
-
-        Call this on the training worker.
-        """
+        """Invalidate any mix in progress, because a merge took or rebased its weights. Training worker only."""
         self._weights_epoch += 1
 
     async def exchange(self, due: Exchange) -> None:

@@ -58,7 +58,6 @@ class LiveWeights:
         return report
 
     async def between_steps(self, work: Callable[[], T]) -> T:
-        """Run ``work`` on the training worker after the current slice."""
         return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)
 
     async def in_turns(self, works: Iterable[Callable[[], None]]) -> None:

@@ -20,8 +20,6 @@ from gossamer.training.spec.sections import Outliers
 
 @dataclass(frozen=True, slots=True)
 class MergeFormat:
-    """The merge settings that all members of a run share."""
-
     updates: OuterOptimizer | None
     """None if merges always average weights."""
     shared_init: bool

@@ -60,8 +60,6 @@ pseudo-gradient grows with each one, and soon exceeds what an average accepts fr
 
 @dataclass(frozen=True, slots=True)
 class Adoption:
-    """A committed merge that this node has adopted."""
-
     record_hash: bytes
     record: MergeRecord
     state: ModelOuterState
@@ -378,14 +376,11 @@ class NodeMergeHost:
         return lambda: self._trainer.read(fragment)[at]
 
     def _is_warming_up(self) -> bool:
-        """Return whether this node is too early in its run, with no merge yet, to check others' weights
-        against its own.
-        """
+        """Return whether this node is too new, with no merge yet, to check others' weights against its own."""
         early = self._trainer.step < WARMING_UP_TOKENS_SHARE * self._trainer.spec.train.steps
         return early and self.tokens_at_last_merge == 0 and self._head == self.genesis
 
     def adopted(self, adoption: Adoption) -> None:
-        """Queue a finished adoption for reporting."""
         self._adoptions_in.send_nowait(adoption)
 
     def snapshot(self) -> Callable[[], torch.Tensor]:

@@ -100,15 +100,11 @@ class SumInputs:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class _Applied:
-    """The result of applying an update, and its blob."""
-
     step: AppliedUpdate
     blob: Blob
 
 
 class MergeValues:
-    """Encodes, averages and decodes the blobs of merges."""
-
     def __init__(
         self, live: LiveWeights, form: MergeFormat, *, store: BlobStore, ledger: PeerReputation
     ) -> None:

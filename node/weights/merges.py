@@ -76,7 +76,6 @@ class MergeTracker:
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
         self._is_saved = True
-        """False if the last save of the node state failed."""
         self.problem = ""
 
     @property
@@ -97,7 +96,6 @@ class MergeTracker:
 
     @property
     def loss_at_start(self) -> float | None:
-        """Held-out loss of the run's initial weights; None if it was not measured."""
         return self._memory.state.loss_at_start
 
     @property

@@ -260,12 +260,10 @@ class WeightsMode:
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
         exchanger, merges, head = self.exchanger, self.merges, self.merger.head_record
         is_final = head is not None and head.record.point >= len(self.schedule.merge_points)
+        has_final_weights = is_final and merges.arrival is None and not merges.problem
         return replace(
             common,
-            measuring=self._node.phase == "merging"
-            and is_final
-            and merges.arrival is None
-            and not merges.problem,
+            measuring=self._node.phase == "merging" and has_final_weights,
             mixing=Schedule.of(self._node.spec).exchanges,
             mixes=exchanger.mixes,
             mixes_failed=exchanger.mixes_failed,

@@ -131,10 +131,7 @@ class PairExchanger:
         self._swarm.serve(PAIR_PROTOCOL, PairRequest, self._answer, limits=limits)
 
     def cancel_mixes(self) -> None:
-        """Invalidate any meeting in progress, because its weights were contributed to a merge or rebased.
-
-        Call this on the training worker.
-        """
+        """Invalidate any meeting in progress, because a merge took or rebased its weights. Training worker only."""
         self._epoch += 1
         self._reset_outer_state()
 
@@ -169,7 +166,6 @@ class PairExchanger:
             self._asking = False
 
     async def _ask(self) -> bool:
-        """Offer a meeting to one member after another, and return whether this node stepped."""
         epoch, step = self._epoch, self._trainer.step
         own = await self._snapshot_side()
         owner, offered = await self._store_side(own)
@@ -344,7 +340,6 @@ class PairExchanger:
         return PairReceipt(claim=claim, signature=self._swarm.signer.sign(PURPOSE, encode(claim)))
 
     def _is_valid_receipt(self, receipt: PairReceipt, meeting: _Meeting) -> bool:
-        """Return whether ``receipt`` is the partner's signed confirmation for ``meeting``."""
         expected = PairClaim(run=self._swarm.run, offered=meeting.theirs, held=meeting.offered)
         return receipt.claim == expected and self._swarm.signer.verify(
             meeting.peer, PURPOSE, encode(expected), receipt.signature

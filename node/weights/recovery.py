@@ -24,7 +24,6 @@ class RecoveryState:
     def __init__(self, store: BlobStore, results_bytes: int) -> None:
         self._store = store
         self.every = WRITTEN_EVERY if results_bytes >= LARGE_BYTES else 1
-        """One in this many merges is written in full."""
         self._newest = b""
         """Hash of the newest recoverable record."""
         self._since = 0

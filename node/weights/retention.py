@@ -60,9 +60,7 @@ class ResultRetention:
         self._attempt_blobs.extend((parent, ref) for ref in refs if ref is not None)
 
     async def _forget_attempts(self, head: bytes) -> None:
-        """Release the blobs of attempts, except in the round after ``head``. A result keeps the previous
-        state in memory.
-        """
+        """Release the blobs of attempts, except in the round after ``head``. Results keep old state in memory."""
         current = dict.fromkeys(ref for parent, ref in self._attempt_blobs if parent == head)
         for _, ref in self._attempt_blobs:
             if ref not in current:

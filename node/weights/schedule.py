@@ -100,11 +100,9 @@ class NodeSchedule:
         return Exchange(fragment=step // self._every_steps % self._fragments, step=step)
 
     def exchange_ended(self) -> None:
-        """Note that the exchange in flight has ended, whether or not it was applied."""
         self._exchange_in_flight = False
 
     def merge_committed(self, points_passed: int) -> None:
-        """Advance to the merge point of a committed record."""
         if points_passed > self.points_passed:
             cost = self._cost(min(points_passed, len(self.merge_points)))
             # A surplus carries over, up to one point's cost: the merge itself takes part of the next interval.
@@ -131,8 +129,6 @@ class NodeSchedule:
 
 
 class MemberProgress(NamedTuple):
-    """The progress that a live member advertises."""
-
     step: float
     steps_total: int
     steps_per_s: float

@@ -46,8 +46,6 @@ class _PinnedSnapshot:
 
 
 class SnapshotServer:
-    """Answers WantSnapshot for one node."""
-
     def __init__(
         self, swarm: Swarm, live: LiveWeights, *, store: BlobStore, peers_max: int, wire: Wire
     ) -> None:

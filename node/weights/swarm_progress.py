@@ -14,8 +14,6 @@ from gossamer.training.inner.learner import Learner
 
 
 class SwarmProgress:
-    """``steps_per_s()`` returns this node's speed."""
-
     def __init__(
         self, swarm: Swarm, trainer: Learner, schedule: NodeSchedule, *, steps_per_s: Callable[[], float]
     ) -> None:
@@ -40,7 +38,6 @@ class SwarmProgress:
         )
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        """Return whether any member other than ``proposer`` is near that merge point."""
         return self._schedule.is_near(point, self.of_alive(without=proposer))
 
 

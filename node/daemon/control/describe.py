@@ -23,7 +23,6 @@ def describe(
     held_out_bytes: int | None = None,
     held_out_digest: str | None = None,
 ) -> NodeStatus:
-    """Return a snapshot of ``node``. The keyword arguments supply its name and the details of its training task."""
     contact, problems = node.contact, node.problems()
     members = contact.members.members(trio.current_time())
     pulled = node.fetcher.bytes_fetched

@@ -60,12 +60,10 @@ def choose_addresses(own: OwnAddresses, known: Sequence[str]) -> list[str]:
 
 
 def audience_of(own: OwnAddresses, invited: Sequence[str]) -> Scope:
-    """Return the scope from which an invite with the full addresses ``invited`` can be used."""
     return widest_scope(each for each in map(_without_peer, invited) if not own.is_doubtful(each))
 
 
 def describe_network(own: OwnAddresses, invited: Sequence[str]) -> NetworkFacts:
-    """Return the facts that explain the audience of an invite with the full addresses ``invited``."""
     local = (each for each in _direct(own) if each.startswith("/ip4/") and scope_of(each) == "local-network")
     host, port = next(map(host_and_port, local), (None, None))
     return NetworkFacts(
@@ -81,10 +79,7 @@ def describe_network(own: OwnAddresses, invited: Sequence[str]) -> NetworkFacts:
 
 
 def parse_public_address(text: str, own: OwnAddresses) -> str:
-    """Convert a multiaddr, ``HOST`` or ``HOST:PORT`` to a multiaddr. Raises AddressError.
-
-    The port defaults to the one that the node listens on.
-    """
+    """Convert a multiaddr or ``HOST[:PORT]`` (default: the listening port) to a multiaddr. Raises AddressError."""
     try:
         return check_address(_as_multiaddr(text.strip(), _own_port(own)), chars_max=ADDRESS_CHARS_MAX)
     except (ValueError, AddressError) as error:

@@ -71,8 +71,6 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
 
 
 class Inviter(Protocol):
-    """A peer that can issue invites."""
-
     @property
     def run_id(self) -> bytes:
         """The run to join."""
@@ -135,7 +133,6 @@ def list_adverts(contact: Contact) -> dict[str, Any]:
 
 
 def show_spec(spec: RunSpec) -> dict[str, Any]:
-    """Return the run spec as TOML, with the hash and size of its canonical bytes."""
     return {
         "toml": spec_as_toml(spec),
         "run_id": run_id(spec).hex(),
