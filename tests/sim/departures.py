@@ -22,11 +22,11 @@ kind = "nesterov"
 
 
 def height(world, number):
-    return world.machines[number].node.merger.head_height
+    return world.machines[number].node.mode.merger.head_height
 
 
 def contributors(world, number):
-    record = world.machines[number].node.merger.head_record.record
+    record = world.machines[number].node.mode.merger.head_record.record
     return {
         machine.number for machine in world.machines for c in record.contributors if c.peer == machine.peer
     }
@@ -51,7 +51,7 @@ async def wait_for_full_merge(world, timeout_s):
     up = {machine.number for machine in world.up()}
 
     def together():
-        heads = {world.machines[number].node.merger.head for number in up}
+        heads = {world.machines[number].node.mode.merger.head for number in up}
         return len(heads) == 1 and height(world, min(up)) > before and contributors(world, min(up)) == up
 
     before = max(height(world, number) for number in up)
@@ -95,14 +95,14 @@ async def goodbye_is_lost_in_a_partition(world):
     await world.start(1, bootstrap=2)
     await trio.sleep(15)
     for machine in world.machines:
-        machine.node.merger.merge_now()
+        machine.node.mode.merger.merge_now()
     await trio.sleep(30)
 
 
 async def voter_stops_before_the_commit_arrives(world):
     """A member accepts a record, loses its connections and stops without learning whether it was decided."""
     await start_and_merge(world)
-    member, accepted = world.machines[1].node.merger.member, trio.Event()
+    member, accepted = world.machines[1].node.mode.merger.member, trio.Event()
     write = member.write
 
     async def write_and_lose_connections(link, state):

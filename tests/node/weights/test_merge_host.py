@@ -220,7 +220,9 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
     )
     node.learner.live = torch.arange(float(VALUES))
 
-    async def check(partition: int, ref: BlobRef, own: Callable[[], torch.Tensor], *, beginner: bool) -> None:
+    async def check(
+        partition: int, ref: BlobRef, own: Callable[[], torch.Tensor], *, warming_up: bool
+    ) -> None:
         references.append(own().tolist())
 
     node.values.check = check
@@ -348,7 +350,7 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
     assert list(remembered) == made[-CACHED_SUMS_MAX:]
     left_out = remembered[made[-2]]
     node.values.settle(SimpleNamespace(updates=[made[-2]]))
-    assert [*node.values._residuals[0]._counted] == [left_out]
+    assert [*node.values._residuals[0]._committed] == [left_out]
     assert not node.values._sums_made
 
 
@@ -446,7 +448,7 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
     again = Node(0.5, updates=updates, disk=disk)
     await again.store.load()
     spec = replace(default_run("large"), outer=NesterovSpec(wire="fp32", rate=0.7, momentum=0.9, warmup=0.0))
-    read = await last_result.Way(SimpleNamespace(get=known.get), again.store, spec).state_after(
+    read = await last_result.MergeReplay(SimpleNamespace(get=known.get), again.store, spec).state_after(
         last.record, 0, VALUES
     )
     assert torch.equal(read.global_weights, node.host.global_weights), "readable without a running node"
