@@ -1,7 +1,4 @@
-"""Invariant checkers, which observe a simulated swarm from outside and report safety and liveness violations.
-
-Each checker is a small class that states one property and implements ``base.Checker``.
-"""
+"""Invariant checkers, which observe a simulated swarm from outside and report safety and liveness violations."""
 
 from __future__ import annotations
 
@@ -23,7 +20,6 @@ __all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "tas
 
 
 def build(world: WorldView, report: ReportFailure) -> list[Checker]:
-    """Create all checkers for one world."""
     contributions = ContributionLog()
     return [
         ExactAverage(world, report, contributions),

@@ -176,8 +176,6 @@ class BaseChecker:
         self._failures: set[tuple[str, int | None]] = set()
         self._numbers: dict[PeerId, int] = {}
 
-    # --- Checker interface ------------------------------------------------------------------------------------
-
     def started(self, machine: MachineView) -> None:
         if machine.honest and machine.weights_node is not None:
             self.attach(machine, machine.weights_node)
@@ -194,8 +192,6 @@ class BaseChecker:
     def finished(self, now_s: float) -> None:
         self.check(now_s)
 
-    # --- hooks for subclasses ---------------------------------------------------------------------------------
-
     def check(self, now_s: float) -> None:
         """Check the current state of the swarm. Called periodically and at the end."""
 
@@ -205,8 +201,6 @@ class BaseChecker:
     def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
         """Handle the end of an honest process."""
 
-    # --- helpers for subclasses -------------------------------------------------------------------------------
-
     def fail(self, what: str, machine: int | None = None) -> None:
         """Report a failure, ignoring duplicates."""
         if (what, machine) not in self._failures and len(self._failures) < FAILURES_MAX:
@@ -214,11 +208,9 @@ class BaseChecker:
             self._report(self.name, what[:WHAT_CHARS_MAX], machine)
 
     def honest(self) -> list[MachineView]:
-        """Return the honest machines, whether on or off."""
         return [machine for machine in self.world.machines if machine.honest]
 
     def running(self) -> Iterator[tuple[MachineView, WeightsNode]]:
-        """Yield each honest machine that is running, with its node."""
         for machine in self.honest():
             if machine.weights_node is not None:
                 yield machine, machine.weights_node
@@ -234,7 +226,6 @@ class BaseChecker:
     @overload
     def hook(self, method: Callable[P, R]) -> Hook[P, R]: ...
     def hook(self, method: Callable[..., Any]) -> Hook[..., Any]:
-        """Return a hook with which to observe the calls of a bound ``method``."""
         return Hook(method, self._report_checker_bug)
 
     def _report_checker_bug(self, method: str, error: Exception) -> None:
@@ -245,7 +236,6 @@ class BaseChecker:
 
 
 def is_fault_free(world: WorldView, now_s: float, for_s: float) -> bool:
-    """Return whether no fault has been active for the last ``for_s`` seconds."""
     return world.fault_free_since_s is not None and now_s - world.fault_free_since_s >= for_s
 
 
@@ -259,5 +249,4 @@ def tasks_under(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
 
 
 def short_hash(name: bytes) -> str:
-    """Abbreviate a hash for messages."""
     return name.hex()[:12]

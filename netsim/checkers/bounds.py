@@ -104,8 +104,6 @@ class Bounded(BaseChecker):
 
 @dataclass(slots=True, eq=False)
 class _Incarnation:
-    """Whether a process is still running, and when it was stopped."""
-
     machine: int
     running: bool = False
     ended_s: float = math.inf
@@ -142,9 +140,7 @@ class Leaks(BaseChecker):
 
     def check(self, now_s: float) -> None:
         due = [incarnation for incarnation in self._ended if now_s - incarnation.ended_s >= EXIT_GRACE_S]
-        self._ended = [
-            incarnation for incarnation in self._ended if now_s - incarnation.ended_s < EXIT_GRACE_S
-        ]
+        self._ended = [incarnation for incarnation in self._ended if incarnation not in due]
         for incarnation in due:
             if incarnation.running:
                 self.fail("a stopped process is still running", incarnation.machine)

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import functools
+import itertools
 from collections import OrderedDict
 from collections.abc import Sequence
 from dataclasses import dataclass
@@ -91,21 +92,15 @@ def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool
 
 
 def partitions_of(node: WeightsNode) -> Partitions:
-    """Return the partitions into which merges split the model."""
     return merge_partitions(node.mode.trainer.layout, node.spec.outer)
 
 
 def split_partitions(partitions: Partitions, values: Values) -> list[Values]:
-    """Split a flat vector into partitions."""
-    return [
-        values[partitions.bounds[partition] : partitions.bounds[partition + 1]]
-        for partition in range(len(partitions))
-    ]
+    return [values[start:stop] for start, stop in itertools.pairwise(partitions.bounds)]
 
 
 @functools.lru_cache(maxsize=REF_CACHE_SIZE)
 def blob_ref_of(data: bytes) -> BlobRef:
-    """Return the reference of the blob that contains ``data``."""
     chunks = [
         blake3(data[start : start + CHUNK_BYTES]).digest() for start in range(0, len(data), CHUNK_BYTES)
     ]

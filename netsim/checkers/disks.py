@@ -30,8 +30,6 @@ class Generation:
 
 @dataclass(slots=True)
 class _Incarnation:
-    """The checkpointing state of one process."""
-
     saved_step: int = 0
     """The step of the newest checkpoint that the process loaded or saved."""
     refused: bool = False
@@ -47,8 +45,7 @@ class _Incarnation:
 
 
 class CheckpointDurability(BaseChecker):
-    """S5: a checkpoint reported as durable survives any stop, and the next incarnation resumes from it or a
-    later one.
+    """S5: a checkpoint reported as durable survives any stop, and the node resumes from it or a later one.
 
     If a disk fault damaged it, the previous checkpoint is used. A clean stop that does not time out saves the
     step at which it was requested, or a later one. A killed node loses only a short period of training,
@@ -91,10 +88,8 @@ class CheckpointDurability(BaseChecker):
 
         def stop(_: None) -> None:
             if incarnation.stop_request is None:  # A repeated request does not extend the deadline.
-                incarnation.stop_request, incarnation.refused = (
-                    (trio.current_time(), node.mode.trainer.step),
-                    False,
-                )
+                incarnation.stop_request = trio.current_time(), node.mode.trainer.step
+                incarnation.refused = False
 
         def loaded(checkpoint: Checkpoint | None, **_: object) -> None:
             newest = self._check_disk(machine)

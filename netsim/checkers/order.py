@@ -66,7 +66,7 @@ class Monotonic(BaseChecker):
 
         def publish(kind: str, body: GossipMessage, now_s: float) -> None:
             if isinstance(body, Heartbeat):
-                self._check_heartbeat(number, body, resting=bool(node.contact.reputation.pause_reason))
+                self._check_heartbeat(number, body, paused=bool(node.contact.reputation.pause_reason))
 
         table.on_change(on_change)
         self.hook(table.publish).before(publish)
@@ -90,9 +90,9 @@ class Monotonic(BaseChecker):
         self._participants[number] = max(self._participants.get(number, 0), now[2])
         self._incarnations[number] = max(self._incarnations[number], node.contact.registers.incarnation)
 
-    def _check_heartbeat(self, number: int, beat: Heartbeat, *, resting: bool) -> None:
+    def _check_heartbeat(self, number: int, beat: Heartbeat, *, paused: bool) -> None:
         # A node that is only paused may withdraw its goodbye.
-        now = beat.step, beat.tokens, beat.head_participants, int(beat.leaving and not resting)
+        now = beat.step, beat.tokens, beat.head_participants, int(beat.leaving and not paused)
         before = self._published.get(number, now)
         if any(value < earlier for value, earlier in zip(now, before, strict=True)):
             self.fail(f"published {now} (step, tokens, participants, leaving) after {before}", number)
@@ -187,8 +187,7 @@ class Agreement(BaseChecker):
             self._acceptor_states.popitem(last=False)
 
     def _check_results(self, machine: MachineView, record: MergeRecord, chain: MergeChain | None) -> None:
-        """Check that an accepted record's results are durable, or can be recomputed from durable results and
-        updates.
+        """Check that an accepted record's results are durable, or can be recomputed from durable blobs.
 
         The acceptor may be the only member that can supply them once the record is decided.
         """
@@ -233,10 +232,8 @@ def format_ballot(ballot: Ballot | None) -> str:
 
 
 def version_of(register: SignedRegister) -> tuple[int, int]:
-    """Return the sort key of one author's registers of one kind."""
     return register.incarnation, register.sequence
 
 
 def damaged_under(machine: MachineView, folder: str) -> bool:
-    """Return whether a disk fault has damaged a file whose path starts with ``folder``."""
     return any(path.startswith(folder) for path in machine.disk.damaged)

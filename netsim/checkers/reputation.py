@@ -33,21 +33,21 @@ class HonestNotBanned(BaseChecker):
         self._flushers: dict[int, Callable[[], None]] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
-        ledger = node.contact.reputation
+        reputation = node.contact.reputation
         pending: list[tuple[PeerId, Any]] = []
 
         def flush() -> None:
             while pending:
-                peer, account = pending.pop()
-                self._check(machine, peer, account.last_problem)
+                peer, entry = pending.pop()
+                self._check(machine, peer, entry.last_problem)
 
-        def account_of(peer: PeerId) -> Callable[[Any], None]:
-            # The caller writes the offence into the account after this call, so it is checked at the next flush.
+        def on_lookup(peer: PeerId) -> Callable[[Any], None]:
+            # The caller records the offence in the entry after this call, so it is checked at the next flush.
             flush()
-            return lambda account: pending.append((peer, account))
+            return lambda entry: pending.append((peer, entry))
 
-        self.hook(ledger.entry_for).before(account_of)
-        ledger.on_ban(lambda peer, problem: self._banned(machine, peer, problem))
+        self.hook(reputation.entry_for).before(on_lookup)
+        reputation.on_ban(lambda peer, problem: self._banned(machine, peer, problem))
         self._flushers[machine.number] = flush
 
     def check(self, now_s: float) -> None:

@@ -50,9 +50,7 @@ class ExactUpdates(BaseChecker):
         spec = self.world.spec
         error_feedback = spec.merge.replicas == 1
         residuals: dict[int, Values | None] = {}
-        """The residual of each partition after the committed sums. None if unknown because an input was not
-        observed.
-        """
+        """Each partition's residual after the committed sums, or None if an input was not observed."""
         pending: dict[BlobRef, tuple[int, Values | None]] = {}
         """For each update blob, the partition and the residual that apply if that update is committed."""
 
@@ -84,10 +82,8 @@ class ExactUpdates(BaseChecker):
         ) -> Callable[[PartitionResult], None] | None:
             if sends_full_weights(spec, parent):
                 return None
-            before, round_ = (
-                residuals.get(partition, ZERO_RESIDUAL),
-                node.mode.merger.chain.round_after(parent),
-            )
+            before = residuals.get(partition, ZERO_RESIDUAL)
+            round_ = node.mode.merger.chain.round_after(parent)
             given = [data for _, ref, _ in inputs if (data := node.store.peek(ref)) is not None]
 
             def summed(result: PartitionResult) -> None:

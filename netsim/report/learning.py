@@ -29,8 +29,6 @@ DEVIATION_MIN = 1e-5
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Accuracies:
-    """A snapshot of the accuracy of a swarm that trains on labelled data."""
-
     accuracy: list[float | None]
     """Each machine's accuracy on the shared held-out set, or None if it is off."""
     merged_accuracy: float
@@ -40,14 +38,11 @@ class Accuracies:
 
     @property
     def local_accuracy(self) -> float:
-        """The mean accuracy of the running machines."""
         return statistics.fmean(value for value in self.accuracy if value is not None)
 
 
 @dataclass(frozen=True, slots=True)
 class Losses:
-    """A snapshot of the losses of the running nodes."""
-
     merged: float
     """The loss of the average of their live weights."""
     local: float
@@ -56,8 +51,6 @@ class Losses:
 
 @dataclass(slots=True)
 class LearningMetrics:
-    """Collects the learning metrics of one world."""
-
     world: World
     exact_loss: bool
     """Whether ``evaluate`` is cheap. With labelled data it is assumed to be cheap regardless."""
@@ -73,7 +66,6 @@ class LearningMetrics:
     """Mean weights, deviation and mixes per node at the last sample whose deviation exceeded rounding error."""
 
     def started(self, machine: SimMachine) -> None:
-        """Record the initial weight variances of a machine's first node."""
         assert machine.weights_node is not None
         if machine.number not in self._initial_variances and _labelled(machine.weights_node):
             self._initial_variances[machine.number] = _variances(machine.weights_node)
@@ -181,7 +173,6 @@ def _trainer(node: WeightsNode) -> Trainer:
 
 
 def _variances(node: WeightsNode) -> list[float]:
-    """Return the variance of each weight tensor, in layout order."""
     weights = node.mode.trainer.read()
     return [
         float(weights[span.start : span.stop].double().var(correction=0))

@@ -142,8 +142,6 @@ class SimMetrics:
             if newcomer is not None and newcomer.rounds is None:
                 newcomer.rounds = len(self.commits) - newcomer.commits_before
 
-    # --- traffic ----------------------------------------------------------------------------------------------
-
     def meter(self) -> None:
         """Update the peak transfer rate with the mean rate since the previous call."""
         now_s, moved = trio.current_time(), [machine.traffic for machine in self.world.machines]
@@ -160,8 +158,6 @@ class SimMetrics:
             for machine, last in zip(moved, self._last_traffic + newcomers, strict=True)
             for now, before in zip(machine, last, strict=True)
         )
-
-    # --- samples ----------------------------------------------------------------------------------------------
 
     def sample(self, seed: int, variant: str) -> Sample:
         now_s = trio.current_time()
@@ -195,8 +191,6 @@ class SimMetrics:
 
     def _loss(self, node: WeightsNode) -> float | None:
         return _finite(node.mode.trainer.evaluate() if self.exact_loss else node.loss)
-
-    # --- summary ----------------------------------------------------------------------------------------------
 
     def summary(self) -> dict[str, float]:
         """Return the seed's metrics by name (see ``netsim.results.METRICS``)."""

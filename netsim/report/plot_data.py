@@ -36,8 +36,6 @@ class TimePoint:
 
 @dataclass(slots=True)
 class PlotData:
-    """The data of one figure."""
-
     moments: dict[Group, dict[float, TimePoint]]
     events: list[Event]
     """The events of the first seed only."""

@@ -31,7 +31,6 @@ from gossamer.netsim.results import Event, Failure, Header, Sample, SeedResult, 
 from gossamer.netsim.scenario import Scenario
 
 RUNNER = "gossamer.netsim.run.runner"
-"""The module that runs a seed. See ``Runner``."""
 
 AHEAD_MAX = 16
 """The number of finished seeds per process that may wait in memory for an earlier one."""
@@ -152,8 +151,6 @@ class _Began(msgspec.Struct, tag=True):
 
 
 class _Reached(msgspec.Struct, tag=True):
-    """The seed has reached this virtual time."""
-
     virtual_s: float
 
 
@@ -260,7 +257,6 @@ class _Worker:
         return self._process.is_alive()
 
     def end(self) -> None:
-        """Terminate the process, and kill it if it does not exit."""
         self._process.terminate()
         self._process.join(EXIT_S_MAX)
         if self._process.is_alive():
@@ -339,7 +335,6 @@ def _failed(
 
 
 def _describe_error(error: BaseException) -> str:
-    """Format an error and the place where it was raised on one line."""
     while isinstance(error, BaseExceptionGroup):
         error = error.exceptions[0]
     where = traceback.extract_tb(error.__traceback__)[-1]

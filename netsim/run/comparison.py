@@ -45,8 +45,6 @@ SLOWDOWN_MAX = 1.05
 
 @dataclass(frozen=True, slots=True)
 class ComparisonSetup:
-    """The setup of a comparison: the data, the base model, the number of machines and their network link."""
-
     data: DataLocation
     base: Path | None
     nodes: int
@@ -101,7 +99,6 @@ def _with_interval(spec: RunSpec, every_steps: int) -> RunSpec:
 
 
 def with_steps(spec: RunSpec, steps: int | None) -> RunSpec:
-    """Return ``spec`` with ``steps`` training steps, or unchanged if ``steps`` is None."""
     if steps is None:
         return spec
     return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
@@ -167,13 +164,12 @@ class Comparison:
         )
 
     def swarm(self, name: str, spec: RunSpec, progress: StepCallback) -> ComparisonRow:
-        """Train the whole swarm."""
-        spec, place = self.with_pinned_model(spec), self._setup
+        spec, setup = self.with_pinned_model(spec), self._setup
         result = train_swarm(
             spec,
-            [self.trainer(spec, number) for number in range(place.nodes)],
-            place.link,
-            seed=place.seed,
+            [self.trainer(spec, number) for number in range(setup.nodes)],
+            setup.link,
+            seed=setup.seed,
             step_s=self.step_of(spec),
             progress=progress,
         )
@@ -202,12 +198,12 @@ class Comparison:
 
     def trainer(self, spec: RunSpec, number: int) -> MeasuredTrainer:
         """Build the trainer of machine ``number``, on its part of the data."""
-        place, run, peer = self._setup, run_id(spec), machine_peer(self._setup.seed, number)
-        data = load_data(spec, place.data)
+        setup, run, peer = self._setup, run_id(spec), machine_peer(self._setup.seed, number)
+        data = load_data(spec, setup.data)
         make_task: Callable[..., Task] = partial(
             build_task, spec, data, pretrained=self._pretrained, folder=self._folder
         )
-        part = (number + 1, place.nodes)
+        part = (number + 1, setup.nodes)
         task = make_task(
             part=part,
             seed=self._batch_seed + peer.encode(),
@@ -217,7 +213,7 @@ class Comparison:
         trainer = MeasuredTrainer(spec, data, run=run, peer=peer, part=part, device="cpu", task=task)
         if (start := start_ref(spec, trainer.layout.total)) is not None:
             if start not in self._starts:
-                self._starts[start] = _load_start_weights(start, place.home)
+                self._starts[start] = _load_start_weights(start, setup.home)
             trainer.write(self._starts[start])
         return trainer
 

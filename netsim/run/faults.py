@@ -76,8 +76,8 @@ class FaultInjector:
         """Run arrivals, faults and churn until they finish or the safety phase is cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._arrive)
-            for strike in self._plan.faults:
-                nursery.start_soon(self._inject, strike)
+            for scheduled in self._plan.faults:
+                nursery.start_soon(self._inject, scheduled)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
 
@@ -146,19 +146,19 @@ class FaultInjector:
 
     # --- scheduled faults -------------------------------------------------------------------------------------
 
-    async def _inject(self, strike: ScheduledFault) -> None:
-        await trio.sleep_until(strike.at_s)
-        rng = generator(self._seed, "strike", strike.name)
-        targets = self._targets(strike, rng)
-        until_s = strike.at_s + strike.for_s if strike.for_s else None
-        kind = strike.fault.__struct_config__.tag
-        about = ATTACKERS[strike.fault.attacker].about if isinstance(strike.fault, Attack) else ""
+    async def _inject(self, scheduled: ScheduledFault) -> None:
+        await trio.sleep_until(scheduled.at_s)
+        rng = generator(self._seed, "strike", scheduled.name)
+        targets = self._targets(scheduled, rng)
+        until_s = scheduled.at_s + scheduled.for_s if scheduled.for_s else None
+        kind = scheduled.fault.__struct_config__.tag
+        about = ATTACKERS[scheduled.fault.attacker].about if isinstance(scheduled.fault, Attack) else ""
         self._record_event(str(kind), [machine.number for machine in targets], about, until_s)
         with self._fault_active():
-            await self._carry_out(strike, targets, rng)
+            await self._carry_out(scheduled, targets, rng)
 
-    def _targets(self, strike: ScheduledFault, rng: random.Random) -> list[SimMachine]:
-        fault = strike.fault
+    def _targets(self, scheduled: ScheduledFault, rng: random.Random) -> list[SimMachine]:
+        fault = scheduled.fault
         if isinstance(fault, Join | Attack):
             return [self._add_machine() for _ in range(fault.count if isinstance(fault, Join) else 1)]
         # Skip attackers. A fault would restart one after its attack ended, or would wait for it forever.
@@ -180,7 +180,6 @@ class FaultInjector:
 
     @contextlib.contextmanager
     def _fault_active(self) -> Iterator[None]:
-        """Mark the world as having an active fault for the duration of the block."""
         self._active_faults += 1
         self._world.fault_free_since_s = None
         try:
@@ -190,8 +189,10 @@ class FaultInjector:
             if not self._active_faults:
                 self._world.fault_free_since_s = trio.current_time()
 
-    async def _carry_out(self, strike: ScheduledFault, targets: list[SimMachine], rng: random.Random) -> None:
-        fault, for_s = strike.fault, strike.for_s
+    async def _carry_out(
+        self, scheduled: ScheduledFault, targets: list[SimMachine], rng: random.Random
+    ) -> None:
+        fault, for_s = scheduled.fault, scheduled.for_s
         match fault:
             case Kill() | PowerCut() | Leave():
                 how = {Kill: "kill", PowerCut: "power-cut", Leave: "leave"}[type(fault)]

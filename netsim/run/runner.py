@@ -33,12 +33,10 @@ from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork, open_sim_network
 from gossamer.netsim.world.node_errors import capture_logged_errors, describe_error
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
-from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.netsim.world.trace import Trace
-from gossamer.netsim.world.world import SimMachine, World, ed25519_signer
+from gossamer.netsim.world.world import SimMachine, World, ed25519_signer, stub_signer
 from gossamer.node.costs import Costs
-from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import PHASE_MERGES_MAX, ScheduleSpec
@@ -125,8 +123,6 @@ def fit_to_duration(scenario: Scenario) -> Scenario:
 
 
 class _Run:
-    """The state of one simulation."""
-
     def __init__(
         self,
         scenario: Scenario,
@@ -157,7 +153,6 @@ class _Run:
 
     @contextlib.contextmanager
     def traced(self, path: Path | None) -> Iterator[None]:
-        """Write the trace to ``path`` within the block."""
         if path is None:
             yield
             return
@@ -213,7 +208,7 @@ class _Run:
             spec=scenario.run,
             seed=seed,
             learners=self._learners,
-            signer=_stub_signer if scenario.machines.signatures == "stub" else ed25519_signer,
+            signer=stub_signer if scenario.machines.signatures == "stub" else ed25519_signer,
             eligible=self._eligible if scenario.topology != "full" else None,
             failed=self._node_failed,
         )
@@ -373,10 +368,6 @@ class _Run:
                 "speedup": self._now_s / max(wall_s, 1e-9),
             },
         )
-
-
-def _stub_signer(seed: int, number: int) -> Signer:
-    return StubSigner(machine_peer(seed, number), world_key(seed))
 
 
 def _virtual_time_s() -> float:

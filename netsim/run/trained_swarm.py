@@ -54,7 +54,6 @@ class MeasuredTrainer(Trainer):
         return super().evaluate(values, bytes_max=bytes_max or INTERIM_EVAL_BYTES)
 
     def evaluate_fully(self, values: torch.Tensor | None = None) -> float:
-        """Evaluate on the full held-out set."""
         return super().evaluate(values)
 
 
@@ -68,8 +67,6 @@ class LinkSpec:
 
 @dataclass(frozen=True, slots=True)
 class StartCheckpoint:
-    """The checkpoint from which all nodes start, and its step."""
-
     step: int
     state: bytes
 
@@ -119,7 +116,7 @@ def train_swarm(
 async def _train(
     spec: RunSpec,
     trainers: Sequence[MeasuredTrainer],
-    line: LinkSpec,
+    link: LinkSpec,
     seed: int,
     steps_s: Sequence[float],
     start: StartCheckpoint | None,
@@ -133,17 +130,17 @@ async def _train(
         return trainer
 
     async with (
-        open_sim_network(random.Random(seed), link=LinkModel(latency_s=line.latency_s)) as network,
+        open_sim_network(random.Random(seed), link=LinkModel(latency_s=link.latency_s)) as network,
         trio.open_nursery() as nursery,
     ):
         world = World(network, nursery, spec=spec, seed=seed, learners=learner)
         weights_bytes = 4 * trainers[0].layout.total
-        timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / line.bytes_per_s
+        timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / link.bytes_per_s
         for step_s in steps_s:
             disk = SimDisk(capacity_bytes=max(DISK_BYTES_MIN, WEIGHT_COPIES * weights_bytes))
             machine = world.add_machine(disk=disk, costs=Costs(step_s=step_s, evaluate_s=0.0))
             network.set_bandwidth(
-                machine.peer, up_bytes_per_s=line.bytes_per_s, down_bytes_per_s=line.bytes_per_s
+                machine.peer, up_bytes_per_s=link.bytes_per_s, down_bytes_per_s=link.bytes_per_s
             )
             if start is not None:
                 await Checkpoints(machine.disk).save(start.step, start.state)
@@ -164,10 +161,8 @@ async def _run_to_end(
         now = [machine.bytes_sent for machine in world.machines]
         peak = max(peak, *(after - before for after, before in zip(now, sent, strict=True)))
         sent = now
-        before, reached = (
-            reached,
-            (sum(node.step for node in nodes), sum(node.mode.merges.count for node in nodes)),
-        )
+        before = reached
+        reached = sum(node.step for node in nodes), sum(node.mode.merges.count for node in nodes)
         progress(reached[0])
         if reached != before:
             progressed_s = trio.current_time()

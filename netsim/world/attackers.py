@@ -45,8 +45,6 @@ Forge: TypeAlias = Callable[[Tensor, Sequence[TensorSpan]], Tensor]
 
 @dataclass(frozen=True, slots=True)
 class Attacker:
-    """One kind of Byzantine behaviour."""
-
     about: str
     """A one-line description. It is the detail of attack events, so changing it changes trace hashes."""
     offence: str
@@ -101,7 +99,7 @@ class _ForgingLearner:
 
 
 def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
-    def spoil(node: WeightsNode) -> None:
+    def corrupt(node: WeightsNode) -> None:
         forging = cast(Learner, _ForgingLearner(node.mode.trainer, forge))
         node.mode.snapshots = SnapshotServer(
             node.contact.swarm,
@@ -111,11 +109,11 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
             wire=node.spec.exchange.wire,
         )
 
-    return spoil
+    return corrupt
 
 
 def _contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
-    def spoil(node: WeightsNode) -> None:
+    def corrupt(node: WeightsNode) -> None:
         partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
         updates = outer_optimizer_of(node.spec.outer)
 
@@ -142,7 +140,7 @@ def _contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
 
         _override(node.mode.merge_host.contribute, contribute)
 
-    return spoil
+    return corrupt
 
 
 def _forged(data: bytes, forge: Forge, partitions: Partitions, partition: int, codec: Codec = FP32) -> bytes:
@@ -155,7 +153,7 @@ def _forged(data: bytes, forge: Forge, partitions: Partitions, partition: int, c
 
 
 def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
-    def spoil(node: WeightsNode) -> None:
+    def corrupt(node: WeightsNode) -> None:
         partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
 
         async def sum_partition(
@@ -170,7 +168,7 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
 
         _override(node.mode.merge_host.sum_partition, sum_partition)
 
-    return spoil
+    return corrupt
 
 
 # --- bytes --------------------------------------------------------------------------------------------------------

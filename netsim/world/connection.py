@@ -25,8 +25,6 @@ from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
 
 class FrameType(IntEnum):
-    """The type of a frame."""
-
     OPEN = 0
     AGREED = 1
     REFUSED = 2
@@ -95,7 +93,7 @@ class Endpoint:
         self.dialled: str | None = None
         """The address that was dialled, or None for an inbound connection."""
         self.other: Endpoint = self
-        """The remote endpoint, set by ``join``."""
+        """The remote endpoint, set by ``SimNetwork.connect``."""
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
@@ -106,9 +104,6 @@ class Endpoint:
         self._unsent = 0
         """The number of data frames queued for the uplink."""
         self._uplink_waiters = trio.lowlevel.ParkingLot()
-
-    def join(self, other: Endpoint) -> None:
-        self.other = other
 
     # --- frame transmission -----------------------------------------------------------------------------------
 

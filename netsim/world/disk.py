@@ -91,14 +91,11 @@ class _Folder:
 
 @dataclass(slots=True)
 class _InjectedError:
-    """An error injected into one kind of operation, limited by a count and a deadline."""
-
     code: int
     count: float
     until_s: float
 
     def check(self, path: str) -> None:
-        """Raise OSError if the injected error is still active."""
         if self.count > 0 and trio.current_time() < self.until_s:
             self.count -= 1
             raise OSError(self.code, os.strerror(self.code), path)

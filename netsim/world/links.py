@@ -108,8 +108,6 @@ class Cut:
 
 @dataclass(slots=True)
 class AccessLinks:
-    """A machine's uplink and downlink."""
-
     up: AccessLink
     down: AccessLink
 
@@ -125,7 +123,6 @@ class Cuts:
 
 
 def timeout_reason(limits: Limits) -> str:
-    """Return the reason reported when a connection times out."""
     return f"no sign of life for {limits.peer_silence_s:g} s"
 
 

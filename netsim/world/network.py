@@ -78,7 +78,7 @@ class SimNetwork(NetworkState):
         self._default_link = link
         self._link_of: Callable[[PeerId, PeerId], LinkModel] | None = None
         self._links: dict[tuple[PeerId, PeerId], LinkModel] = {}
-        self._lines: dict[PeerId, AccessLinks] = {}
+        self._access_links: dict[PeerId, AccessLinks] = {}
         self._numbers: dict[PeerId, int] = {}
         self._closed = False
 
@@ -96,7 +96,9 @@ class SimNetwork(NetworkState):
         """
         assert peer not in self.hosts, f"{peer} is up already"
         async with open_service_nursery() as nursery:
-            host = self.hosts[peer] = SimHost(self, peer, nursery, self._number(peer), self._lines_of(peer))
+            host = self.hosts[peer] = SimHost(
+                self, peer, nursery, self._number(peer), self._access_links_of(peer)
+            )
             try:
                 yield host
             finally:
@@ -116,11 +118,11 @@ class SimNetwork(NetworkState):
         self, peer: PeerId, *, up_bytes_per_s: float | None = None, down_bytes_per_s: float | None = None
     ) -> None:
         """Set a machine's total uplink and downlink bandwidth, even while it is off. None leaves a value unchanged."""
-        lines = self._lines_of(peer)
+        links = self._access_links_of(peer)
         if up_bytes_per_s is not None:
-            lines.up.bytes_per_s = up_bytes_per_s
+            links.up.bytes_per_s = up_bytes_per_s
         if down_bytes_per_s is not None:
-            lines.down.bytes_per_s = down_bytes_per_s
+            links.down.bytes_per_s = down_bytes_per_s
 
     def cut(self, left: Collection[PeerId], right: Collection[PeerId], *, one_way: bool = False) -> Cut:
         """Hold all frames from ``left`` to ``right``, and back unless ``one_way``, until the cut is healed."""
@@ -162,9 +164,9 @@ class SimNetwork(NetworkState):
                 self.after(self.limits.peer_silence_s, far.abort, timeout_reason(self.limits))
         if host := self.hosts.get(peer):
             host.stop(broken=True)
-        lines = self._lines_of(peer)
-        lines.up.clear()
-        lines.down.clear()
+        links = self._access_links_of(peer)
+        links.up.clear()
+        links.down.clear()
 
     def break_all(self, peer: PeerId) -> None:
         """Break every connection of a host."""
@@ -205,8 +207,7 @@ class SimNetwork(NetworkState):
                 stale.abort("a newer connection took its place")
         ours = Endpoint(near, peer, self.link(me, peer), outbound=True)
         theirs = Endpoint(far, me, self.link(peer, me), outbound=False)
-        ours.join(theirs)
-        theirs.join(ours)
+        ours.other, theirs.other = theirs, ours
         near.add(ours, outbound=True)
         far.add(theirs, outbound=False)
         if self.breaks_per_s:
@@ -224,31 +225,31 @@ class SimNetwork(NetworkState):
     def _number(self, peer: PeerId) -> int:
         return self._numbers.setdefault(peer, len(self._numbers))
 
-    def _lines_of(self, peer: PeerId) -> AccessLinks:
-        if peer not in self._lines:
-            self._lines[peer] = AccessLinks(
+    def _access_links_of(self, peer: PeerId) -> AccessLinks:
+        if peer not in self._access_links:
+            self._access_links[peer] = AccessLinks(
                 AccessLink(self.clock, math.inf), AccessLink(self.clock, math.inf)
             )
-        return self._lines[peer]
+        return self._access_links[peer]
 
 
 class SimHost:
     """One peer's Transport in the simulated network; its tasks run in ``nursery``."""
 
     def __init__(
-        self, network: SimNetwork, peer: PeerId, nursery: trio.Nursery, number: int, lines: AccessLinks
+        self, network: SimNetwork, peer: PeerId, nursery: trio.Nursery, number: int, links: AccessLinks
     ) -> None:
         self.network = network
         self.number = number
         """The peer's index, in order of first appearance."""
-        self.access_links = lines
+        self.access_links = links
         self.meter = Meter()
         self.protocols = ProtocolRouter(network.limits, nursery)
         self.gater = ConnectionGater(network.allowed.get(peer, ()))
         self.nursery = nursery
         self._local = PeerInfo(peer, (network.addresses.get(peer) or address_of(peer),))
         self._events = PeerEvents(network.limits.peer_events_max)
-        self._sides: dict[PeerId, Endpoint] = {}
+        self._endpoints: dict[PeerId, Endpoint] = {}
 
     # --- Transport ----------------------------------------------------------------------------------------------
 
@@ -265,14 +266,14 @@ class SimHost:
         return self._events.connected
 
     def idle_peers(self) -> list[PeerId]:
-        return sorted(peer for peer, side in self._sides.items() if not side.streams)
+        return sorted(peer for peer, side in self._endpoints.items() if not side.streams)
 
     def dialled(self, peer: PeerId) -> str | None:
-        side = self._sides.get(peer)
+        side = self._endpoints.get(peer)
         return None if side is None else side.dialled
 
     def host_of(self, peer: PeerId) -> str | None:
-        host = self.network.hosts.get(peer) if peer in self._sides else None
+        host = self.network.hosts.get(peer) if peer in self._endpoints else None
         return None if host is None else host.local.addresses[0].split("/")[2]
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
@@ -285,7 +286,7 @@ class SimHost:
         return Traffic(
             bytes_sent=self.meter.bytes_sent,
             bytes_received=self.meter.bytes_received,
-            streams_open=sum(len(side.streams) for side in self._sides.values()),
+            streams_open=sum(len(side.streams) for side in self._endpoints.values()),
             streams_refused=self.protocols.streams_refused,
             connections_refused=dict(self.gater.refusals),
         )
@@ -298,7 +299,7 @@ class SimHost:
             raise PeerUnreachable("that is this node's own id")
         if not self.gater.allows(peer):
             raise PeerUnreachable(f"{peer} is not on this node's allow-list")
-        if peer in self._sides:
+        if peer in self._endpoints:
             return await trio.lowlevel.checkpoint()
         if not info.addresses:
             raise PeerUnreachable(f"cannot reach {peer} (no address is known)")
@@ -311,7 +312,7 @@ class SimHost:
         at = [] if target is None else [a for a in info.addresses if a in target.local.addresses]
         if target is None or not at:
             raise PeerUnreachable(f"cannot reach {peer} (connection refused)")
-        if peer in self._sides:  # the peer dialled us at the same moment
+        if peer in self._endpoints:  # the peer dialled us at the same moment
             return None
         if not network.reachable(me, peer):
             await trio.sleep(network.limits.dial_timeout_s)
@@ -323,15 +324,18 @@ class SimHost:
         if not target.gater.allows(me):
             target.gater.refuse("not-allowed", f"{me} is not on the allow-list")
             raise NotAllowed(f"cannot reach {peer} (it hung up when it knew who dials)")
-        if max(len(self._sides), len(target._sides)) >= network.limits.peers_max or target.inbound_full():
+        if (
+            max(len(self._endpoints), len(target._endpoints)) >= network.limits.peers_max
+            or target.inbound_full()
+        ):
             raise PeerUnreachable(f"cannot reach {peer} (too many connections)")
         network.connect(self, target)
-        self._sides[peer].dialled = at[0]
+        self._endpoints[peer].dialled = at[0]
         return None
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
         await trio.lowlevel.checkpoint_if_cancelled()
-        if (side := self._sides.get(peer)) is None:
+        if (side := self._endpoints.get(peer)) is None:
             raise PeerUnreachable(f"not connected to {peer}")
         return side.open_stream(protocol)
 
@@ -349,33 +353,29 @@ class SimHost:
             raise PeerUnreachable(f"{address}: connection refused")
 
     async def disconnect(self, peer: PeerId, reason: str) -> None:
-        if side := self._sides.get(peer):
+        if side := self._endpoints.get(peer):
             side.close(reason)
         await trio.lowlevel.checkpoint()
 
     # --- simulator interface ------------------------------------------------------------------------------------
 
     def endpoints(self) -> list[Endpoint]:
-        """Return the local endpoints of all connections."""
-        return list(self._sides.values())
+        return list(self._endpoints.values())
 
     def endpoint(self, peer: PeerId) -> Endpoint | None:
-        return self._sides.get(peer)
+        return self._endpoints.get(peer)
 
     def inbound_full(self) -> bool:
-        """Return whether the limit on inbound connections is reached."""
-        inbound = sum(side.dialled is None for side in self._sides.values())
+        inbound = sum(side.dialled is None for side in self._endpoints.values())
         return inbound >= self.network.limits.peers_inbound_max
 
     def add(self, side: Endpoint, *, outbound: bool) -> None:
-        """Register a new connection."""
-        self._sides[side.peer] = side
+        self._endpoints[side.peer] = side
         self._events.up(side.peer, outbound=outbound)
 
     def forget(self, side: Endpoint, reason: str, *, broken: bool) -> None:
-        """Unregister a connection that has ended."""
-        if self._sides.get(side.peer) is side:
-            del self._sides[side.peer]
+        if self._endpoints.get(side.peer) is side:
+            del self._endpoints[side.peer]
             self._events.down(side.peer, reason, broken=broken)
 
     def stop(self, *, broken: bool) -> None:

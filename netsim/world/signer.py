@@ -1,5 +1,4 @@
-"""Peer ids and stub signatures for simulated machines. The signatures are 100 times cheaper than Ed25519, and
-insecure.
+"""Peer ids and insecure stub signatures for simulated machines, 100 times cheaper than Ed25519.
 
 A signature is a keyed hash. Every machine knows the world's key and could sign as any peer. That is enough to
 test that honest nodes sign and verify, and that tampered messages are rejected. To test forgery, use

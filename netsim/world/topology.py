@@ -53,7 +53,6 @@ class Topology:
         return tuple(sorted({other for graph in self.phases for other in graph[index]}))
 
     def at(self, round_number: int) -> Topology:
-        """Return the graph of one round."""
         return Topology(self.text, (self.phases[round_number % len(self.phases)],))
 
     def row(self, index: int, weights: Weights, round_number: int = 0) -> dict[int, float]:
@@ -121,8 +120,6 @@ def random_regular_graph(degree: int, members: int, rng: random.Random) -> Any:
 
 @dataclass(frozen=True, slots=True)
 class _Request:
-    """The parsed arguments of ``draw_topology``."""
-
     text: str
     argument: str
     members: int
@@ -211,8 +208,8 @@ def _k_out(request: _Request) -> tuple[Graph, ...]:
     degree = request.number(1, "the number of neighbours")
     ring = request.rng.sample(range(request.members), request.members)
     graph: list[tuple[int, ...]] = [()] * request.members
-    for place, index in enumerate(ring):
-        following = ring[(place + 1) % len(ring)]
+    for position, index in enumerate(ring):
+        following = ring[(position + 1) % len(ring)]
         others = [other for other in range(request.members) if other not in (index, following)]
         graph[index] = tuple(sorted([following, *request.rng.sample(others, degree - 1)]))
     return (tuple(graph),)

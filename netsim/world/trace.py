@@ -25,7 +25,6 @@ class Trace:
     def delivered(
         self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
     ) -> None:
-        """Record the delivery of a frame. Hosts are identified by number."""
         self._hash.update(_STAMP.pack(at_s, source, target, kind, stream_id) + payload)
         if self._file is not None:
             line = {
@@ -39,7 +38,6 @@ class Trace:
             self._file.write(json.dumps(line) + "\n")
 
     def add_event(self, event: Event) -> None:
-        """Record an event, such as a fault, a merge or a change of phase."""
         self._hash.update(repr(event).encode())
         if self._file is not None:
             line = {

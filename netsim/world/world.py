@@ -59,7 +59,6 @@ class SimMachine:
     wanted: bool = False
     """Whether a process should be running."""
     node: Node[Mode] | None = None
-    """The running node, if any."""
     process: trio.CancelScope | None = None
     """Cancels the process, or the wait before its next restart."""
     stopping: bool = False
@@ -71,7 +70,6 @@ class SimMachine:
     ended: trio.Event = field(default_factory=trio.Event)
     """Set once all tasks of the last process have exited."""
     starts_s: list[float] = field(default_factory=list)
-    """The start time of each incarnation."""
     retired: bool = False
     """True if the machine is not expected back, because it was replaced or was Byzantine."""
     earlier_traffic: tuple[int, int] = (0, 0)
@@ -84,7 +82,6 @@ class SimMachine:
 
     @property
     def honest(self) -> bool:
-        """Whether the machine runs unmodified code."""
         return self.corrupt is None
 
     @property
@@ -121,6 +118,10 @@ class Observer(Protocol):
         """Called when a process ends (killed, power-cut, left or failed), while ``machine.node`` is still set."""
 
 
+def stub_signer(seed: int, number: int) -> Signer:
+    return StubSigner(machine_peer(seed, number), world_key(seed))
+
+
 class World:
     """The machines of one run, on one network."""
 
@@ -132,9 +133,7 @@ class World:
         spec: RunSpec,
         seed: int,
         learners: LearnerFactory | ProbeLearnerFactory,
-        signer: Callable[[int, int], Signer] = lambda seed, number: StubSigner(
-            machine_peer(seed, number), world_key(seed)
-        ),
+        signer: Callable[[int, int], Signer] = stub_signer,
         eligible: Eligible | None = None,
         failed: Callable[[SimMachine, BaseException], None] | None = None,
     ) -> None:
@@ -174,7 +173,6 @@ class World:
         return machine
 
     def up(self) -> list[SimMachine]:
-        """Return the machines that have a running node."""
         return [machine for machine in self.machines if machine.node is not None]
 
     # --- processes --------------------------------------------------------------------------------------------

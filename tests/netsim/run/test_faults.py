@@ -73,7 +73,7 @@ class Scene:
         """Return each machine's hardware state, including pending disk hooks."""
         states: list[tuple[object, ...]] = []
         for machine in self.world.machines:
-            disk, lines = machine.disk, self.world.network._lines_of(machine.peer)
+            disk, lines = machine.disk, self.world.network._access_links_of(machine.peer)
             hooks = disk.on_operation, disk.on_effect
             rates = lines.up.bytes_per_s, lines.down.bytes_per_s
             states.append((machine.compute.slowness, disk.operation_s, disk.capacity_bytes, *hooks, *rates))

@@ -415,7 +415,7 @@ def test_topology_restricts_mixing() -> None:
             return may
 
         numbers: dict[object, int] = {}
-        stub = runner._stub_signer
+        stub = runner.stub_signer
         for number in range(6):
             numbers[stub(1, number).peer] = number
         with patch.object(WeightsMode, "_may_mix_with", seen):
