@@ -42,7 +42,7 @@ def shaped_hosts(mbit_per_s: Sequence[float]) -> Iterator[list[ShapedHost]]:
     hosts = [
         ShapedHost(f"gossamer-{number}", f"10.78.0.{number}") for number in range(1, len(mbit_per_s) + 1)
     ]
-    namespaces = [SWITCH, *(host.space for host in hosts)]
+    namespaces = [SWITCH, *(host.namespace for host in hosts)]
     _delete_namespaces(namespaces)
     try:
         for namespace in namespaces:
@@ -50,7 +50,7 @@ def shaped_hosts(mbit_per_s: Sequence[float]) -> Iterator[list[ShapedHost]]:
         _run("ip", "-n", SWITCH, "link", "add", "switch", "type", "bridge")
         _run("ip", "-n", SWITCH, "link", "set", "switch", "up")
         for number, (host, rate) in enumerate(zip(hosts, mbit_per_s, strict=True), start=1):
-            ends = ((SWITCH, f"port{number}"), (host.space, "eth0"))
+            ends = ((SWITCH, f"port{number}"), (host.namespace, "eth0"))
             (_, port), (namespace, interface) = ends
             _run(
                 "ip", "-n", SWITCH, "link", "add", port, "type", "veth", "peer", interface, "netns", namespace
@@ -91,15 +91,15 @@ class Daemon:
         program: Sequence[str] = ("-m", "gossamer"),
     ) -> None:
         self._host = host
-        self._home = Home.at(folder / host.space)
-        self._log = folder / f"{host.space}.log"
+        self._home = Home.at(folder / host.namespace)
+        self._log = folder / f"{host.namespace}.log"
         self.peer = prepare_home(self._home)[0]
         pinned = [] if core is None else ["taskset", "-c", str(core)]
         self._command = [
             "ip",
             "netns",
             "exec",
-            host.space,
+            host.namespace,
             *pinned,
             sys.executable,
             "-P",

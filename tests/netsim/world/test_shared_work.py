@@ -5,6 +5,7 @@ import pytest
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.membership import register_table
+from gossamer.gossip.membership.envelopes import RegisterEntry
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.weights.messages import WantSnapshot
 from tests.gossip.world import IDENTITIES, register_bytes
@@ -15,7 +16,7 @@ WANTED = WantSnapshot(fragment=0)
 def test_equal_registers_are_shared_only_within_the_block() -> None:
     data = register_bytes(IDENTITIES[0], step=7)
 
-    def two() -> list[register_table.RegisterEntry]:
+    def two() -> list[RegisterEntry]:
         return [
             register_table.decode_entry(register_table.decode_envelope(bytes(bytearray(data))))
             for _ in range(2)
