@@ -117,7 +117,7 @@ class PeerReputation:
         if self.is_banned(peer):
             raise CallRefused("banned", f"for a while: {self.last_problem(peer)}")
         if self.pause_reason:
-            raise CallRefused("resting", "it is in touch with nobody for now, and comes back by itself")
+            raise CallRefused("resting", "it has paused its network traffic and will resume by itself")
 
     def is_banned(self, peer: PeerId) -> bool:
         if not self._allows(peer):

@@ -91,7 +91,7 @@ class BlobDownload:
     def accept_manifest(self, manifest: Manifest) -> None:
         """Accept a manifest if it hashes to the blob's root. Raises HolderFailed otherwise."""
         if ref_of(manifest) != self.ref or len(manifest.chunks) != chunk_count(self.ref):
-            raise HolderFailed("hash", "an outline that does not match the shard's root")
+            raise HolderFailed("hash", "a manifest that does not match the blob's root")
         self.hashes = manifest.chunks
 
     def accept_chunk(self, index: int, sender: PeerId) -> None:

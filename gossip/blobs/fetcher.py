@@ -115,7 +115,7 @@ class BlobFetcher:
         from them. ``pacer`` limits the combined rate of all its users. Raises FetchFailed.
         """
         if ref.size > self.limits.shard_bytes_max:
-            raise FetchFailed(f"a shard of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
+            raise FetchFailed(f"a blob of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
         usable = [peer for peer in holders if not self.reputation.is_blocked(peer)]
         self._rng.shuffle(usable)
         download = BlobDownload(ref, usable)
@@ -138,7 +138,7 @@ class BlobFetcher:
         if deadline.cancelled_caught:
             download.failures.append(f"not done after {timeout_s:g} s")
         raise FetchFailed(
-            f"shard {ref.root.hex()[:12]} of {ref.size} bytes could not be fetched",
+            f"blob {ref.root.hex()[:12]} of {ref.size} bytes could not be fetched",
             why="; ".join(download.failures) or "no peer is known to hold it",
             fix="the node retries when a peer offers it",
         )
@@ -267,7 +267,7 @@ class _HolderStream:
     async def _receive_manifest(self, stream: FlowStream) -> Manifest:
         with trio.move_on_after(self._limits.chunk_stall_s):
             return await receive_reply(stream, Manifest, MANIFEST_BYTES_MAX, self._limits)
-        raise HolderFailed("stall", "no outline in time")
+        raise HolderFailed("stall", "the manifest did not arrive in time")
 
     async def _receive_outstanding(self, stream: FlowStream) -> None:
         """Receive all outstanding chunks. One cancel scope is reused, because creating one per chunk is slow."""
@@ -280,7 +280,7 @@ class _HolderStream:
                     self._fetcher.count_fetched(self._peer, chunk_size(self._download.ref, index))
                 await self._request_chunks(stream)
         if deadline.cancelled_caught:
-            raise HolderFailed("stall", f"chunk {first} came too slowly")
+            raise HolderFailed("stall", f"chunk {first} arrived too slowly")
 
     async def _receive_next(self, stream: FlowStream, deadline: trio.CancelScope) -> int:
         """Read the chunks of one reply into the blob's buffer and return their number.

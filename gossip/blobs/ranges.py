@@ -179,5 +179,5 @@ async def receive_reply(stream: FlowStream, kind: type[T] | UnionType, bytes_max
     if reply is None:
         raise StreamBroken("the holder closed the stream")
     if isinstance(reply, NotHeld):
-        raise HolderFailed("not-held", "does not hold the shard")
+        raise HolderFailed("not-held", "does not hold the blob")
     return reply

@@ -227,7 +227,7 @@ class BlobStore:
         """Return one verified chunk. A returned view keeps the whole blob in memory. Raises BlobMissing."""
         size = chunk_size(ref, index)
         if size <= 0:
-            raise BlobMissing(f"there is no chunk {index} in a shard of {ref.size} bytes")
+            raise BlobMissing(f"there is no chunk {index} in a blob of {ref.size} bytes")
         if ref in self._file_backed:
             return await self._file_backed.chunk(ref, index)
         start = index * CHUNK_BYTES
@@ -266,7 +266,7 @@ class BlobStore:
 
     def _entry(self, ref: BlobRef) -> _Entry:
         if ref not in self._entries:
-            raise BlobMissing(f"shard {ref.root.hex()[:12]} is not held here")
+            raise BlobMissing(f"blob {ref.root.hex()[:12]} is not stored here")
         return self._entries[ref]
 
     async def _read(self, ref: BlobRef, entry: _Entry, start: int, size: int) -> bytes:
@@ -274,17 +274,17 @@ class BlobStore:
             return await self._disk.read_part(path_of(ref), start, size)
         except FileNotFoundError as error:
             await self._discard(ref, entry, "its file is gone")
-            raise BlobMissing(f"the file of shard {ref.root.hex()[:12]} is gone") from error
+            raise BlobMissing(f"the file of blob {ref.root.hex()[:12]} is gone") from error
         except OSError as error:
             # The file may be intact: without free file descriptors, for example, every read fails.
             if not entry.unreadable:
                 entry.unreadable = True
                 log.warning("blob could not be read", blob=ref.root.hex(), error=error.strerror)
-            raise BlobMissing(f"shard {ref.root.hex()[:12]} could not be read: {error.strerror}") from error
+            raise BlobMissing(f"blob {ref.root.hex()[:12]} could not be read: {error.strerror}") from error
 
     async def _damaged_on_disk(self, ref: BlobRef, entry: _Entry) -> BlobMissing:
         await self._discard(ref, entry, "its content does not match its hash")
-        return BlobMissing(f"shard {ref.root.hex()[:12]} was damaged on disk")
+        return BlobMissing(f"blob {ref.root.hex()[:12]} was damaged on disk")
 
     def pin(self, ref: BlobRef, owner: str) -> None:
         """Protect a blob from eviction until ``owner`` unpins it. Does nothing if the blob is not stored.
@@ -319,7 +319,7 @@ class BlobStore:
         while self._bytes_held + size > self._quota_bytes:
             if not await self._evict_oldest():
                 raise StoreFull(
-                    f"no room for a shard of {size} bytes: all {self._bytes_held} bytes held are in use",
+                    f"no space for a blob of {size} bytes: all {self._bytes_held} stored bytes are in use",
                     why=f"the quota is {self._quota_bytes} bytes",
                     fix="raise disk_bytes_max in config.toml",
                 )

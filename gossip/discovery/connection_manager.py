@@ -309,7 +309,7 @@ class ConnectionManager:
                 if (address := self._transport.dialled(peer)) and not self.transient.is_outbound(peer):
                     text = f"{peer} answers at {address}, but did not complete the Gossamer handshake"
                     self._book.failed(peer, f"{text}. {UNREACHABLE_ADVICE}", now_s)
-                await self._transport.disconnect(peer, "no greeting")
+                await self._transport.disconnect(peer, "no handshake")
 
     async def _close_idle(self, *, unused_s: float) -> None:
         """If there are too many connections, close the least recently used idle ones."""
@@ -347,7 +347,7 @@ class ConnectionManager:
             log.debug("handshake not supported yet", peer=peer)
         except TransportError as error:
             self._book.failed(peer, error.what, trio.current_time())
-            await self._transport.disconnect(peer, f"no greeting: {error.what}")
+            await self._transport.disconnect(peer, f"no handshake: {error.what}")
         else:
             self._on_handshake(peer, hello)
             # Give the peer time to learn of other nodes that joined at the same time as this one.

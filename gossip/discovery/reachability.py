@@ -229,12 +229,12 @@ class Reachability:
 
     async def _dial_back(self, peer: PeerId, request: WantDialBack) -> DialBack:
         if self._reputation.is_blocked(peer):
-            raise CallRefused("banned", "this peer dials nobody back for you now")
+            raise CallRefused("banned", "this peer does not accept dial-back requests from you now")
         host = self._transport.host_of(peer)
         if host is None:
-            raise CallRefused("relayed", "a relay stands between, so it cannot be told where the asker is")
+            raise CallRefused("relayed", "the requester's address is unknown on a relayed connection")
         if peer in self._dialled_back or len(self._dialled_back) >= DIAL_BACKS_MAX:
-            raise CallRefused("busy", "too many have asked to be dialled back; ask another peer, or later")
+            raise CallRefused("busy", "too many dial-back requests; try another peer or retry later")
         chars_max = self._limits.address_chars_max
         usable = [address for address in request.addresses if can_be_dialled(address, chars_max=chars_max)]
         answered: list[str] = []

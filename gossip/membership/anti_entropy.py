@@ -51,7 +51,7 @@ def offer_all(
         if result is OfferResult.ACCEPTED or result is OfferResult.KNOWN:
             continue
         if result.blames_sender:
-            reputation.penalize(sender, result, "a notice that no honest peer passes on")
+            reputation.penalize(sender, result, "a register that no honest peer would forward")
         else:
             reputation.refusals[result] += 1
 

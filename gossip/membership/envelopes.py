@@ -68,7 +68,7 @@ def parse_keys(want: bytes) -> list[bytes]:
 
 def check_length(data: bytes, unit_bytes: int) -> bytes:
     if len(data) % unit_bytes:
-        raise MalformedMessage(f"{len(data)} bytes of what takes {unit_bytes} each")
+        raise MalformedMessage(f"{len(data)} bytes are not a multiple of {unit_bytes}")
     return data
 
 

@@ -330,7 +330,7 @@ class RegisterTable:
         rows = [row for (row,) in _ROW.iter_unpack(check_length(registers, ROW_BYTES))]
         theirs = set(rows)
         if len(theirs) < len(rows) or rows != sorted(rows):
-            raise MalformedMessage("versions not sorted, or named twice")
+            raise MalformedMessage("versions are unsorted or duplicated")
         ours = self._versions.rows
         # Most rows are equal, so the set differences leave only a few to compare individually.
         only_ours = {row[:REGISTER_KEY_BYTES]: row for row in sorted(ours - theirs)}

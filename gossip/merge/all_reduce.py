@@ -125,11 +125,11 @@ class AllReduce:
         for partition in record.moved:
             own = self._sums.get(_sum_key(partition, record.contributors))
             if partition in disputed and own is None:
-                raise GossamerError(f"the inputs of disputed piece {partition} cannot be had")
+                raise GossamerError(f"the inputs of disputed partition {partition} are unavailable")
             proposed = record.results[partition], _update(record, partition)
             if own is not None and (own.blob, own.update) != proposed:
                 raise RecordRefused(
-                    "equivocation", f"the record's piece {partition} is not the sum of its inputs"
+                    "equivocation", f"the record's partition {partition} is not the sum of its inputs"
                 )
         await self.obtain(record, holders, timeout_s)
         for partition in record.moved:
@@ -183,7 +183,7 @@ class AllReduce:
                 await self._fetch(result, holders, timeout_s, volatile=False)
             elif applied != result:
                 raise ResultRefused(
-                    "equivocation", f"the update of piece {partition} leads to something else"
+                    "equivocation", f"the update of partition {partition} yields another result"
                 )
 
     async def _sum(
@@ -238,9 +238,9 @@ class AllReduce:
                 try:
                     await self._host.fetch(ref, holders, timeout_s, volatile=volatile)
                 except OSError as error:
-                    raise GossamerError(f"shard {ref.root.hex()[:8]} could not be kept: {error}") from error
+                    raise GossamerError(f"blob {ref.root.hex()[:8]} could not be stored: {error}") from error
         if deadline.cancelled_caught:
-            raise GossamerError(f"shard {ref.root.hex()[:8]} did not arrive within {timeout_s:.1f} s")
+            raise GossamerError(f"blob {ref.root.hex()[:8]} did not arrive within {timeout_s:.1f} s")
 
 
 def _update(record: MergeRecord, partition: int) -> BlobRef | None:

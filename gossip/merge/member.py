@@ -192,7 +192,7 @@ class MergeMember:
                 return self._wrong_parent(peer, request.parent)
             accepted = self._acceptor(round_).accepted
             if round_.parent in self._cannot_vote_on or (accepted and peer in accepted.record.absent):
-                raise CallRefused("left-out", "a record without this member may be decided on this link")
+                raise CallRefused("left-out", "a record without this member may be decided in this round")
             self._departures.note_rejoin(peer, request.status)
             try:
                 await self._departures.save()
@@ -240,7 +240,7 @@ class MergeMember:
         require(
             request.height == round_.height and request.point >= round_.point,
             "malformed",
-            "a call for another link",
+            "a call for another round",
         )
         self._check_turn(request.ballot)
         self._check_point(round_, request.point, peer)
@@ -284,7 +284,7 @@ class MergeMember:
         require(
             peer == request.ballot.proposer and request.ballot == record.ballot,
             "malformed",
-            "an outlook under another ballot",
+            "a prefetch under another ballot",
         )
         if request.ballot != promised:
             # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
@@ -368,9 +368,7 @@ class MergeMember:
     def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
         alive = set(self._swarm.alive())
         if not round_.voters(record.absent) and 2 * len(alive & electorate(record, round_)) <= len(alive):
-            raise CallRefused(
-                "minority", "most members alive here would have no voice in a record that names who has"
-            )
+            raise CallRefused("minority", "the record's electorate excludes most of the live members")
 
     def _check_abandoned(self, round_: MergeRound, record: MergeRecord) -> None:
         """Raise CallRefused if ``record`` would replace an accepted record that can still be decided.
@@ -393,7 +391,7 @@ class MergeMember:
     async def write(self, round_: MergeRound, state: AcceptorState) -> None:
         """Make ``state`` durable. The caller holds ``_acceptor_lock``."""
         if round_.parent != self._chain.head:
-            raise CallRefused("decided", "this link has been decided")
+            raise CallRefused("decided", "this round has been decided")
         if self._departures.own is not None:
             raise CallRefused("departed", "this member has stopped, and has not rejoined yet")
         uptime_s = trio.current_time() - self._started_s

@@ -211,7 +211,7 @@ def check_contributions(
     _check_ascending([contribution.peer for contribution in contributions], "contributors")
     for contribution in contributions:
         fits = contribution.moved == list(moved) and [ref.size for ref in contribution.inputs] == expected
-        require(fits, "shape", "a contribution of another shape than the model's")
+        require(fits, "shape", "a contribution that does not fit the model's shape")
         peer, claim = PeerId(contribution.peer), _contribution_claim(run, parent, contribution)
         is_valid = signer.verify(peer, CONTRIBUTION_PURPOSE, claim, contribution.signature)
         require(is_valid, "signature", f"a contribution that {peer} did not sign")
@@ -225,17 +225,17 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(record.point >= round_.point, "malformed", "a record that goes back to an earlier merge point")
     moved = shape.partitions_to_merge(round_.point, record.point, height=round_.height)
     has_turn = record.moved == list(moved)
-    require(has_turn, "malformed", "a record that moves other pieces than those whose turn it is")
+    require(has_turn, "malformed", "a record that merges the wrong partitions")
     _check_results(record, shape)
     skipped = set(range(len(round_.results))).difference(moved)
     unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
-    require(unchanged, "malformed", "a record that changes pieces which it does not average")
+    require(unchanged, "malformed", "a record that changes partitions without averaging them")
     contributors = [contribution.peer for contribution in record.contributors]
     total = round_.participants_total + len(contributors)
     require(record.participants_total == total, "malformed", "a record that miscounts its participants")
     _check_ascending(record.absent, "absent members")
     roster = {entry.peer for entry in round_.roster}
-    require(roster.issuperset(record.absent), "malformed", "an absent member that has no voice anyway")
+    require(roster.issuperset(record.absent), "malformed", "an absent member that is not in the roster")
     require(not set(contributors) & set(record.absent), "malformed", "an absent member that contributes")
     founders = [entry.peer for entry in record.roster]
     expected_roster = next_roster(round_, contributors, founders, record.absent)
@@ -255,7 +255,7 @@ def check_decided(committed: CommittedRecord, round_: MergeRound, signer: Signer
     """Raise RecordRefused unless a quorum acknowledged the record, which has passed ``check_record``."""
     members = electorate(committed.record, round_)
     acknowledged = {PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements}
-    require(acknowledged <= members, "malformed", "an acknowledgement by a member without a voice")
+    require(acknowledged <= members, "malformed", "an acknowledgement from outside the electorate")
     require(len(acknowledged) >= quorum(members), "malformed", "fewer acknowledgements than a quorum")
     _check_acknowledgements(committed, signer)
 
@@ -320,16 +320,16 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     """Check the results of the averaged partitions. The others can be checked only against the parent."""
     first, moved = record.height == 1, record.moved
     in_order = moved == sorted(set(moved)) and moved[-1] < shape.partitions == len(record.results)
-    require(in_order, "malformed", "pieces that the model has not, or out of order")
+    require(in_order, "malformed", "partitions that are unknown or out of order")
     updates = [size for partition in moved if (size := shape.update_size(partition, first=first)) is not None]
     fits = [record.results[p].size for p in moved] == [shape.result_size(p, first=first) for p in moved]
     fits &= [ref.size for ref in record.updates] == updates
-    require(fits, "shape", "a record of another shape than the model's")
+    require(fits, "shape", "a record that does not fit the model's shape")
 
 
 def _check_ascending(peers: Sequence[str], what: str) -> None:
     ascending = all(left < right for left, right in itertools.pairwise(peers))
-    require(ascending, "malformed", f"{what} not sorted, or named twice")
+    require(ascending, "malformed", f"{what} are unsorted or duplicated")
 
 
 def require(condition: bool, code: str, what: str) -> None:

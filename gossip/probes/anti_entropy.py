@@ -55,7 +55,7 @@ class LogSync:
         if self._reputation.is_banned(peer):
             raise CallRefused("banned", "not now")
         if peer not in self._swarm.peer_set.peers():
-            raise CallRefused("not-greeted", "whose run that is, the greeting says")
+            raise CallRefused("not-greeted", "the handshake has not completed")
         match request:
             case WantHeads(digest=digest):
                 return Heads(rows=b"" if digest == self._logs.digest() else self._logs.rows())

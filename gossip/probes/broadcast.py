@@ -340,5 +340,5 @@ class LogBroadcast:
 def _split(names: bytes) -> list[bytes]:
     """Split concatenated log names. Raises MalformedMessage if the length does not fit."""
     if len(names) % LOG_NAME_BYTES:
-        raise MalformedMessage(f"{len(names)} bytes of names that take {LOG_NAME_BYTES} each")
+        raise MalformedMessage(f"{len(names)} bytes of log names are not a multiple of {LOG_NAME_BYTES}")
     return [names[at : at + LOG_NAME_BYTES] for at in range(0, len(names), LOG_NAME_BYTES)]

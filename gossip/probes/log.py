@@ -126,7 +126,7 @@ class ProbeLog:
 def parse_rows(rows: bytes) -> list[LogHead]:
     """Decode a version vector. Raises MalformedMessage unless its rows are complete, valid and sorted."""
     if len(rows) % HEAD_ROW_BYTES:
-        raise MalformedMessage(f"{len(rows)} bytes of rows that take {HEAD_ROW_BYTES} each")
+        raise MalformedMessage(f"{len(rows)} bytes of rows are not a multiple of {HEAD_ROW_BYTES}")
     heads: list[LogHead] = []
     for log, number, name, flag in _ROW.iter_unpack(rows):
         if flag > 1 or (number == 0 and not flag) or (heads and heads[-1].log >= log):

@@ -150,7 +150,7 @@ class DhtClient:
         except RecordRefused as refused:
             # An expired record is no offence, since clocks differ.
             if refused.reason != "expired":
-                self._reputation.penalize(sender, refused.reason, "a provider record that does not hold")
+                self._reputation.penalize(sender, refused.reason, "an invalid provider record")
             return False
         return True
 

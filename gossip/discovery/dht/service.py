@@ -111,8 +111,8 @@ class DhtService:
             self.store.put(record, now_unix_s=self._wall_time_s())
         except RecordRefused as refused:
             if refused.reason != "expired":
-                self._reputation.penalize(peer, refused.reason, "a provider record that does not hold")
-            raise CallRefused(refused.reason, "this record does not hold here and now") from refused
+                self._reputation.penalize(peer, refused.reason, "an invalid provider record")
+            raise CallRefused(refused.reason, "the provider record is invalid or has expired") from refused
 
     def _queue_for_verification(self, contacts: Sequence[DhtContact]) -> None:
         for info in usable_contacts(contacts, self._limits):
