@@ -23,7 +23,7 @@ from gossamer.node.status import NodeStatus
 
 
 class ContactHandlers(abc.ABC):
-    """The handlers for ``peer``. ``name`` is its label in the status, and ``stop_now`` stops it immediately."""
+    """``name`` labels ``peer`` in the status, and ``stop_now`` stops it immediately."""
 
     def __init__(self, peer: LocalPeer, name: str, stop_now: Callable[[], None]) -> None:
         self._peer = peer

@@ -1,8 +1,7 @@
-"""Sets up the resources that every daemon needs: home, keys, sockets, LAN discovery and the run spec.
+"""Sets up a daemon's resources. It never imports torch, because a rendezvous does not need it.
 
 The order matters: lock the home, load the keys, claim the ports by opening the transport and the metrics
 socket, start port mapping and LAN discovery, and then get the spec, from peers if only its hash is known.
-This module never imports torch, because a rendezvous does not need it.
 """
 
 from __future__ import annotations
@@ -51,7 +50,6 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_star
 
 T = TypeVar("T")
 MEMBERS_ASKED_MAX = 16
-"""The most peers from the stored address book to ask for the spec."""
 
 log = structlog.get_logger()
 AGENT = f"gossamer/{VERSION}"
@@ -107,11 +105,7 @@ async def open_daemon_context(
     public_bootstrap: Sequence[str] = (),
     startup: Startup | None = None,
 ) -> AsyncIterator[DaemonContext]:
-    """Open a daemon's resources for the duration of the block. Raises GossamerError for problems that users
-    can fix.
-
-    ``startup`` answers control requests as soon as the sockets are open.
-    """
+    """Open a daemon's resources, or raise GossamerError. ``startup`` answers control requests in the meantime."""
     limits = Limits()
     startup = startup or Startup(config.name, wall_time_s=wall_time_s)
     run = run_id(spec) if spec is not None else run or home.last_run()
@@ -233,11 +227,7 @@ def _swarm_key(file: Path) -> SwarmKey | None:
 
 
 async def run_with_status(home: Home, name: str, spec: RunSpec, work: Callable[[], Awaitable[T]]) -> T | None:
-    """Run ``work``, which completes ``spec`` before a node can start, while ``gossamer status`` reports its
-    progress.
-
-    Returns the result, or None if the user stopped the node in the meantime. Exceptions from ``work`` propagate.
-    """
+    """Run ``work`` before a node starts, with its progress in ``gossamer status``. Return None if the user stops it."""
     startup = Startup(name, wall_time_s=wall_time_s)
     startup.run_name = spec.name
     with home.lock(), startup.scope:
@@ -253,7 +243,6 @@ def wall_time_s() -> float:
 
 
 def _invited_relays(bootstrap: Sequence[str]) -> list[PeerInfo]:
-    """Return the relays in the bootstrap addresses, and log that they will be contacted."""
     relays = relays_in(address.rpartition("/p2p/")[0] for address in bootstrap)
     if relays:
         log.info(
@@ -266,7 +255,7 @@ def _invited_relays(bootstrap: Sequence[str]) -> list[PeerInfo]:
 def _start_relays(
     services: trio.Nursery, relays: PublicRelays, transport: Libp2pTransport
 ) -> Callable[[], str]:
-    """Start the tasks that keep relay reservations and watch circuits. Return a function that gives their problem."""
+    """Start the relay tasks, and return a function that reports their current problem."""
     watch = RelayWatch()
     services.start_soon(relays.run)
     services.start_soon(watch.run, transport)
@@ -301,7 +290,6 @@ def _log_access_rules(key_file: Path | None, allowed: Collection[PeerId]) -> Non
 
 
 async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) -> list[str]:
-    """Return the addresses of members of ``run`` from the stored address book."""
     if not home.run_folder(run).exists():
         return []
     book = AddressBook(LocalDisk(home.run_folder(run)), local=local, limits=limits, rng=random.Random())
@@ -311,7 +299,6 @@ async def _known_members(home: Home, run: bytes, local: PeerId, limits: Limits) 
 
 
 async def _stored_spec(home: Home, run: bytes) -> RunSpec | None:
-    """Return the stored spec of ``run``, or None if it is missing or damaged."""
     stored = home.run_folder(run) / SPEC_FILE
     if not stored.exists():
         return None

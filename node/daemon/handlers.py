@@ -1,8 +1,4 @@
-"""Control-socket handlers of a training node. The requests are defined in ``node.daemon.control.socket``.
-
-Every handler either replies or raises a GossamerError that says what to do. None of them pauses training for
-longer than one slice, except ``evaluate`` and ``sample``, which need the model.
-"""
+"""Control-socket handlers of a training node. Only ``evaluate`` and ``sample`` pause training beyond one slice."""
 
 from __future__ import annotations
 
@@ -129,7 +125,6 @@ class NodeHandlers(ContactHandlers):
         }
 
     async def sample(self, request: Sample) -> dict[str, Any]:
-        """Generate text from a prompt. Bytes that are not valid UTF-8 are replaced."""
         weights = await self._mode.weights(request.which)
 
         def generate() -> tuple[bytes, float]:

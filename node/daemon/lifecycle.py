@@ -1,9 +1,4 @@
-"""The daemon lifecycle, shared by training nodes and rendezvous peers: start, serve and stop.
-
-This module also runs the side services: signal handling, control requests, Prometheus, LAN discovery, the
-daily data budget and service-manager notifications. It never imports torch, because a rendezvous does not
-need it.
-"""
+"""Starts, serves and stops a daemon. It never imports torch, because a rendezvous does not need it."""
 
 from __future__ import annotations
 
@@ -53,14 +48,11 @@ async def start_daemon(
     bootstrap: Sequence[str],
     public_bootstrap: Sequence[str] = (),
 ) -> bool:
-    """Open the daemon's resources and run ``main`` until the daemon is stopped.
+    """Open the daemon's resources and run ``main``. Return whether it handed over, or raise GossamerError.
 
-    The run is given by its ``spec`` or by its id ``run``. In the second case the spec comes from disk or from
-    the ``bootstrap`` peers (multiaddrs that end in ``/p2p/<peer id>``). ``public_bootstrap`` lists nodes of
-    libp2p's public DHT, which is used to find relays and to list a public run.
-
-    Returns whether the daemon handed over to another process in this home. Raises GossamerError for problems
-    that users can fix.
+    If only the id ``run`` is given, the spec comes from disk or from the ``bootstrap`` peers (multiaddrs that
+    end in ``/p2p/<peer id>``). ``public_bootstrap`` lists nodes of libp2p's public DHT, for finding relays
+    and listing the run.
     """
     startup = Startup(config.name, wall_time_s=wall_time_s)
     with startup.scope:

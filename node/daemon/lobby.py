@@ -1,8 +1,6 @@
 """Holds a node's training until enough members are ready (``--wait-for``), and reports their progress.
 
-Connects the presence protocol and the start gate (``gossip.presence``) to the node, the log and
-``start.json`` in the run folder. A member counts as ready when its heartbeats arrive, because every release
-sends them once its model is loaded.
+A member counts as ready when its heartbeats arrive, because every release sends them once its model is loaded.
 """
 
 from __future__ import annotations
@@ -41,8 +39,6 @@ log = structlog.get_logger()
 
 
 class HeldNode(Protocol):
-    """The part of a node that the lobby uses."""
-
     phase: str
     contact: Contact
 
@@ -58,7 +54,6 @@ class HeldNode(Protocol):
 
 
 async def load_gate_state(disk: Disk) -> GateState:
-    """Return the gate state stored in the run folder, or the defaults if it is missing or damaged."""
     try:
         return msgspec.json.decode(await disk.read(STATE_FILE), type=GateState)
     except (OSError, ValueError, msgspec.MsgspecError):
@@ -113,7 +108,6 @@ class Lobby:
             node.hold_training()
 
     async def run(self) -> None:
-        """Serve the presence protocol and watch the gate, until cancelled."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.presence.run, self._candidates)
             nursery.start_soon(self._store_changes)
@@ -123,7 +117,6 @@ class Lobby:
             await self._release_when_due()
 
     async def start(self, _: Start) -> dict[str, Any]:
-        """Handle ``gossamer start``."""
         was_waiting = self.gate.waiting
         self._open("gossamer start was used")
         return {"was_waiting": was_waiting, "ready": len(self._ready())}
@@ -228,7 +221,6 @@ class Lobby:
             await trio.sleep(TICK_S)
 
     async def _log_waiting(self) -> None:
-        """Log the members present whenever they change, and every REMIND_S."""
         logged, logged_s = None, trio.current_time()
         while not self.gate.state.started:
             waiting = self.waiting()

@@ -1,8 +1,4 @@
-"""The entry point of ``gossamer run``: builds a node from real components and runs it.
-
-The simulator builds the same node from simulated components. ``node.daemon.context`` opens the resources that
-every daemon needs, and this module adds the learner and the node.
-"""
+"""The entry point of ``gossamer run``: builds a node from real components and runs it."""
 
 from __future__ import annotations
 
@@ -58,10 +54,7 @@ def run_node(
     public_bootstrap: Sequence[str] = (),
     linger: bool = True,
 ) -> bool:
-    """Run a node until it is stopped or, if ``linger`` is False, until its run finishes.
-
-    See ``start_daemon`` for the other arguments and the result.
-    """
+    """Run a node until it is stopped or, without ``linger``, until its run finishes. See ``start_daemon``."""
     keep_freed_memory()
     node_main = partial(serve_node, linger=linger)
     main = partial(
@@ -139,8 +132,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
         keep_initial_weights=_wants_initial_weights(context),
     )
-    # Serve blobs before loading the model, which may take minutes: nodes that start together need the first
-    # one's files.
+    # Serve blobs before the model loads, which may take minutes: nodes that start together need these files.
     blobs = open_blobs(context.transport, context.disk, options)
     await blobs.store.load()
     blobs.serve()
@@ -233,7 +225,6 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
 
 
 async def _log_arrivals(commands: NodeHandlers) -> None:
-    """Log progress periodically while a slow download of merged weights is under way."""
     waited = False
     while True:
         await trio.sleep(ARRIVAL_EVERY_S)

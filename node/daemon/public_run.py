@@ -1,7 +1,6 @@
-"""Keeps a public run listed in libp2p's public DHT, and finds other members and other runs there.
+"""Lists a public run in libp2p's public DHT, and finds other members and other runs there.
 
-Like every source of addresses, the DHT gives only hints, and nothing waits for it. Its traffic counts towards
-the daily data budget.
+The DHT gives only hints, and nothing waits for it. Its traffic counts toward the daily data budget.
 """
 
 from __future__ import annotations
@@ -43,8 +42,6 @@ def public_run(contact: Contact, context: DaemonContext) -> PublicRun:
 
 
 class PublicRun:
-    """Publishes the provider records of ``contact`` in the public DHT."""
-
     def __init__(
         self,
         contact: Contact,
@@ -62,11 +59,7 @@ class PublicRun:
         """Providers of the key that all public runs share."""
 
     async def run(self) -> None:
-        """Publish the provider records until cancelled.
-
-        They are published again when the addresses change and before they expire. After a failure, and while the node
-        has no neighbours, the interval starts short and doubles.
-        """
+        """Publish on address changes and before expiry, and retry with backoff after a failure or while alone."""
         with trio.move_on_after(ADDRESSES_WAIT_S):
             while self._contact.own_addresses.pending:  # noqa: ASYNC110 - a plain set has no event
                 await trio.sleep(PENDING_POLL_S)

@@ -1,7 +1,4 @@
-"""The entry point of ``gossamer run --bootstrap-only``: builds a rendezvous and its control handlers.
-
-This module never imports torch, so a rendezvous runs on very small machines.
-"""
+"""The entry point of ``gossamer run --bootstrap-only``. It never imports torch, so it runs on very small machines."""
 
 from __future__ import annotations
 
@@ -86,8 +83,6 @@ async def serve_rendezvous(context: DaemonContext) -> bool:
 
 
 class RendezvousHandlers(ContactHandlers):
-    """Control handlers of a rendezvous. Requests that need a model are rejected."""
-
     def handlers(self) -> dict[str, Handler]:
         return dict.fromkeys(METHODS, self.decline) | super().handlers()
 

@@ -1,8 +1,4 @@
-"""Answers control requests while a node is starting, so that users can see its progress and stop it.
-
-Once the node exists, ``take_over`` installs its handlers. Until then the reported status is the current
-activity, which follows the log. This module never imports torch.
-"""
+"""Answers control requests while a node starts, so that users can watch and stop it. It never imports torch."""
 
 from __future__ import annotations
 
@@ -48,7 +44,7 @@ class Startup:
         self.transport: Transport | None = None
         self.bootstrap: Sequence[str] = ()
         self.own_addresses: OwnAddresses | None = None
-        """The addresses that the node announces; None until it listens."""
+        """None until the node listens."""
         self.problem: Callable[[], str] = lambda: ""
         """Returns the problem that is delaying startup, or an empty string."""
         self.lobby: Lobby | None = None
@@ -71,7 +67,6 @@ class Startup:
         self._began_s = trio.current_time()
 
     def take_over(self, handlers: Mapping[str, Handler]) -> None:
-        """Switch to the node's handlers. The dashboard handler stays."""
         self.handlers.clear()
         self.handlers.update({**handlers, "dashboard": self.dashboard})
 

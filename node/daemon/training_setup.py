@@ -1,8 +1,4 @@
-"""Builds a node's model, data and trainer from the run spec, the settings and the run's base model.
-
-The base model is obtained first, then the data is read, and then training is set up. The node does not exist
-yet, so progress is reported through the log.
-"""
+"""Builds a node's model, data and trainer. The node does not exist yet, so progress is reported through the log."""
 
 from __future__ import annotations
 
@@ -114,10 +110,7 @@ async def _model_folder(context: DaemonContext, source: BaseSource, pretrained: 
 
 
 async def _can_resume_without_start(context: DaemonContext) -> bool:
-    """Return whether the initial weights are no longer needed.
-
-    That requires a checkpoint, and also a committed merge if merges exchange pseudo-gradients.
-    """
+    """Return whether there is a checkpoint and, if merges exchange pseudo-gradients, a committed merge."""
     merged = outer_optimizer_of(context.spec.outer) is None or await context.disk.list(RECORDS)
     return bool(merged) and await Checkpoints(context.disk).load() is not None
 
@@ -216,7 +209,6 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
 
 
 async def _holders(context: DaemonContext) -> BaseProviders:
-    """Return the peers to fetch the base model from: the bootstrap peers and those in the stored address book."""
     book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
     await book.load()
     known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]

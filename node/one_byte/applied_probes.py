@@ -1,8 +1,7 @@
 """The one-byte learner, with an account of the probes that have been applied to its weights.
 
 The account is a batch count per log, plus this node's newest probes, which it applies before they are sealed
-and counted. The account is *exact* when there are no such probes. Only then is a state hash comparable
-between nodes, and only then is a checkpoint taken.
+and counted. It is *exact* if there are no such probes. State hashes and checkpoints require an exact account.
 
 Everything here runs on the training worker, so the weights and the account are always seen together. The
 caller must pass each batch once when it begins to count, and once if it stops counting.
@@ -45,7 +44,6 @@ class AppliedProbes:
 
     @property
     def exact(self) -> bool:
-        """True if the weights include only probes that count."""
         return not self._ahead
 
     def take_step(self, log: bytes, first: int, clock: int) -> ProbeResult:
@@ -106,11 +104,8 @@ class AppliedProbes:
         return True
 
     def undo_uncounted(self) -> None:
-        """Undo this node's applied probes that will never count."""
         self.learner.apply([], removed=self._ahead)
         self._ahead.clear()
-
-    # --- snapshots ------------------------------------------------------------------------------------------------
 
     def state_without(self, above: Sequence[ProbeBatch]) -> bytes:
         """Return the state without the applied batches ``above`` and without this node's uncounted probes."""
@@ -137,10 +132,7 @@ class AppliedProbes:
             self.probes += entry.end
             self._probes_by_author[author] = self._probes_by_author.get(author, 0) + entry.end
 
-    # --- checkpoints ----------------------------------------------------------------------------------------------
-
     def save(self) -> bytes:
-        """Serialize a checkpoint. The account must be exact."""
         assert self.exact
         return self.learner.save(msgspec.json.encode(sorted(self._positions.values(), key=_log_of)).decode())
 

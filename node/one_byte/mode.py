@@ -48,9 +48,7 @@ POLL_S = 1.0
 JOIN_S = 600.0
 """Limit on how long a newcomer tries to catch up before it starts training."""
 RETURN_S = 30.0
-"""Limit on how long a restarted node waits to learn what members hold of its own log. Its disk may have been
-restored from a backup, and continuing from there would fork the log.
-"""
+"""How long a restarted node waits for members' copies of its log. Continuing from a restored backup would fork it."""
 JOIN_POLL_S = 0.5
 JOIN_POLLS = 6
 """Polls without an advertised snapshot after which a newcomer assumes that there is none."""
@@ -106,8 +104,6 @@ class OneByteMode:
         self._last_alive: list[PeerId] = []
         self._contradicted: dict[PeerId, Heartbeat] = {}
         """The last heartbeat of each member that reported a different state for one of this node's vectors."""
-
-    # --- commands and status --------------------------------------------------------------------------------------
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         raise _nothing_to_merge()
@@ -291,8 +287,6 @@ class OneByteMode:
         self._last_change_s = trio.current_time()
         self._node.changed.notify()
 
-    # --- starting and stopping ------------------------------------------------------------------------------------
-
     async def restore(self) -> None:
         for ref in (files_ref(self._node.spec), weights_ref(self._node.spec)):
             if ref is not None:
@@ -360,7 +354,7 @@ class OneByteMode:
         await self.keeper.apply_changes()
 
     def _is_first(self) -> bool:
-        """Return whether a neighbor has shared its members and none may be up: a rendezvous, with no probes to sync."""
+        """Return whether a neighbor has synced and no other member may be up, so that there are no probes to fetch."""
         return self._contact.anti_entropy.syncs > 0 and not self._contact.swarm.heads()
 
     async def wait_settled(self) -> None:
@@ -375,8 +369,6 @@ class OneByteMode:
             await self._idle.wait()
             await self.keeper.apply_changes()
             await self.keeper.save()
-
-    # --- training -------------------------------------------------------------------------------------------------
 
     async def _train(self) -> None:
         """Probe until all steps are taken, pausing whenever this node's share of the probes is used up."""
@@ -407,7 +399,6 @@ class OneByteMode:
         self._node.changed.notify()
 
     async def _start_new_log(self, why: str) -> None:
-        """Start a new log, because another process wrote to this one or new batches in it would never count."""
         log.warning("starting another log", why=why, log=self.author.log.hex())
         await self.keeper.undo_uncounted()
         self.author.start_new_log()
@@ -442,8 +433,6 @@ class OneByteMode:
         self.broadcast.publish(packed)
         await self.keeper.apply_changes()
         await self.keeper.hash_and_save()
-
-    # --- applying -------------------------------------------------------------------------------------------------
 
     async def _apply_loop(self) -> None:
         while True:

@@ -38,7 +38,6 @@ from gossamer.training.spec.sections import OneByteSpec
 STATE_HASH_S = 1.0
 CHECKPOINT_S = 20.0
 STATES_REMEMBERED = 256
-"""Number of this node's recent state hashes retained for comparison with other members'."""
 
 T = TypeVar("T")
 
@@ -46,10 +45,7 @@ log = structlog.get_logger()
 
 
 class ProbeKeeper:
-    """One node's probes and the model that they are applied to.
-
-    ``changed()`` is called when the state hash for the current logs becomes known. It must not block.
-    """
+    """``changed()`` is called when the state hash for the current logs becomes known. It must not block."""
 
     def __init__(
         self,
@@ -112,8 +108,6 @@ class ProbeKeeper:
         tensors = {name: tensor.clone() for name, tensor in self.learner.weights().items()}
         return Weights(tensors, self.learner.digest())
 
-    # --- loading --------------------------------------------------------------------------------------------------
-
     async def load(self, store: BlobStore) -> CertifiedSnapshot | None:
         """Restore the logs and weights from disk, and return the snapshot that they are based on, if any."""
         batches = await self.archive.load()
@@ -147,7 +141,6 @@ class ProbeKeeper:
         return None if base is None else CertifiedSnapshot(base.snapshot, base.settlement, base.certificate)
 
     async def _resume(self, held: list[ProbeBatch], settled: Mapping[bytes, SettledLog]) -> bool:
-        """Load the newest usable checkpoint, and return whether there was one."""
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
             try:
@@ -159,8 +152,6 @@ class ProbeKeeper:
                 log.info("resumed", step=self.learner.step, probes=self.applied.probes)
                 return True
         return False
-
-    # --- applying -------------------------------------------------------------------------------------------------
 
     async def take_step(self, log_name: bytes, first: int, clock: int, *, cost_s: float) -> ProbeResult:
         step = partial(self.applied.take_step, log_name, first, clock)
@@ -203,8 +194,6 @@ class ProbeKeeper:
         self._to_apply.extend(added)
         self._to_undo.extend(sorted(removed, key=lambda batch: -batch.number))
 
-    # --- snapshots --------------------------------------------------------------------------------------------------
-
     def settlement(self) -> Settlement:
         return self.logs.settlement()
 
@@ -234,7 +223,6 @@ class ProbeKeeper:
         log.info("began from a snapshot", probes=self.logs.probes)
 
     async def prune(self, certified: CertifiedSnapshot) -> bool:
-        """Prune the batches of a snapshot, in memory and on disk. Return False if some are no longer final."""
         if not self.logs.prune(certified.settlement):
             return False
         held = list(self.logs.batches())
@@ -281,8 +269,6 @@ class ProbeKeeper:
             comes_back=is_reversible,
             damaged=await self.archive.damaged(),
         )
-
-    # --- state hashes and checkpoints -----------------------------------------------------------------------------
 
     async def hash_and_save(self) -> None:
         """Compute the state hash and save a checkpoint, if they are due and only counted probes are applied."""

@@ -69,8 +69,6 @@ class SnapshotHost(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class CertifiedSnapshot:
-    """A snapshot that enough members have reproduced, with their votes."""
-
     snapshot: ProbeSnapshot
     settlement: Settlement
     certificate: Certificate
@@ -127,7 +125,6 @@ class ProbeSnapshots:
             await trio.sleep(POLL_S)
 
     async def poll(self) -> None:
-        """Count votes, and certify, confirm or propose whatever is due."""
         if not self._every:
             return
         self._votes.count()
@@ -158,10 +155,7 @@ class ProbeSnapshots:
         return owner
 
     async def _release_others(self) -> None:
-        """Release every snapshot except the base and those that this node voted for or relies on.
-
-        Each is as large as the model, and one that only this node voted for would otherwise stay pinned forever.
-        """
+        """Release the snapshots not in use. Each is as large as the model, and would otherwise stay pinned forever."""
         known = [self._voted, self.certified.snapshot if self.certified else None]
         needed = {self._base, *(_owner_of(snapshot.probes) for snapshot in known if snapshot)}
         for owner in sorted(self._store.owners() - needed):
@@ -184,8 +178,6 @@ class ProbeSnapshots:
         cause = f"{error.what}; {error.fix}" if isinstance(error, StoreFull) else f"{error}; free disk space"
         self.problem = f"cannot save the snapshot that newcomers need: {cause}"
         log.warning("problem", text=self.problem)
-
-    # --- voting -----------------------------------------------------------------------------------------------------
 
     async def _propose(self) -> None:
         interval = self._keeper.probes // self._every
@@ -243,8 +235,6 @@ class ProbeSnapshots:
         await self._publish_vote()
         await self._release_others()
         log.info("voted for a snapshot", probes=probes)
-
-    # --- certifying -------------------------------------------------------------------------------------------------
 
     async def _read_certificates(self) -> None:
         for ref, peer in self._votes.unread(trio.current_time()):
@@ -306,7 +296,6 @@ class ProbeSnapshots:
     async def _begin_from(
         self, snapshot: ProbeSnapshot, settlement: Settlement, holders: Sequence[PeerId]
     ) -> bool:
-        """Fetch a certified snapshot from ``holders`` and reset to it. Return whether that succeeded."""
         try:
             state = await self._fetch(snapshot.state, holders)
             await self._keeper.begin_from(settlement, state)

@@ -1,4 +1,4 @@
-"""Periodic checkpoints of a running trainer."""
+"""Periodic checkpoints of a running trainer. A failure is reported in ``problem`` and does not stop the node."""
 
 from __future__ import annotations
 
@@ -27,11 +27,9 @@ log = structlog.get_logger()
 
 
 class Checkpointer:
-    """Takes a running trainer's checkpoints. A failure is reported in ``problem`` and does not stop the node.
-
-    ``based_on()`` runs on the training worker and returns the merge that the live weights are based on; during a
-    rebase, the older one. ``on_saved`` receives that merge once the checkpoint is durable. ``free_space()`` deletes
-    something unneeded from a full disk and returns whether there was anything to delete.
+    """``based_on()`` runs on the training worker and returns the merge that the live weights are based on
+    (during a rebase, the older one). ``on_saved`` receives that merge once the checkpoint is durable.
+    ``free_space()`` deletes something unneeded from a full disk and returns whether it found anything.
     """
 
     def __init__(
@@ -50,9 +48,7 @@ class Checkpointer:
         self._on_saved = on_saved
         self._free_space = free_space
         self._taking = trio.Lock()
-        """Concurrent checkpoints could store the older state as the newer generation. Listing the generations
-        also deletes the temporary file of a write in progress.
-        """
+        """Overlapping checkpoints could be numbered out of order, or delete each other's temporary file."""
         self._begun_s = -math.inf
         self._interval_s = EVERY_S_MIN
         self.resumed: Checkpoint | None = None

@@ -2,8 +2,6 @@
 
 Training never pauses. The weights change in one short call on the training worker, which preserves the
 progress made in the meantime: ``live <- live + (mixed - own snapshot)``. A failed exchange changes nothing.
-
-``node.weights.snapshots`` validates the pulled values, and ``training.outer.outliers`` selects those to mix.
 """
 
 from __future__ import annotations
@@ -70,10 +68,7 @@ class Exchanger:
         self._weights_epoch += 1
 
     async def exchange(self, due: Exchange) -> None:
-        """Pull the fragment from random members and mix it. Failures are counted and logged, never raised.
-
-        The schedule sets the number of peers and the probability that the exchange happens at all.
-        """
+        """Pull and mix the fragment, with the scheduled probability. Failures are counted and logged, never raised."""
         rule, epoch = self._rule, self._weights_epoch
         phase = self._schedule.at(due.step / self._trainer.spec.train.steps)
         if self._rng.random() >= phase.probability:
@@ -130,7 +125,6 @@ class Exchanger:
         )
 
     def _is_warming_up(self, peer: PeerId) -> bool:
-        """Return whether this node has trained too little to check the weights of ``peer`` against its own."""
         return self._is_far_ahead(peer) and self.mixes < WARM_UP_MIXES
 
     def _judge(self, fragment: int, own: torch.Tensor, values: Sequence[torch.Tensor]) -> PullOutliers:

@@ -1,8 +1,4 @@
-"""Access to a node's live weights, which the trainer owns.
-
-They may be written only on the training worker, between two inner steps. All other slow work runs on the
-background worker, concurrently with training.
-"""
+"""Access to a node's live weights, which may be written only on the training worker, between two inner steps."""
 
 from __future__ import annotations
 
@@ -22,9 +18,7 @@ from gossamer.training.inner.learner import Learner, SliceReport
 T = TypeVar("T")
 
 PAUSE_S, PAUSE_SHARE = 0.04, 0.04
-"""Time budget for work between two steps: a fixed time or a share of a step, whichever is more. With the
-fixed time alone, a slow member would not finish before the next merge.
-"""
+"""Work between two steps may take this many seconds or, so that slow members keep up, this share of a step."""
 SLICE_S_MAX = 2.0
 """Limit on how long a slice of inner steps is extended because the event loop is busy."""
 
@@ -43,8 +37,7 @@ class LiveWeights:
     async def train(self, steps: int, steps_max: int) -> SliceReport:
         """Take a slice of ``steps`` inner steps, or fewer if other work is waiting for the weights.
 
-        The event loop starts each slice. While it is busy, for example with the blobs of a merge, training
-        would stall, so the slice is extended up to ``steps_max``.
+        While the event loop is too busy to start the next slice, this one is extended up to ``steps_max``.
         """
         take = partial(self._take_slice, steps, steps_max)
         return await self._compute.run(take, worker="train", cost_s=steps * self.costs.step_s)

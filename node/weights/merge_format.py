@@ -29,9 +29,7 @@ class MergeFormat:
     """True if each merge except the first and the last averages only one fragment."""
     points: int
     error_feedback: bool
-    """True if an owner may add its error-feedback residual to its sums. With several owners per partition it
-    must not: their residuals differ, and their sums have to be bit-identical.
-    """
+    """True if owners add their residuals to their sums. False with replicas, whose sums must be bit-identical."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:

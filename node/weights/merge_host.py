@@ -53,9 +53,7 @@ RESULT_TIMEOUT_S = 60.0
 REBASE_AT_ONCE_VALUES = 1 << 22
 """Models with more parameters are rebased block by block, with inner steps in between."""
 LEFT_OUT_MAX = 4
-"""Consecutive merges that a node may be left out of before it resets to the global weights. Its
-pseudo-gradient grows with each one, and soon exceeds what an average accepts from one member.
-"""
+"""Missed merges in a row before a node resets to the global weights, as its pseudo-gradient grows too large."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -116,7 +114,6 @@ class NodeMergeHost:
         self._head = self.based_on = self.genesis
         """The merge whose results are held, and the merge that the live weights are based on."""
         self._head_record: MergeRecord | None = None
-        """The record of ``_head``; None at genesis."""
         self.state: ModelOuterState | None = None
         """The global weights and outer momentum that the next merge starts from, if all members share them."""
         if values.form.updates is not None and values.form.shared_init:
@@ -230,7 +227,6 @@ class NodeMergeHost:
     async def adopt(
         self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
     ) -> None:
-        """Adopt the stored results as the global weights, and rebase the live weights onto them."""
         self._superseded = True
         pending = self.pending.get(committed.record.parent)
         if contributed:
@@ -356,10 +352,7 @@ class NodeMergeHost:
         self._cancel_mixes()
 
     def _base_of(self, parent: bytes) -> ModelOuterState | None:
-        """Return the state that updates apply to in the round after ``parent``, or None if it averages weights.
-
-        Raises GossamerError if that state is not held.
-        """
+        """Return the state to update, or None if the round averages weights. Raises GossamerError if not held."""
         if not self.shape.uses_updates(first=parent == self.genesis):
             return None
         if parent != self._head or self.state is None:

@@ -1,10 +1,7 @@
-"""The contents of merge blobs, and the arithmetic on them.
+"""The contents of merge blobs, and the arithmetic on them, which runs on the background worker.
 
-This module encodes contributions, averages them and applies the outer optimizer, all on the background
-worker. It also holds the error-feedback residual of the sums that this node computes as an owner. A sum
-enters the residual only after ``settle`` reports that it was committed.
-
-Everything that must be bit-identical on all members is computed on the CPU from blob bytes, in the record's order.
+Everything that must be bit-identical on all members is computed on the CPU from blob bytes, in the record's
+order. A sum enters this node's error-feedback residual only after ``settle`` reports that it was committed.
 """
 
 from __future__ import annotations
@@ -53,19 +50,14 @@ OriginReader = Callable[[int, slice], RebaseOrigin]
 """Maps a partition and a block of it to the weights that progress is measured from."""
 
 ReferenceWeights = Callable[[], Tensor]
-"""Reads this node's weights in one partition, as the reference for checking other members' values.
-
-They are its contribution if it made one, and otherwise its live weights. Called on the background worker.
-"""
+"""Reads this node's weights in one partition, on the background worker, to check other members' values against."""
 
 STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
 """Volatile store capacity, in models: the old and new state; the sent, received and averaged pseudo-gradients."""
 VALIDATED_MAX = 256
 """Limit on the results cached as valid in one round. It is reached only if many proposals fail."""
 CACHED_SUMS_MAX = 4
-"""Limit on the sums per partition and round that are cached for error feedback. Each failed plan leaves one
-behind, along with all of its inputs.
-"""
+"""Limit on the sums cached per partition and round. Each failed plan leaves one behind, with all of its inputs."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -86,10 +78,8 @@ class PendingContribution:
 
 @dataclass(frozen=True, slots=True, eq=False)
 class SumInputs:
-    """The inputs of one sum, in summation order, and the context needed to validate them."""
-
     partition: int
-    blobs: Sequence[tuple[PeerId, BlobRef, int]]
+    blobs: Sequence[tuple[PeerId, BlobRef, int]]  # In summation order.
     own: ReferenceWeights
     local: PeerId
     warming_up: bool
@@ -117,7 +107,6 @@ class MergeValues:
         self._ledger = ledger
         self._updates = form.updates
         self._residuals = [ErrorFeedbackResidual(size) for size in self.partitions.sizes]
-        """Error-feedback residuals of this node's sums, per partition."""
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
         """This round's lossily compressed sums, per partition."""
         self._applied: dict[tuple[int, BlobRef], BlobRef] = {}
@@ -216,10 +205,9 @@ class MergeValues:
     def _compute_sum(
         self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]
     ) -> tuple[Blob, PartitionSum, _Applied] | Blob | InputFault:
-        """Compute a sum in a single call, because each thread switch costs training more than the arithmetic.
+        """Return the update, its sum and the resulting state, or just the average if the merge exchanges weights.
 
-        Returns the update, the sum behind it and the resulting state, or just the average if the merge
-        exchanges weights.
+        This is a single call, because each thread switch costs training more than the arithmetic.
         """
         summing = self._summing(base, inputs, payloads)
         total = summing.sum(None if base is None else self._residuals[inputs.partition].values())

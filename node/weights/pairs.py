@@ -57,7 +57,6 @@ MEETING_S_MAX = 30.0
 OFFER_WAIT_S = 2.0
 """How long a node waits for an offer before it sends its own."""
 OFFERS_MAX = 8
-"""Limit on the members asked for one meeting."""
 RECEIPTS_MAX = 3
 """Limit on how often an unanswered receipt is sent."""
 
@@ -82,8 +81,6 @@ class _Meeting:
 
 
 class PairExchanger:
-    """Runs one meeting at a time, and holds the start point and momentum of this node's outer step."""
-
     def __init__(
         self,
         swarm: Swarm,
@@ -138,8 +135,6 @@ class PairExchanger:
     def _reset_outer_state(self) -> None:
         self._start, self._start_step = self._trainer.read(), self._trainer.step
         self._momentum = torch.zeros_like(self._start)
-
-    # --- initiator ------------------------------------------------------------------------------------------------
 
     async def exchange(self, due: Exchange) -> None:
         """Meet one member, as initiator or responder. Failures are counted and logged, never raised."""
@@ -216,8 +211,6 @@ class PairExchanger:
             peer, PAIR_PROTOCOL, request, PairReply, timeout_s=MEETING_S_MAX / RECEIPTS_MAX
         )
 
-    # --- responder ------------------------------------------------------------------------------------------------
-
     async def _answer(self, peer: PeerId, request: PairOffer | PairReceipt) -> PairReply:
         if isinstance(request, PairOffer):
             return await self._on_offer(peer, request)
@@ -286,8 +279,6 @@ class PairExchanger:
             self._meeting = None
         meeting.ended.set()
 
-    # --- both -----------------------------------------------------------------------------------------------------
-
     def _ready(self) -> bool:
         """Return whether half an exchange interval has passed since the last meeting, so there is progress to share."""
         return 2 * (self._trainer.step - self._start_step) >= self._every_steps
@@ -305,7 +296,6 @@ class PairExchanger:
         return owner, await self._store.put(data, owner=owner, volatile=True)
 
     async def _pull(self, meeting: _Meeting) -> None:
-        """Fetch and validate the partner's weights, and set ``meeting.side`` on success."""
         try:
             data = await self._fetcher.fetch(
                 meeting.theirs, [meeting.peer], timeout_s=MEETING_S_MAX, pacer=self._pacer

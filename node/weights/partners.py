@@ -23,8 +23,6 @@ DECAY = 0.7
 
 
 class Partners:
-    """Chooses one node's partners among the ``members()`` that ``may_mix_with`` allows."""
-
     def __init__(
         self,
         choice: PartnerChoice,

@@ -27,10 +27,7 @@ CONCURRENT_PULLS_MAX = 4
 async def preview_merge(
     swarm: Swarm, live: LiveWeights, puller: SnapshotPuller, *, bytes_max: int
 ) -> MergePreview:
-    """Return the held-out losses of all available models and of their average.
-
-    Each evaluation reads at most ``bytes_max`` of text. Raises GossamerError if no other model is available.
-    """
+    """Evaluate each model and the average on ``bytes_max`` of text. Raises GossamerError if no peer's is available."""
     trainer, layout = live.trainer, live.trainer.layout
 
     def measure() -> tuple[torch.Tensor, list[MeasuredValues]]:

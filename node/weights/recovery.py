@@ -32,7 +32,6 @@ class RecoveryState:
         self._serial = 0
 
     def can_recover(self, record_hash: bytes) -> bool:
-        """Return whether the results of that record can be recomputed from what is on disk."""
         return record_hash == self._newest
 
     async def write(self, record: MergeRecord, record_hash: bytes) -> None:

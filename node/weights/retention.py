@@ -29,9 +29,7 @@ from gossamer.training.outer.state import ModelOuterState
 MERGES_RETAINED = 3
 """Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
 MERGES_RETAINED_MAX = 8
-"""The same limit while a peer is fetching the oldest result and the store has spare capacity. Over a slow
-link, that download takes longer than the time between merges.
-"""
+"""The same limit while a peer fetches the oldest result and the store has space. A slow download spans merges."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
 WRITE_AHEAD_BYTES_MIN = 1 << 18
@@ -107,7 +105,6 @@ class ResultRetention:
                 await self.release(pinned.popleft())
 
     async def release(self, owner: str) -> None:
-        """Delete the blobs that only ``owner`` has pinned."""
         # A failed deletion is no reason to repeat the whole adoption.
         with contextlib.suppress(OSError):
             await self._store.release(owner)

@@ -1,9 +1,7 @@
 """A node's schedule: when to train, exchange, merge and finish. It does no I/O.
 
-``NodeSchedule.plan`` returns the next action, and ``node.weights.mode`` performs it. Training never
-waits for an exchange: at most one is in flight, and one that becomes due meanwhile is skipped and counted.
-After its last step a node waits for the final merge, or keeps training if stragglers need long. The final
-merge stops all members and includes whatever progress a straggler has made.
+Training never waits for an exchange: at most one is in flight, and one that becomes due meanwhile is skipped
+and counted. The final merge stops all members and includes whatever progress a straggler has made.
 
 Progress is the fraction of inner steps taken. Merge points are numbered from 1, and 0 means that none has passed.
 """
@@ -234,8 +232,7 @@ class MergeWatch:
     def extra_due(self, points_passed: int, members: Sequence[MemberProgress], unmerged_s: float) -> bool:
         """Return whether an unscheduled merge is due, ``unmerged_s`` seconds after the last merge.
 
-        ``members`` begins with this node. A node proposes such a merge at once, so each gives the members
-        ahead of it a moment to go first.
+        ``members`` begins with this node. To avoid competing proposals, members that are further ahead go first.
         """
         if not self._all_lag(points_passed, members) or not any(member.steps_per_s > 0 for member in members):
             return False
@@ -257,10 +254,7 @@ class MergeWatch:
         return not training or 2 * len(enough) > len(training)
 
     def passed(self, points_passed: int, members: Sequence[MemberProgress]) -> int:
-        """Return the point that a merge due now advances to. On a slow network it may pass several points.
-
-        It passes every point that most members have reached. The last point requires all members.
-        """
+        """Return the furthest point that most members (all, for the final one) have reached, at least the next."""
         passed = points_passed + 1
         while passed < len(self._points):
             arrived = sum(member.reached(self._points[passed]) for member in members)

@@ -64,7 +64,6 @@ class SnapshotServer:
 
     @property
     def retained(self) -> int:
-        """Number of retained snapshots over all fragments. Each fragment has at most ``retained_max``."""
         return sum(map(len, self._pinned.values()))
 
     def serve(self) -> None:
@@ -90,9 +89,8 @@ class SnapshotServer:
 
     async def _take(self, fragment: int) -> _PinnedSnapshot:
         began_s = trio.current_time()
-        # Use the background worker: on the training worker the read would wait for the inner step, at the
-        # requester's expense. During an optimizer step, each element is read from either before or after the
-        # step.
+        # On the training worker, the requester would have to wait for the inner step. Here, each element is
+        # read from either before or after a concurrent optimizer step.
         data = await self._live.in_background(lambda: self._codec.encode(self._trainer.read(fragment)))
         self.taken += 1
         owner = f"snapshot/{self.taken}"

@@ -18,7 +18,7 @@ from gossamer.p2p.libp2p.tcp.listening import host_and_port
 MEMBERS_FIRST = 2
 """This many addresses of other members precede the inviter's secondary ones, because the inviter may leave."""
 OWN_ADDRESSES_MAX = 6
-"""A joining node keeps an invite's addresses forever, and needs capacity for those that the inviter announces later."""
+"""A joining node keeps an invite's addresses forever, so leave space for those that the inviter announces later."""
 ADDRESS_CHARS_MAX = 256
 _HOST_AND_PORT = re.compile(r"(?:\[(?P<ipv6>[^\]]+)\]|(?P<host>[^:/]+))(?::(?P<port>[0-9]+))?")
 

@@ -88,10 +88,7 @@ class Inviter(Protocol):
 
 
 def make_invite(inviter: Inviter, request: MakeInvite, wall_time_s: Callable[[], float]) -> dict[str, Any]:
-    """Create an invite that contains the run id and addresses of this peer and of other known members.
-
-    Raises AddressError if ``request.address`` cannot be dialled, or if no address is known at all.
-    """
+    """Create an invite. Raises AddressError if ``request.address`` cannot be dialled, or no address is known."""
     own = inviter.own_addresses
     assert own is not None
     if request.address is not None:
@@ -127,7 +124,6 @@ def make_advert(contact: Contact, request: MakeAdvert, wall_time_s: Callable[[],
 
 
 def list_adverts(contact: Contact) -> dict[str, Any]:
-    """Return the adverts that this node serves to peers, as text. The list is empty if advert exchange is off."""
     lines = contact.adverts.sample() if contact.adverts is not None else []
     return {"adverts": [line.decode() for line in lines]}
 

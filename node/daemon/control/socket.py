@@ -76,7 +76,7 @@ class MergeNow(Params, frozen=True):
 
 
 class PreviewMerge(Params, frozen=True):
-    """``preview_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
+    """``foretell_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
 
     bytes_max: Annotated[int, Meta(ge=1)] = 1 << 16
 
@@ -167,9 +167,6 @@ class _Request(msgspec.Struct, forbid_unknown_fields=True):
     params: msgspec.Raw = msgspec.Raw(b"{}")
 
 
-# --- the daemon's side --------------------------------------------------------------------------------------
-
-
 async def serve_control(
     path: Path,
     handlers: Mapping[str, Handler],
@@ -178,10 +175,7 @@ async def serve_control(
     limits: Limits = LIMITS,
     task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
-    """Answer requests on the unix socket ``path`` until cancelled, then remove the socket.
-
-    Start it with ``nursery.start``, and only while holding the home's lock.
-    """
+    """Answer requests on ``path`` until cancelled, then remove the socket. The caller must hold the home's lock."""
     answer = partial(_answer, handlers, methods, limits)
     clients = trio.CapacityLimiter(limits.control_clients_max)
 
@@ -260,9 +254,6 @@ def _error_reply(code: str, what: str, why: str = "", fix: str = "") -> dict[str
     return {"error": {"code": code, "what": what, "why": why, "fix": fix}}
 
 
-# --- the command line's side --------------------------------------------------------------------------------
-
-
 async def ask(
     path: Path,
     method: str,
@@ -272,10 +263,7 @@ async def ask(
     timeout_s: float = 30.0,
     limits: Limits = LIMITS,
 ) -> T:
-    """Send a request and return the daemon's reply.
-
-    Raises NoDaemon if no daemon is listening, and ControlError if it rejects the request or times out.
-    """
+    """Return the daemon's reply. Raises NoDaemon if none is listening, and ControlError on rejection or timeout."""
     try:
         with trio.fail_after(timeout_s):
             async with await trio.open_unix_socket(os.fspath(path)) as stream:
