@@ -1,12 +1,9 @@
 """Trainer checkpoints on disk. The newest two generations are kept.
 
-A generation is one file in the run's ``checkpoints/`` folder, named ``<serial>-<step>-<BLAKE3
-hex>-<merge>.safetensors``. The name carries the content hash and the merge that the weights are based on, so
-there is no manifest that could get out of sync. The serial number orders the generations. The step cannot,
-because a merge changes the weights between two steps.
-
-A new generation is written atomically and is durable before the oldest is deleted. Loading returns the newest
-one whose contents match its hash. The state itself is opaque to this module.
+A generation is one file, ``checkpoints/<serial>-<step>-<BLAKE3 hex>-<merge>.safetensors``, so there is no
+manifest that could get out of sync. The serial number orders the generations; the step cannot, because a
+merge changes the weights between two steps. A new generation is written atomically and is durable before the
+oldest is deleted.
 """
 
 from __future__ import annotations
@@ -81,10 +78,7 @@ class Checkpoints:
         return hasher.hexdigest()
 
     async def load(self, *, below: int | None = None) -> Checkpoint | None:
-        """Return the newest intact generation, or None. Damaged ones are logged and left in place for inspection.
-
-        With ``below``, consider only generations with a lower serial number.
-        """
+        """Return the newest intact generation with a serial under ``below``. Damaged files are kept for inspection."""
         generations = await self._generations()
         for path in generations:
             serial, step, named_hash = _parse(path)

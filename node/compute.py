@@ -1,8 +1,7 @@
 """The Compute interface: runs numerical work without blocking the event loop or breaking virtual time.
 
-In production, ``ThreadCompute`` runs each call on one of two worker threads. The simulator runs it inline and
-charges ``cost_s`` of virtual time. An autojump clock does not see threads, so it would fire every timeout
-while a thread works.
+Production uses two threads. The simulator runs calls inline, because its clock cannot see threads and would
+fire every timeout while one works.
 """
 
 from __future__ import annotations
@@ -20,9 +19,7 @@ import trio
 
 T = TypeVar("T")
 Worker = Literal["train", "side"]
-"""``train`` is the only writer of the live weights. ``side`` does the background work: encoding, mixing,
-hashing, sums.
-"""
+"""``train`` is the only writer of the live weights. ``side`` encodes, mixes, hashes and sums in the background."""
 
 THREAD_SWITCH_S = 0.0005
 """How long a thread waits for the GIL before the holder must release it. Training needs the GIL for every
@@ -37,10 +34,7 @@ class Compute(Protocol):
         """Return ``function()``. ``cost_s`` is the virtual time that the simulator charges; production ignores it."""
 
     def has_waiters(self, worker: Worker) -> bool:
-        """Return whether more calls are queued for the worker. The running job may call this.
-
-        Always False in the simulator, which charges a job's time before running it.
-        """
+        """Return whether more calls are queued for the worker. Its job may call this. False in the simulator."""
 
     def busy_s(self, worker: Worker) -> float:
         """Return how long the worker's current job has run. The job may call this. In the simulator, no time passes."""
@@ -50,11 +44,9 @@ class Compute(Protocol):
 
 
 class ThreadCompute:
-    """Compute on two dedicated threads, so that training never waits for background work and weights have one
-    writer.
+    """Compute on two dedicated threads, so that training never waits for background work.
 
-    Each worker keeps its thread. A thread pool is a few percent slower, because each thread allocates tensors
-    from its own memory arena.
+    A thread pool is a few percent slower, because each thread allocates tensors from its own memory arena.
     """
 
     def __init__(self) -> None:

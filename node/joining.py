@@ -1,8 +1,7 @@
-"""Fetches a run's spec from peers, given the run id and perhaps some addresses.
+"""Fetches a run's spec from peers. No peer is trusted: the run id is the hash of the spec.
 
-The bootstrap peers and the peers found on the local network are asked concurrently. If a bootstrap peer
-belongs to another run, it serves as an entry to the DHT. No peer is trusted: the run id is the hash of the
-spec.
+Bootstrap peers and peers on the local network are asked concurrently. A bootstrap peer that belongs to
+another run serves as an entry to the DHT.
 """
 
 from __future__ import annotations
@@ -84,8 +83,7 @@ class SpecFetcher:
     ) -> tuple[bytes, str]:
         """Return the spec's canonical bytes and the full address of the first peer that supplied them.
 
-        ``found`` yields the peers discovered on the local network. Raises OtherRun if all peers belong to
-        another run, and otherwise PeerUnreachable or AddressError.
+        Raises OtherRun if all peers belong to another run, and otherwise PeerUnreachable or AddressError.
         """
         records = bootstrap_records(bootstrap, self._limits)
         if records and lan_peers is None and all(each.peer == self._transport.local.peer for each in records):
@@ -130,9 +128,7 @@ class SpecFetcher:
                         nursery.start_soon(self._ask_until_up, nursery, record, False)
 
     def _without_own_address(self, record: PeerInfo) -> PeerInfo:
-        """Drop our own LAN address. Households reuse private addresses, so dialling it would give a
-        misleading error.
-        """
+        """Drop our own LAN address: households reuse private addresses, so dialling it gives a misleading error."""
         own = [each for each in self._transport.local.addresses if split_circuit(each) is None]
         others = tuple(
             each for each in record.addresses if each not in own or scope_of(each) != "local-network"

@@ -1,8 +1,4 @@
-"""Smooths the training loss and detects runs that diverge or do not learn. No I/O.
-
-A model trained from scratch is compared with uniform guessing, and a pretrained model with its own initial
-loss. Early steps, single bad batches and brief spikes after a merge do not trigger a warning.
-"""
+"""Smooths the training loss and detects runs that diverge or do not learn. Brief spikes trigger no warning."""
 
 from __future__ import annotations
 

@@ -1,9 +1,8 @@
 """Node state that survives restarts, apart from checkpoints and consensus promises.
 
-It is stored in ``node.json`` in the run folder, together with its hash. Without the hash, one corrupted digit
-could lower the incarnation or make the node report weights that it does not have. The incarnation is durable
-before the node sends its first message, so the registers of a restarted node always supersede its earlier
-ones.
+It is stored with its hash, because one corrupted digit could lower the incarnation or make the node report
+weights that it does not have. The incarnation is durable before the node sends its first message, so the
+registers of a restarted node always supersede its earlier ones.
 """
 
 from __future__ import annotations

@@ -18,8 +18,6 @@ WAIT_ADVICE = "invite others: gossamer invite    or start without them: gossamer
 
 
 class MixReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The last mix: its rule, its peers and its effect on the variance of the weights."""
-
     rule: str
     fragment: int
     peers: list[str]
@@ -290,7 +288,6 @@ EMPTY_STATUS = NodeStatus(
 
 
 def pluralize(count: int, noun: str) -> str:
-    """Format a count with its noun: ``1 member``, ``2 members``."""
     return f"{count:,} {noun}{'' if count == 1 else 's'}"
 
 

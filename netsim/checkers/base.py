@@ -1,7 +1,6 @@
-"""The checker interface, the view of the world that checkers get, and hooks for observing method calls.
+"""The checker interface, the checkers' view of the world, and hooks that observe method calls.
 
-A ``Hook`` wraps a method of a node's component without changing its behaviour. A checker must
-never await, draw random numbers or raise into the node. A bug in a checker is reported as a failure.
+A checker must never await, draw random numbers or raise into the node. Its own bugs are reported as failures.
 """
 
 from __future__ import annotations
@@ -34,8 +33,6 @@ Done: TypeAlias = Callable[[R], None]
 
 
 class MachineView(Protocol):
-    """A checker's view of a machine."""
-
     @property
     def number(self) -> int:
         """The machine's index in ``machines``."""
@@ -58,8 +55,6 @@ class MachineView(Protocol):
 
 
 class WorldView(Protocol):
-    """A checker's view of the world."""
-
     @property
     def machines(self) -> Sequence[MachineView]:
         """All machines, indexed by number. The list may grow."""
@@ -82,8 +77,6 @@ class WorldView(Protocol):
 
 
 class ReportFailure(Protocol):
-    """The callback through which checkers report failures."""
-
     def __call__(self, checker: str, what: str, machine: int | None) -> None:
         """Record a failure. ``machine`` is None if the failure concerns no single machine."""
 
@@ -229,7 +222,6 @@ class BaseChecker:
         return Hook(method, self._report_checker_bug)
 
     def _report_checker_bug(self, method: str, error: Exception) -> None:
-        """Report an exception in the checker itself, without disturbing the node."""
         frame = traceback.extract_tb(error.__traceback__)[-1]
         where = f"{frame.filename.rpartition('/')[2]}:{frame.lineno}"
         self.fail(f"the checker failed at {method}: {error!r} ({where})")
@@ -240,7 +232,6 @@ def is_fault_free(world: WorldView, now_s: float, for_s: float) -> bool:
 
 
 def tasks_under(task: trio.lowlevel.Task) -> list[trio.lowlevel.Task]:
-    """Return ``task`` and all of its running descendants."""
     tasks = [task]
     for parent in tasks:
         for nursery in parent.child_nurseries:

@@ -53,7 +53,6 @@ class ContributionLog:
             rounds.popitem(last=False)
 
     def find(self, parent: bytes, contribution: Contribution) -> ObservedContribution | None:
-        """Return the observed contribution with the same author, weight and inputs, if any."""
         wanted = contribution.weight, contribution.inputs
         for observed in self._by_peer.get(contribution.peer, OrderedDict()).get(parent, []):
             if (observed.contribution.weight, observed.contribution.inputs) == wanted:
@@ -78,8 +77,7 @@ def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: MergeRou
 def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool] = ()) -> Values:
     """Return sum(w * values) / sum(w), accumulated in order in fp64 and rounded once to fp32.
 
-    Weights are capped at twice the median weight of the established members, or at an eighth of it for
-    ``new`` ones.
+    Weights are capped at twice the established members' median weight, or at an eighth of it for ``new`` members.
     """
     new = new or [False] * len(weights)
     median = float(np.median([weight for weight, is_new in zip(weights, new, strict=True) if not is_new]))

@@ -83,7 +83,6 @@ class Departures(BaseChecker):
     def _has_timed_out(
         self, machine: MachineView, node: WeightsNode, round_: MergeRound, started_s: float
     ) -> bool:
-        """Return whether the vote of ``node`` in this round may be based on a timeout."""
         now_s = trio.current_time()
         awaited = round_.voters(node.mode.merger.departures.departed(round_)) - {node.contact.local}
         silent_s = max((node.contact.members.unheard_s(peer, now_s) for peer in awaited), default=0.0)

@@ -22,8 +22,6 @@ LAG_S_MAX = 60.0
 
 @dataclass(frozen=True, slots=True)
 class Generation:
-    """A checkpoint, identified by its step and the hash of its bytes."""
-
     step: int
     digest: str
 
@@ -35,7 +33,6 @@ class _Incarnation:
     refused: bool = False
     """Whether the last save failed with a disk error."""
     begun_s: list[float] = field(default_factory=list)
-    """The start times of the checkpoints in progress."""
     took_s_max: float = 0.0
     """The longest checkpoint so far. Nodes checkpoint less often if it takes long."""
     behind_since_s: float | None = None

@@ -1,8 +1,4 @@
-"""The ``exact-average`` checker: the global weights are the exact average of the contributions.
-
-Nodes compute the average in torch from blobs. This checker recomputes it in numpy from the weights that it
-saw each node contribute.
-"""
+"""The ``exact-average`` checker: recomputes in numpy the average that nodes compute in torch from blobs."""
 
 from __future__ import annotations
 
@@ -50,7 +46,6 @@ class ExactAverage(BaseChecker):
         super().__init__(world, report)
         self._contributions = contributions
         self._seen: OrderedDict[bytes, None] = OrderedDict()
-        """Records that have been checked."""
         self._updates = outer_optimizer_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
@@ -122,10 +117,7 @@ class ExactAverage(BaseChecker):
         record: MergeRecord,
         before: MergeRound | None,
     ) -> None:
-        """Check a record that ``machine`` has just added to its chain under the hash ``name``.
-
-        ``before`` is the record's round, if ``machine`` holds the parent record.
-        """
+        """Check a newly chained record with hash ``name``. ``before`` is its round, if ``machine`` holds its parent."""
         if name in self._seen:
             return
         self._seen[name] = None

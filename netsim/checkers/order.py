@@ -20,7 +20,6 @@ from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.p2p.transport import PeerId
 
 ROUNDS_TRACKED = 32
-"""The number of rounds for which acceptor states and committed records are remembered."""
 
 
 class Monotonic(BaseChecker):
@@ -223,7 +222,6 @@ def majority_of(members: frozenset[str]) -> int:
 
 
 def ballot_key(ballot: Ballot | None) -> tuple[int, str]:
-    """Return a sort key for ballots, with None first."""
     return (-1, "") if ballot is None else (ballot.attempt, ballot.proposer)
 
 

@@ -1,7 +1,4 @@
-"""Liveness checkers: once faults stop, members see each other, merge, and converge.
-
-These are ``membership``, ``progress`` and ``agreement-at-the-end`` (L1).
-"""
+"""Liveness checkers: once faults stop, members see each other, merge, and converge."""
 
 from __future__ import annotations
 

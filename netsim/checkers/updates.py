@@ -1,8 +1,7 @@
-"""The ``exact-updates`` checker: pseudo-gradients and their average are computed exactly.
+"""The ``exact-updates`` checker (S2): pseudo-gradients and their average are computed exactly.
 
-This is the half of property S2 that ``exact-average`` does not cover. That checker applies a record's update,
-and this one verifies the update's contents. Quantization error carries over to the next sum, so this checker
-also tracks each incarnation's error-feedback residuals.
+It verifies the contents of the update that ``exact-average`` applies. Quantization error carries over to the
+next sum, so it also tracks each incarnation's error-feedback residuals.
 """
 
 from __future__ import annotations
@@ -34,7 +33,7 @@ ZERO_RESIDUAL = np.zeros(1, np.float32)
 
 
 class ExactUpdates(BaseChecker):
-    """A contribution is the global minus the member's weights, and an update is their average plus the residual."""
+    """Each contribution equals global minus local weights, and each update is their average plus the residual."""
 
     name = "exact-updates"
 

@@ -16,10 +16,7 @@ from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 
 
 class Finite(BaseChecker):
-    """S3: the live and global weights never contain a NaN or an infinity.
-
-    They are checked periodically, and after every write other than an inner step.
-    """
+    """S3: live and global weights are finite. Checked periodically and after every write except an inner step."""
 
     name = "finite"
     every_s = 5.0

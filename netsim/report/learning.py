@@ -1,9 +1,7 @@
 """Learning metrics of a simulation: accuracy, the quality of the averaged model, and how fast mixing converges.
 
-``netsim.report.metrics`` collects them at every sample and at the end. They never modify a learner. Accuracy
-needs labelled data. Contraction is measured only if no merge is scheduled, so that it reflects mixing alone.
-The averaged model's loss is measured only if evaluation is cheap; for a language model it would cost more
-than training.
+They never modify a learner. Contraction is measured only if no merge is scheduled, so that it reflects mixing
+alone. The averaged model's loss is skipped for language models, for which it would cost more than training.
 """
 
 from __future__ import annotations
@@ -44,9 +42,9 @@ class Accuracies:
 @dataclass(frozen=True, slots=True)
 class Losses:
     merged: float
-    """The loss of the average of their live weights."""
+    """The loss of the average of all live weights."""
     local: float
-    """The mean of their individual losses."""
+    """The mean of the nodes' own losses."""
 
 
 @dataclass(slots=True)
@@ -71,7 +69,6 @@ class LearningMetrics:
             self._initial_variances[machine.number] = _variances(machine.weights_node)
 
     def merge_due(self) -> None:
-        """Take measurements just before a scheduled merge."""
         self._at_merge, self._losses_at_merge = self._accuracies(), self.losses()
 
     def sample(self) -> Accuracies | None:
@@ -99,7 +96,6 @@ class LearningMetrics:
         )
 
     def summary(self) -> dict[str, float]:
-        """Return the metrics that apply to this simulation, by name."""
         figures: dict[str, float] = {}
         if (end := self._accuracies()) is not None:
             before_merge = self._at_merge or end

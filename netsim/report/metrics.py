@@ -1,7 +1,4 @@
-"""Simulation metrics: periodic samples of the swarm, merge latency and participation, and each seed's summary.
-
-Collecting them does not change the behaviour of any node.
-"""
+"""Periodic samples of a simulated swarm and each seed's summary, collected without affecting any node."""
 
 from __future__ import annotations
 
@@ -38,13 +35,11 @@ class _Merge:
     """The machines that were members at that time, and their incarnations."""
     committed_s: float = math.inf
     share: float = 0.0
-    """The share of the members that stayed up throughout whose contributions were included."""
+    """The share of contributors among the members that stayed up throughout the merge."""
 
 
 @dataclass(slots=True)
 class _Newcomer:
-    """A machine that joined after the start."""
-
     began_s: float
     commits_before: int
     rounds: int | None = None
@@ -78,8 +73,6 @@ class SimMetrics:
 
     def __post_init__(self) -> None:
         self._learning = LearningMetrics(self.world, self.exact_loss)
-
-    # --- Observer interface -----------------------------------------------------------------------------------
 
     def started(self, machine: SimMachine) -> None:
         node = machine.weights_node

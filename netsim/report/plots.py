@@ -1,8 +1,4 @@
-"""Plot a results file: loss, dispersion, traffic and membership over virtual time, with the faults below.
-
-Each variant of an experiment, or each of a few seeds, gets its own colour. Many seeds are drawn as one group.
-The file is streamed, only the plotted values are retained, and matplotlib's global state is left alone.
-"""
+"""Plot a results file over virtual time. The file is streamed, and matplotlib's global state is left alone."""
 
 from __future__ import annotations
 
@@ -151,7 +147,6 @@ def _draw_spread(axes: Axes, moments: dict[float, TimePoint], metric: _Metric, s
 
 
 def _draw_merged(axes: Axes, moments: dict[float, TimePoint], metric: _Metric, style: _GroupStyle) -> None:
-    """Draw the averaged model's metric over time, if it was measured."""
     if not any(values := [metric(moment) for moment in moments.values()]):
         return
     merged = [statistics.median(some or [math.nan]) for some in values]
@@ -227,7 +222,6 @@ def _faults(data: PlotData) -> tuple[Bars, dict[str, list[float]]]:
 
 
 def _restart_time_s(data: PlotData, machine: int, down_s: float) -> float | None:
-    """Return when a machine first restarted after ``down_s``, or None if it never did."""
     starts = (event for event in data.events if event.what == "start" and machine in event.machines)
     return next((event.at_s for event in starts if event.at_s > down_s), None)
 

@@ -1,10 +1,8 @@
-"""Run many seeds and variants of a scenario in parallel worker processes, and write one results file.
+"""Run many seeds and variants of a scenario in parallel worker processes, and write the results in job order.
 
-The file has the header and then each seed's lines in job order, regardless of the parallelism. The parent
-process imports neither ``netsim.run.runner`` nor torch.
-
-If a worker raises or dies, its seed counts as failed, and a dead worker is replaced. Ctrl-C reaches only the
-parent, which ends the workers and keeps all finished seeds.
+The parent imports neither ``netsim.run.runner`` nor torch. If a worker raises or dies, its seed counts as
+failed, and a dead worker is replaced. Ctrl-C reaches only the parent, which ends the workers and keeps
+finished seeds.
 """
 
 from __future__ import annotations
@@ -67,12 +65,9 @@ class Job(msgspec.Struct, frozen=True, kw_only=True):
     seed: int
     variant: str = ""
     trace: str | None = None
-    """The path of the trace file, if any."""
 
 
 class CampaignView(Protocol):
-    """Receives the progress of a campaign."""
-
     def progress(self, job: Job, virtual_s: float) -> None:
         """Report the virtual time that ``job`` has reached."""
 
@@ -173,10 +168,7 @@ _Report: TypeAlias = _Began | _Reached | _Refused | _Done
 
 
 class _OrderedWriter:
-    """Writes ``header`` and then the output of seeds in job order.
-
-    If ``replaces`` is true, the file holds older results, which are truncated when the first new seed is written.
-    """
+    """Writes ``header``, then seeds in job order. With ``replaces``, the first seed truncates the older results."""
 
     def __init__(self, file: BinaryIO, header: bytes, *, replaces: bool) -> None:
         self._file = file
@@ -190,7 +182,6 @@ class _OrderedWriter:
         self.results: list[SeedResult] = []
 
     def add(self, number: int, done: _Done) -> None:
-        """Queue the output of job ``number``, and write everything that is now in order."""
         self._early[number] = done
         while self.next in self._early:
             self._put(self.next)
@@ -217,8 +208,6 @@ class _OrderedWriter:
 
 
 class _Worker:
-    """The parent's handle on a worker process."""
-
     def __init__(self, runner: str) -> None:
         context = multiprocessing.get_context("spawn")
         self.pipe, child_end = context.Pipe()

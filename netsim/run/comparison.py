@@ -1,7 +1,6 @@
 """Compare run specs or merge schedules on the user's own model and data, with simulated machines and links.
 
-``netsim.run.trained_swarm`` really trains each swarm, so a run takes as long as training all of its nodes one
-after another on this machine.
+Each swarm is really trained, so a run takes as long as training all of its nodes one after another.
 """
 
 from __future__ import annotations
@@ -142,7 +141,6 @@ class Comparison:
         self.step_s = step_s
 
     def with_pinned_model(self, spec: RunSpec) -> RunSpec:
-        """Return ``spec`` with its model pinned by hash."""
         return msgspec.structs.replace(spec, model=self._model)
 
     def alone(self, spec: RunSpec, progress: StepCallback) -> ComparisonRow:
@@ -197,7 +195,6 @@ class Comparison:
         return self._local_step_times[work]
 
     def trainer(self, spec: RunSpec, number: int) -> MeasuredTrainer:
-        """Build the trainer of machine ``number``, on its part of the data."""
         setup, run, peer = self._setup, run_id(spec), machine_peer(self._setup.seed, number)
         data = load_data(spec, setup.data)
         make_task: Callable[..., Task] = partial(

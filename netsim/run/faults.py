@@ -1,8 +1,7 @@
-"""Fault injection: carry out a plan's scheduled faults, machine arrivals and churn.
+"""Fault injection: carry out a plan's scheduled faults, machine arrivals and churn, and record them as events.
 
-Each fault undoes itself when its time is up, or when it is cancelled at the end of the safety phase.
-Everything that happens is recorded as an event. ``netsim.plan.draw`` makes the choices that are possible in
-advance. Choices that depend on the current state, such as which machines are up, use the fault's own RNG.
+Each fault undoes itself when its time is up or the safety phase ends. Choices that ``netsim.plan.draw``
+cannot make in advance, because they depend on which machines are up, use the fault's own RNG.
 """
 
 from __future__ import annotations
@@ -47,8 +46,6 @@ Degradation: TypeAlias = Slow | Throttle | DiskFull | DiskSlow
 
 
 class FaultInjector:
-    """Injects the faults of one scenario into one world."""
-
     def __init__(
         self,
         world: World,
@@ -60,7 +57,6 @@ class FaultInjector:
         add_machine: Callable[[], SimMachine],
         neighbours: Callable[[int], Sequence[int]],
     ) -> None:
-        """``neighbours`` maps a machine's number to its neighbours in the topology."""
         self._world = world
         self._scenario = scenario
         self._plan = plan
@@ -80,8 +76,6 @@ class FaultInjector:
                 nursery.start_soon(self._inject, scheduled)
             if self._plan.churn_per_hour:
                 nursery.start_soon(self._churn, nursery)
-
-    # --- arrivals and churn -----------------------------------------------------------------------------------
 
     async def _arrive(self) -> None:
         scenario, arrivals = self._scenario, self._scenario.arrivals
@@ -143,8 +137,6 @@ class FaultInjector:
             self._world.kill(machine.number)
         else:
             self._world.power_cut(machine.number)
-
-    # --- scheduled faults -------------------------------------------------------------------------------------
 
     async def _inject(self, scheduled: ScheduledFault) -> None:
         await trio.sleep_until(scheduled.at_s)

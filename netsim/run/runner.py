@@ -52,7 +52,6 @@ Emit = Callable[[Sample | Event | SeedResult], None]
 
 
 def plan(scenario: Scenario, seed: int) -> dict[str, Any]:
-    """Return a summary of the seed's random choices."""
     return draw.plan(fit_to_duration(scenario), seed).summary()
 
 
@@ -167,8 +166,6 @@ class _Run:
         with file:
             self._trace = Trace(file)
             yield
-
-    # --- simulation -------------------------------------------------------------------------------------------
 
     async def main(self) -> None:
         scenario = self._scenario
@@ -301,8 +298,6 @@ class _Run:
                     self._progress(now_s)
             await trio.sleep(CHECK_EVERY_S)
 
-    # --- results ----------------------------------------------------------------------------------------------
-
     def _judge(self, metrics: SimMetrics) -> None:
         self._emit(metrics.sample(self._seed, self._variant))
         self._summary = metrics.summary()
@@ -335,7 +330,6 @@ class _Run:
             self._fail("crash", f"a node ended with {describe_error(error)}", machine.number)
 
     def log_failure(self, text: str) -> None:
-        """Fail the seed because a node logged an error. No behaviour of a peer or a disk should cause one."""
         self._fail("log", text, None)
 
     def _record_event(self, what: str, machines: Sequence[int], detail: str, until_s: float | None) -> None:

@@ -1,8 +1,4 @@
-"""Really train a swarm on a simulated network, and measure its loss, traffic and duration.
-
-Nodes and trainers are the production code. Only the machines and the network are simulated, so time is
-virtual and the caller chooses how long a step takes. Bytes are counted by the simulated network.
-"""
+"""Train a swarm with production code on a simulated network, and measure its loss, traffic and virtual duration."""
 
 from __future__ import annotations
 
@@ -30,9 +26,7 @@ from gossamer.training.spec.run_spec import RunSpec
 INTERIM_EVAL_BYTES = 4096
 """The held-out bytes for the nodes' own evaluations. It is small because only the final loss is reported."""
 STUCK_S, STUCK_STEPS, STUCK_PASSES = 600.0, 20, 20
-"""A swarm is abandoned if it makes no progress for STUCK_S, plus the time of STUCK_STEPS steps, plus the time
-to send the weights STUCK_PASSES times.
-"""
+"""A swarm is stuck after no progress for STUCK_S plus STUCK_STEPS steps plus STUCK_PASSES transfers of the weights."""
 DISK_BYTES_MIN = 1 << 30
 LOCALS_EXAMINED = 3
 """The number of nodes whose local models are evaluated."""
@@ -73,10 +67,7 @@ class StartCheckpoint:
 
 @dataclass(frozen=True, slots=True)
 class SwarmResult:
-    """The outcome of training a swarm.
-
-    ``loss`` is the held-out loss of the merged model, or of the most widely held model if ``together`` is false.
-    """
+    """``loss`` is the held-out loss of the merged model, or of the most common model if ``together`` is false."""
 
     loss: float
     bytes_per_node: float
@@ -104,10 +95,7 @@ def train_swarm(
     start: StartCheckpoint | None = None,
     progress: Callable[[int], None] = lambda steps: None,
 ) -> SwarmResult:
-    """Run one node per trainer until the run ends. ``progress`` receives the total number of steps taken.
-
-    ``step_s`` is the step time, either for all machines or for each.
-    """
+    """Run one node per trainer to the end. ``step_s`` may be per machine, and ``progress`` gets the total steps."""
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
         return trio.run(_train, spec, trainers, link, seed, steps_s, start, progress, clock=SimClock())

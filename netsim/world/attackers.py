@@ -1,8 +1,7 @@
-"""Byzantine members: real nodes with exactly one faulty component.
+"""Byzantine members: real nodes with exactly one faulty method or component.
 
-Each attacker patches a node after it is built and before it runs, replacing one method or component. The node
-otherwise trains, mixes, merges and keeps its connections normally under its own identity, so the attack
-reaches as deep into the protocol as it can. Checkers and tests define how honest members must respond.
+The node otherwise behaves normally under its own identity, so the attack reaches as deep into the protocol as
+it can. Checkers and tests define how honest members must respond.
 """
 
 from __future__ import annotations
@@ -51,9 +50,6 @@ class Attacker:
     """The offence that honest members record in the attacker's reputation. Empty if the attack is merely useless."""
     corrupt: Callable[[WeightsNode], None]
     """Patches a node that has not started yet. The patch lasts for one incarnation."""
-
-
-# --- weights ------------------------------------------------------------------------------------------------------
 
 
 def with_a_nan(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
@@ -171,9 +167,6 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
     return corrupt
 
 
-# --- bytes --------------------------------------------------------------------------------------------------------
-
-
 class CorruptingStore:
     """The part of the blob store that the server uses, with one bit flipped in every chunk."""
 
@@ -196,9 +189,6 @@ def _serve_corrupt_blobs(node: WeightsNode) -> None:
         store=cast(BlobStore, CorruptingStore(node.store)),
         reputation=node.contact.reputation,
     )
-
-
-# --- messages -----------------------------------------------------------------------------------------------------
 
 
 def _scramble_signatures(node: WeightsNode) -> None:
@@ -324,4 +314,3 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
         ),
     }
 )
-"""All attackers, keyed by their names in scenarios."""

@@ -1,9 +1,8 @@
 """Simulated compute: functions run inline, and their cost is charged in virtual seconds.
 
-A real worker thread would break virtual time: the clock cannot see it, so every deadline would expire while
-it works. Like ``node.compute.ThreadCompute``, each of a machine's two workers runs one call at a time in FIFO
-order. A call that is cancelled before its cost has elapsed never runs. Waiting uses ``SimClock`` timers,
-which cost a quarter as much as trio's.
+The virtual clock cannot see a real thread, so every deadline would expire while one works. As in production,
+each worker runs one call at a time in FIFO order. A call that is cancelled before its cost has elapsed never
+runs. Waiting uses ``SimClock`` timers, which cost a quarter as much as trio's.
 """
 
 from __future__ import annotations
@@ -28,7 +27,7 @@ class _WorkerQueue:
 
 @dataclass(slots=True)
 class _Job:
-    """A task that is waiting out its cost, its end time, and the suspended time that this end already includes."""
+    """A task that waits until ``due_s``, which accounts for ``suspended_s`` of total suspension."""
 
     task: trio.lowlevel.Task | None
     due_s: float

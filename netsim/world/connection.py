@@ -55,14 +55,11 @@ class NetworkState:
         self.cuts = Cuts()
         self.trace: DeliveryObserver | None = None
         self.deliveries = 0
-        """The number of frames delivered."""
+        """The number of frames delivered. ``messages`` counts only data frames."""
         self.messages = 0
-        """The number of data frames delivered."""
 
 
 class ConnectionHost(Protocol):
-    """The host interface that connections use."""
-
     number: int
     access_links: AccessLinks
     meter: Meter
@@ -105,8 +102,6 @@ class Endpoint:
         """The number of data frames queued for the uplink."""
         self._uplink_waiters = trio.lowlevel.ParkingLot()
 
-    # --- frame transmission -----------------------------------------------------------------------------------
-
     def send_frame(self, kind: FrameType, stream_id: int, payload: bytes = b"") -> None:
         """Send a frame through the local uplink, the network and the remote downlink, preserving order."""
         network = self._network
@@ -132,8 +127,7 @@ class Endpoint:
     def resume(self) -> None:
         """Deliver the incoming frames that a healed network partition held, unless another one still blocks them.
 
-        This is called on the receiving endpoint, because the sender may have closed since and its closing
-        frame may be among those held.
+        The receiver does this, because the sender may have closed since, and its closing frame may be held too.
         """
         far = self.other
         if not (self._held_inbound or far._held_outbound) or self._network.cuts.blocks(
@@ -148,7 +142,6 @@ class Endpoint:
             far.send_frame(*frame)
 
     def lose_power(self) -> None:
-        """Simulate a power loss at this endpoint: unsent frames are dropped."""
         self._held_outbound.clear()
         self.abort("the power went")
 
@@ -227,10 +220,7 @@ class Endpoint:
         else:
             self.close("the peer sent past its receive window", broken=True)
 
-    # --- streams ----------------------------------------------------------------------------------------------
-
     def open_stream(self, protocol: ProtocolName) -> FlowStream:
-        """Open a stream and propose ``protocol`` to the remote endpoint."""
         stream = self._new_stream(next(self._ids))
         stream.propose()
         self.send_frame(FrameType.OPEN, stream.stream_id, protocol.encode())
@@ -256,8 +246,6 @@ class Endpoint:
             timeout_s=limits.stream_timeout_s,
         )
         return stream
-
-    # --- ending -----------------------------------------------------------------------------------------------
 
     def close(self, reason: str, *, broken: bool = False) -> None:
         """Close the connection. The remote endpoint finds out after all earlier frames have arrived.
@@ -304,5 +292,4 @@ class Endpoint:
         self.send_frame(FrameType.RESET, stream.stream_id)
 
     def forget(self, stream: FlowStream) -> None:
-        """Discard all further frames for this stream."""
         self.streams.pop(stream.stream_id, None)

@@ -11,10 +11,7 @@ Moment = Literal["before", "after"]
 
 
 def at_operation(disk: SimDisk, number: int, moment: Moment, action: Callable[[], None]) -> None:
-    """Call ``action()`` once, before or after the first operation numbered ``number`` or higher takes effect.
-
-    This replaces the disk's hooks until then.
-    """
+    """Replace the disk's hooks to call ``action()`` once, at the first operation numbered ``number`` or higher."""
 
     def reached(at: int, verb: str, path: str) -> None:
         if at >= number:

@@ -41,8 +41,6 @@ def deterministic_scheduling(seed: int) -> Iterator[None]:
 
 
 class _FastShuffle(random.Random):
-    """The RNG that orders simultaneously runnable tasks."""
-
     def shuffle(self, x: MutableSequence[Any]) -> None:
         """Shuffle uniformly, five times faster than ``random.shuffle``."""
         if len(x) > 1:
@@ -52,10 +50,7 @@ class _FastShuffle(random.Random):
 
 @contextlib.contextmanager
 def fast_sleep() -> Iterator[None]:
-    """Within the block, ``trio.sleep`` uses a SimClock timer.
-
-    Sleeping is a node's most frequent operation, and trio's cancellation-based sleep costs four times as much.
-    """
+    """Within the block, ``trio.sleep`` uses a SimClock timer. Nodes sleep often, and this costs a quarter as much."""
     sleep = trio.sleep
 
     async def sim_sleep(seconds: float) -> None:
@@ -122,8 +117,7 @@ class SimClock(trio.abc.Clock):
         heapq.heappush(self._actions, (due_s, next(self._order), action, args))
 
     def _autojump(self) -> None:
-        # Most actions wake no task and cost less than a turn of trio's loop, so keep going until a task is
-        # runnable.
+        # Most actions wake no task and cost less than a turn of trio's loop, so continue until a task is runnable.
         runner = scheduler.GLOBAL_RUN_CONTEXT.runner
         actions = self._actions
         while not runner.runq:

@@ -1,12 +1,9 @@
 """A simulated disk with fault injection: in-memory files that outlive the processes using them.
 
-The disk tracks two views of its files: what a process sees, and what would survive a power cut. They differ
-for unsynced writes and deletes. As on a real file system, a synced write also makes the names in its folder
-durable, so earlier deletes stay deleted, but it does not sync the contents of other files. Nothing becomes
-durable with time alone: a program must tolerate losing whatever it did not sync.
-
-Killing a process does not change the disk, and a cancelled write leaves the old contents. Readers must detect
-corruption themselves.
+The disk tracks what a process sees and what would survive a power cut. As on a real file system, a synced
+write also makes the names in its folder durable, so earlier deletes stay deleted, but it does not sync the
+contents of other files. Nothing becomes durable with time alone. Killing a process does not change the disk,
+and a cancelled write leaves the old contents. Readers must detect corruption themselves.
 """
 
 from __future__ import annotations
@@ -35,7 +32,7 @@ class _NoRollback(Enum):
 
 
 _Before = bytes | None | _NoRollback
-"""The state that a power cut may roll an unsynced path back to: contents, absence, or none."""
+"""The state that a power cut may roll an unsynced path back to. None means that the file is absent."""
 
 
 @dataclass(slots=True)
@@ -126,8 +123,6 @@ class SimDisk:
         self._failing_reads: _InjectedError | None = None
         self._failing_writes: _InjectedError | None = None
 
-    # --- Disk -------------------------------------------------------------------------------------------------
-
     async def read(self, path: str) -> bytes:
         folder = self._folder(path)
         number = await self._begin("read", path, len(folder.files.get(path, b"")))
@@ -169,7 +164,6 @@ class SimDisk:
             await self._run_effect_hook(number, "write", path)
 
     async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
-        """Collect all parts and write them in one operation."""
         data = b""
         while part := await parts():
             data += part
@@ -197,13 +191,10 @@ class SimDisk:
             await self._run_effect_hook(number, "list", folder)
         return listing
 
-    # --- faults -----------------------------------------------------------------------------------------------
-
     def power_cut(self) -> None:
-        """Simulate a power cut: each unsynced file is rolled back, left as it is, or torn.
+        """Roll back, keep or tear each unsynced file. The caller must end the machine's process.
 
-        Deleted files may reappear, and operations in progress have no effect. The caller must end the
-        machine's process.
+        Deleted files may reappear, and operations in progress have no effect.
         """
         self._power_cuts += 1
         self._free_at_s = -math.inf
@@ -214,10 +205,7 @@ class SimDisk:
         )
 
     def fail_writes(self, code: int, *, count: int | None = None, until_s: float = math.inf) -> None:
-        """Make the next ``count`` writes (None: all) before virtual time ``until_s`` fail with errno ``code``.
-
-        This replaces any earlier setting, so a count of 0 clears it.
-        """
+        """Fail the next ``count`` writes (None: all) before ``until_s`` with errno ``code``. Replaces earlier calls."""
         self._failing_writes = _InjectedError(code, math.inf if count is None else count, until_s)
 
     def fail_reads(
@@ -227,7 +215,6 @@ class SimDisk:
         self._failing_reads = _InjectedError(code, math.inf if count is None else count, until_s)
 
     def flip_bit(self, path: str, byte: int, bit: int = 0) -> None:
-        """Simulate bit rot by flipping one bit of ``path`` in place."""
         folder = self._folder(path)
         data = bytearray(folder.files[path])
         data[byte] ^= 1 << bit
@@ -246,8 +233,6 @@ class SimDisk:
         self.flip_bit(path, byte, rng.randrange(8))
         return path, byte
 
-    # --- inspection -------------------------------------------------------------------------------------------
-
     def files_in(self, folder: str) -> dict[str, bytes]:
         """Return the current files directly in ``folder``, sorted by path, without taking virtual time."""
         directory = self._folders.get(folder)
@@ -257,8 +242,6 @@ class SimDisk:
         """Return whether a power cut now could change the current state of ``path``."""
         directory = self._folders.get(path.rpartition("/")[0])
         return directory is not None and path in directory.unsynced
-
-    # --- operations -------------------------------------------------------------------------------------------
 
     def _folder(self, path: str) -> _Folder:
         name = path.rpartition("/")[0]

@@ -1,7 +1,4 @@
-"""Models of the physical network: latency, shared bandwidth and network partitions.
-
-At this level a frame is only a size and a callback that runs when it has been transmitted.
-"""
+"""Models of the physical network: latency, shared bandwidth and network partitions."""
 
 from __future__ import annotations
 
@@ -36,11 +33,7 @@ _Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...]]
 
 
 class AccessLink:
-    """A machine's uplink or downlink, shared round-robin among flows.
-
-    Each flow sends one frame of at most 64 KiB per turn. With equal frames, each of n flows gets 1/n of the
-    bandwidth regardless of arrival order.
-    """
+    """A machine's uplink or downlink. Flows share it round-robin, one frame of at most 64 KiB per turn."""
 
     def __init__(self, clock: SimClock, bytes_per_s: float) -> None:
         self._clock = clock

@@ -1,12 +1,9 @@
 """A simulated Transport whose latency, bandwidth, network partitions and crashes a scenario controls.
 
-This module tracks hosts and reachability. ``netsim.world.connection`` has connections and frames, and
-``netsim.world.links`` has the physical model. Under ``netsim.world.determinism``, the given RNG determines
-all behaviour.
-
-It does not model handshakes, NAT beyond which hosts can be dialled, bugs in the real library, or Python's CPU
-cost. Loss and reordering do not exist above TCP, so a bad link is a slow one, and a network partition is a
-silence that ends connections after ``Limits.peer_silence_s``.
+Under ``netsim.world.determinism``, the given RNG determines all behaviour. Handshakes, NAT beyond which hosts
+can be dialled, bugs in the real library and Python's CPU cost are not modelled. Loss and reordering do not
+exist above TCP, so a bad link is a slow one, and a network partition is a silence that ends connections after
+``Limits.peer_silence_s``.
 """
 
 from __future__ import annotations
@@ -43,7 +40,6 @@ __all__ = ["LinkModel", "SimHost", "SimNetwork", "address_of", "open_sim_network
 
 
 HOME_LINK = LinkModel()
-"""The default link between any two machines."""
 
 
 @contextlib.asynccontextmanager
@@ -86,8 +82,6 @@ class SimNetwork(NetworkState):
         """Cancel the actions scheduled with ``after``."""
         self._closed = True
 
-    # --- scenario controls --------------------------------------------------------------------------------------
-
     @contextlib.asynccontextmanager
     async def open_host(self, peer: PeerId) -> AsyncIterator[SimHost]:
         """Provide the transport of ``peer`` for the duration of the block. A crash cancels the block.
@@ -111,7 +105,6 @@ class SimNetwork(NetworkState):
             side.link = model
 
     def draw_links(self, link_of: Callable[[PeerId, PeerId], LinkModel]) -> None:
-        """Use ``link_of(source, target)`` instead of the default link for each pair of hosts."""
         self._link_of = link_of
 
     def set_bandwidth(
@@ -132,8 +125,7 @@ class SimNetwork(NetworkState):
     def split(self, part_of: PartOf, *, one_way: bool = False) -> Cut:
         """Hold all frames between sides (with ``one_way``, only those to a later side) until the cut is healed.
 
-        Connections across the cut time out after ``peer_silence_s``. That includes one-way cuts, because
-        pings go unanswered.
+        Connections across the cut time out after ``peer_silence_s``, even if it is one-way, because pings fail.
         """
         cut = Cut(part_of, one_way)
         self.cuts.active.append(cut)
@@ -169,18 +161,14 @@ class SimNetwork(NetworkState):
         links.down.clear()
 
     def break_all(self, peer: PeerId) -> None:
-        """Break every connection of a host."""
         for side in self.hosts[peer].endpoints():
             self.break_connection(side)
 
     def break_connection(self, side: Endpoint) -> None:
-        """Break a connection at both ends simultaneously."""
         if not side.closed:
             self.connections_broken += 1
             side.abort("the connection broke")
             side.other.abort("the connection broke")
-
-    # --- routing ------------------------------------------------------------------------------------------------
 
     def after(self, delay_s: float, action: Callable[..., None], *args: object) -> None:
         """Run ``action(*args)`` in ``delay_s`` seconds, unless the network is closed by then."""
@@ -258,7 +246,6 @@ class SimHost:
         return self._local
 
     def announce(self, addresses: Sequence[str], relayed: Sequence[str] = ()) -> None:
-        """Advertise extra addresses in addition to the host's own."""
         own = self.network.addresses.get(self._local.peer) or address_of(self._local.peer)
         self._local = PeerInfo(self._local.peer, tuple(dict.fromkeys((*addresses, own, *relayed))))
 

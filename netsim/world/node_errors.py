@@ -1,8 +1,4 @@
-"""Capture the errors that nodes log during a simulation.
-
-Nothing is printed while a simulation runs. Any logged error fails the seed, because no behaviour of a peer or
-a disk should cause one.
-"""
+"""Capture logged errors. Any of them fails the seed, because no behaviour of a peer or a disk should cause one."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Replace a method of one object, or a function of a module, given the function itself instead of its name.
-
-Passing the function lets mypy check the replacement's signature, and lets a rename find every use.
-"""
+"""Patch methods and functions by reference, not by name, so that mypy checks signatures and renames find them."""
 
 from __future__ import annotations
 

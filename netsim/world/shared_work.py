@@ -1,12 +1,8 @@
 """Memoize pure work that every simulated machine would otherwise repeat.
 
-A heartbeat reaches every member, and each one parses the same bytes, encodes the same claim to verify the
-signature, and decodes the same body. These functions are pure and return immutable values, so a simulation
-runs them once. Otherwise a thousand members would hold a million heartbeats. Every receiver still decodes all
-other messages and validates every register, including its signature.
-
-A decoder normally re-encodes each message to check that the encoding is canonical. The check is skipped for
-bytes that this process encoded itself from a message of the same type.
+Every member parses the same heartbeat, encodes the same claim to verify its signature, and decodes the same
+body. The results are immutable, so members share them; otherwise a thousand members would hold a million
+heartbeats. Every receiver still decodes all other messages and validates every register and its signature.
 """
 
 from __future__ import annotations
@@ -41,7 +37,7 @@ def memoize_registers() -> Iterator[None]:
 
 @contextlib.contextmanager
 def trust_own_encodings() -> Iterator[None]:
-    """Within the block, skip the canonical-encoding check for bytes that this process encoded."""
+    """Within the block, skip the canonical-encoding check for bytes that this process encoded from the same type."""
     encode, encodes_to = cbor.encode, cbor._encodes_to
     made: dict[bytes, type[msgspec.Struct]] = {}
 

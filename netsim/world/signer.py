@@ -1,8 +1,7 @@
 """Peer ids and insecure stub signatures for simulated machines, 100 times cheaper than Ed25519.
 
-A signature is a keyed hash. Every machine knows the world's key and could sign as any peer. That is enough to
-test that honest nodes sign and verify, and that tampered messages are rejected. To test forgery, use
-``p2p.identity.keys.Identity``.
+A signature is a hash under a key that every machine knows. That is enough to test that honest nodes sign and
+verify, and that tampered messages are rejected. To test forgery, use ``p2p.identity.keys.Identity``.
 """
 
 from __future__ import annotations
@@ -44,7 +43,6 @@ def _signature(key: bytes, author: bytes, purpose: str, payload: bytes) -> bytes
 
 
 def world_key(seed: int) -> bytes:
-    """Return the 32-byte key that all machines of a simulated world share."""
     return blake3(f"netsim/world/{seed}".encode()).digest()
 
 

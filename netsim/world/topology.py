@@ -1,8 +1,7 @@
-"""Named graphs that restrict which members may mix with each other, and their mixing matrices.
+"""Named graphs that restrict which members may mix (but not which may connect), and their mixing matrices.
 
-Every graph is connected, and is determined by its name (``ring``, ``k-regular:4``, ...), its size and the RNG
-state. In a directed graph, a member pulls from its ``neighbours``. A topology does not restrict the network
-itself.
+Every graph is connected, and is determined by its name, its size and the RNG state. In a directed graph, a
+member pulls from its ``neighbours``.
 """
 
 from __future__ import annotations
@@ -20,15 +19,12 @@ from numpy.typing import NDArray
 from gossamer.common.errors import GossamerError
 
 DRAWS_MAX = 100
-"""How many random graphs are drawn before giving up on finding a connected one."""
 
 Graph: TypeAlias = tuple[tuple[int, ...], ...]
 """The neighbours of each member, in ascending order."""
 
 Weights: TypeAlias = Literal["metropolis", "uniform"]
-"""The weight of each neighbour: 1/(1 + the larger of the two degrees) for ``metropolis``, and 1/(1 + the
-member's own degree) for ``uniform``. The member itself gets the remainder.
-"""
+"""A neighbour's weight is 1/(1 + d). d is the larger of the two degrees, or for ``uniform`` the member's own."""
 
 
 class TopologyError(GossamerError):
@@ -108,10 +104,7 @@ def draw_topology(text: str, members: int, rng: random.Random) -> Topology:
 
 
 def random_regular_graph(degree: int, members: int, rng: random.Random) -> Any:
-    """Return a random networkx graph, possibly disconnected, in which every node has ``degree`` neighbours.
-
-    ``degree`` must be less than ``members``, and their product must be even.
-    """
+    """Return a random regular graph, possibly disconnected. Requires degree < members and an even degree * members."""
     # networkx pairs stubs at random and restarts on a conflict, which never terminates for dense graphs.
     if degree > (members - 1) // 2:
         return nx.complement(nx.random_regular_graph(members - 1 - degree, members, seed=rng))
@@ -152,7 +145,6 @@ class _Request:
             )
 
     def connected(self, draw: Callable[[], Any]) -> tuple[Graph]:
-        """Call ``draw`` until it returns a connected graph, at most DRAWS_MAX times."""
         for _ in range(DRAWS_MAX):
             graph = draw()
             if nx.is_connected(graph):

@@ -1,8 +1,4 @@
-"""A simulated world: production nodes running on simulated machines in virtual time.
-
-A machine (key, disk, CPU) outlives its processes. ``World`` starts, stops, kills and restarts those
-processes. Under ``netsim.world.determinism``, the run spec, the learners and one seed determine everything.
-"""
+"""A simulated world: production nodes on simulated machines, in virtual time and determined by one seed."""
 
 from __future__ import annotations
 
@@ -109,8 +105,6 @@ Eligible = Callable[[PeerId, PeerId], bool]
 
 
 class Observer(Protocol):
-    """An observer of process starts and stops, such as a checker or the metrics collector."""
-
     def started(self, machine: SimMachine) -> None:
         """Called after a node is built on ``machine`` and before it runs."""
 
@@ -123,8 +117,6 @@ def stub_signer(seed: int, number: int) -> Signer:
 
 
 class World:
-    """The machines of one run, on one network."""
-
     def __init__(
         self,
         network: SimNetwork,
@@ -137,10 +129,7 @@ class World:
         eligible: Eligible | None = None,
         failed: Callable[[SimMachine, BaseException], None] | None = None,
     ) -> None:
-        """``signer(seed, number)`` creates a machine's identity.
-
-        ``failed`` receives any exception that ends a node. Without it, the exception propagates.
-        """
+        """``failed`` receives any exception that ends a node. Without it, the exception propagates."""
         self.network = network
         self.spec = spec
         self.seed = seed
@@ -174,8 +163,6 @@ class World:
 
     def up(self) -> list[SimMachine]:
         return [machine for machine in self.machines if machine.node is not None]
-
-    # --- processes --------------------------------------------------------------------------------------------
 
     def switch_on(self, number: int, *, bootstrap: Sequence[int] | None = None) -> trio.Event:
         """Start running processes on a machine, and return an event that is set once its node exists.
@@ -329,7 +316,6 @@ class World:
 
 
 def task_name(machine: int) -> str:
-    """Return the name of the trio task under which a machine's processes run."""
     return f"machine {machine}"
 
 
