@@ -4,6 +4,9 @@ SHELL := /bin/bash
 .DELETE_ON_ERROR:
 .PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit conformance processes bench experiments one-byte-learning quality fine-tuning campaign homes clean
 
+# Without cached bytecode, every test process would compile all test files and parts of transformers again.
+unexport PYTHONDONTWRITEBYTECODE
+
 PYTHON ?= python3
 VENV := .venv
 BIN := $(VENV)/bin
@@ -13,7 +16,7 @@ PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-com
 PYTEST := $(BIN)/python -m pytest -q
 WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/process
 PARALLEL := -n auto --maxprocesses 8 --dist worksteal
-QUICK := $(PARALLEL) tests -m "not process and not slow and not sim" --ignore tests/conformance
+QUICK := $(PARALLEL) tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
 UNIT := $(PARALLEL) tests -m "not process and not slow" --ignore tests/conformance
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
@@ -28,7 +31,7 @@ docs: $(DOCS_VENV)/.ready  ## build the manual into site/
 compare: $(READY)  ## compare the merged model with single nodes and plain averaging, over three seeds
 	$(BIN)/python -m benchmarks.quality.compare examples/compare.toml
 
-quick: check  ## lint, types, and the tests without simulated swarms or processes
+quick: check  ## lint, types, and the fast tests: two minutes at most
 	OMP_NUM_THREADS=1 $(PYTEST) $(QUICK)
 
 # Process tests are idle half of the time, so the CPU-bound checks run alongside them.

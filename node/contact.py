@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from dataclasses import dataclass
 from functools import partial
 from typing import Protocol
 
@@ -64,6 +65,18 @@ class LocalPeer(Protocol):
     def stop(self) -> None: ...
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Membership:
+    """The parts of a contact that only a member needs. The defaults suit a rendezvous."""
+
+    incarnation: int = 0
+    pace: float = 1.0
+    """The factor by which heartbeats and anti-entropy are slowed down."""
+    say_goodbye: Callable[[], Awaitable[None]] | None = None
+    """Awaited before a pause disconnects the neighbours."""
+    on_resume: Callable[[], None] = lambda: None
+
+
 class Contact:
     def __init__(
         self,
@@ -75,21 +88,12 @@ class Contact:
         options: ContactOptions,
         spec: RunSpec,
         wall_time_s: Callable[[], float],
-        incarnation: int = 0,
-        pace: float = 1.0,
-        say_goodbye: Callable[[], Awaitable[None]] | None = None,
-        on_resume: Callable[[], None] = lambda: None,
+        membership: Membership | None = None,
     ) -> None:
-        """Only members pass the optional arguments.
-
-        ``incarnation`` goes into the registers that this peer publishes, and ``pace`` slows down heartbeats and
-        anti-entropy by that factor. ``say_goodbye`` is awaited before a pause disconnects the neighbours.
-
-        Raises GossamerError if the options ask to advertise a private swarm.
-        """
+        """Raises GossamerError if the options ask to advertise a private swarm."""
         self.spec = spec
-        self._say_goodbye = say_goodbye
-        self._on_resume = on_resume
+        self._membership = membership or Membership()
+        incarnation, pace = self._membership.incarnation, self._membership.pace
         self.run_id = run_id(spec)
         self.limits = limits = options.limits
         self.local = signer.peer
@@ -141,14 +145,14 @@ class Contact:
     async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""
         self.connections.pause(why)
-        if self._say_goodbye is not None and self.connections.neighbours:
-            await self._say_goodbye()
+        if self._membership.say_goodbye is not None and self.connections.neighbours:
+            await self._membership.say_goodbye()
         await self.connections.disconnect_all("resting")
 
     def resume(self) -> None:
         """Rejoin the swarm after a pause, as a machine does when it wakes from sleep."""
         self.connections.resume()
-        self._on_resume()
+        self._membership.on_resume()
 
     def problems(self) -> list[str]:
         """Return the current problems as user-facing text, most serious first."""

@@ -29,7 +29,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.contact import Contact
+from gossamer.node.contact import Contact, Membership
 from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
 from gossamer.node.mode import Mode
 from gossamer.node.persistent_state import NodeState
@@ -89,10 +89,12 @@ class Node(Generic[M]):
             options=options,
             spec=spec,
             wall_time_s=runtime.wall_time_s,
-            incarnation=state.incarnation,
-            pace=pace,
-            say_goodbye=self._say_goodbye,
-            on_resume=self.publish_heartbeat,  # Retracts the goodbye.
+            membership=Membership(
+                incarnation=state.incarnation,
+                pace=pace,
+                say_goodbye=self._say_goodbye,
+                on_resume=self.publish_heartbeat,  # Retracts the goodbye.
+            ),
         )
         self.runtime = runtime
         self.options = options

@@ -40,17 +40,17 @@ def write_report(folder: Path, *, seeds: int = 3) -> None:
     tables.append(fan_out_table(FAN_OUT_MEMBERS, fan_out_rates(FAN_OUT_MEMBERS, FAN_OUTS, seeds=seeds)))
     members = MEMBERS[-1]
     tables.append(f"![Deviation and error over rounds, {members} members](mixing.png)\n")
-    (folder / "mixing.md").write_text("\n".join(tables), encoding="utf-8")
+    (folder / "mixing.md").write_text("\n".join(["# Mixing rates\n", *tables]), encoding="utf-8")
     draw_curves(curves(members, rounds=FIGURE_ROUNDS, seed=FIGURE_SEED), folder / "mixing.png")
 
 
 def rates_table(members: int, rates: Sequence[Rate]) -> str:
     """Return a Markdown table with one row per scheme."""
     lines = [
-        f"**{members} members.** rho: factor by which the deviation from the mean shrinks per round. Mean moves: in"
-        " standard deviations of the mean of so many members.",
+        f"**{members} members.** Rho is the factor by which the deviation from the mean shrinks per round. Drift is in"
+        " standard deviations of the members' mean.",
         "",
-        "| exchange | models sent per member and round | rho | by theory | rho per model sent | mean moves |",
+        "| exchange | models sent per member and round | rho | theory | rho per model sent | drift |",
         "|---|---|---|---|---|---|",
     ]
     for rate in rates:

@@ -127,7 +127,7 @@ class FindReply(GossipMessage, frozen=True, tag="Found"):
 
 
 class Provide(GossipMessage, frozen=True):
-    """Ask a node to store the sender's own provider record. The reply is an Ack."""
+    """Ask a node to store the sender's own provider record. The node replies with ``Ack``."""
 
     record: ProviderRecord
 

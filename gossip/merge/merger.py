@@ -48,7 +48,7 @@ from gossamer.gossip.merge.messages import (
     VotingStatus,
     WrongParent,
 )
-from gossamer.gossip.merge.proposer import Proposal
+from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
@@ -332,9 +332,7 @@ class Merger:
             round_=round_,
             ballot=ballot,
             point=self._rotation.point(round_),
-            alive=alive,
-            absent=absent,
-            select_absent=self.member.absent,
+            liveness=Liveness(alive, absent, self.member.absent),
             rules=self._rules,
             timeouts=self._timeouts,
             signer=self._swarm.signer,

@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from dataclasses import dataclass
 from typing import Literal
 
 from gossamer.gossip.merge.blob_sizes import MergeRules
@@ -117,8 +118,16 @@ class Promises:
         return not can_decide(members, self._select_absent(members - self._voters))
 
 
+@dataclass(frozen=True, slots=True)
+class Liveness:
+    alive: Collection[PeerId]
+    absent: Collection[PeerId]
+    """The members to leave out of the electorate."""
+    select_absent: SelectAbsent
+
+
 class Proposal:
-    """One proposer's attempt to decide a round, under one ballot. ``absent`` is left out of the electorate."""
+    """One proposer's attempt to decide a round, under one ballot."""
 
     def __init__(
         self,
@@ -126,9 +135,7 @@ class Proposal:
         round_: MergeRound,
         ballot: Ballot,
         point: int,
-        alive: Collection[PeerId],
-        absent: Collection[PeerId],
-        select_absent: SelectAbsent,
+        liveness: Liveness,
         rules: MergeRules,
         timeouts: MergeTimeouts,
         signer: Signer,
@@ -136,8 +143,8 @@ class Proposal:
         self.round = round_
         self._ballot = ballot
         self._point = point
-        self._alive = frozenset(alive)
-        self._absent = sorted(absent)
+        self._alive = frozenset(liveness.alive)
+        self._absent = sorted(liveness.absent)
         self._shape = rules.shape
         self._moved = rules.shape.partitions_to_merge(round_.point, point, height=round_.height)
         self._replicas = rules.replicas
@@ -156,7 +163,7 @@ class Proposal:
             parent=round_.parent, height=round_.height, point=point, ballot=ballot, absent=list(self._absent)
         )
         self._calls_answered: Counter[PeerId] = Counter()
-        self._promises = Promises(round_, self._voters, select_absent)
+        self._promises = Promises(round_, self._voters, liveness.select_absent)
         self._offers: dict[PeerId, SignedContribution] = {}
 
         self._sums: PlanSums | None = None

@@ -41,8 +41,7 @@ WAIT_LOGGED_EVERY_S = 15.0
 class MergeTracker:
     """Connects the schedule, the merger and the host.
 
-    ``others_known()`` returns whether this node knows of any other member. ``settled`` is awaited after a merge
-    has been evaluated, to announce and checkpoint it.
+    ``settled`` is awaited after a merge has been evaluated, to announce and checkpoint it.
     """
 
     def __init__(
@@ -55,7 +54,6 @@ class MergeTracker:
         memory: NodeStateStore,
         swarm: SwarmProgress,
         progress: ChangeNotifier,
-        others_known: Callable[[], bool],
         settled: Callable[[], Awaitable[None]],
     ) -> None:
         self._live = live
@@ -65,7 +63,6 @@ class MergeTracker:
         self._memory = memory
         self._swarm = swarm
         self._progress = progress
-        self._others_known = others_known
         self._settled = settled
         wait_s_max = live.trainer.spec.merge.wait_s_max
         self._watch = MergeWatch(schedule.merge_points, wait_s_max=wait_s_max)
@@ -163,7 +160,8 @@ class MergeTracker:
         while True:
             point = self._schedule.points_passed
             members = self._swarm.of_alive()
-            if self._watch.due(point, members, trio.current_time(), others_known=self._others_known()):
+            others_known = self._swarm.knows_peers() and not self._merger.others_have_left
+            if self._watch.due(point, members, trio.current_time(), others_known=others_known):
                 self._merger.due(self._watch.passed(point, members))
             elif self._holds_head() and not self._merger.in_progress:
                 unmerged_s = trio.current_time() - (self.last_s or started_s)

@@ -106,7 +106,7 @@ class WeightsMode:
             exchanging=schedule.exchanges,
         )
         self.progress = SwarmProgress(
-            self._contact.swarm, trainer, self.schedule, steps_per_s=lambda: node.steps_per_s
+            self._contact, trainer, self.schedule, steps_per_s=lambda: node.steps_per_s
         )
         self.snapshots = SnapshotServer(
             self._contact.swarm,
@@ -168,7 +168,6 @@ class WeightsMode:
             memory=NodeStateStore(self._node.runtime.disk, state, self._contact.registers),
             swarm=self.progress,
             progress=self._node.changed,
-            others_known=lambda: len(self._contact.book) > 0 and not self.merger.others_have_left,
             settled=self._merge_settled,
         )
 

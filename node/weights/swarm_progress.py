@@ -7,7 +7,7 @@ from collections.abc import Callable
 import trio
 
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.swarm import Swarm
+from gossamer.node.contact import Contact
 from gossamer.node.weights.schedule import MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
@@ -15,9 +15,9 @@ from gossamer.training.inner.learner import Learner
 
 class SwarmProgress:
     def __init__(
-        self, swarm: Swarm, trainer: Learner, schedule: NodeSchedule, *, steps_per_s: Callable[[], float]
+        self, contact: Contact, trainer: Learner, schedule: NodeSchedule, *, steps_per_s: Callable[[], float]
     ) -> None:
-        self._swarm = swarm
+        self._contact = contact
         self._trainer = trainer
         self._schedule = schedule
         self._steps_per_s = steps_per_s
@@ -25,11 +25,14 @@ class SwarmProgress:
     def of_alive(self, without: PeerId | None = None) -> list[MemberProgress]:
         """Return the progress of this node, followed by that of every other live member except ``without``."""
         own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._steps_per_s())
-        heartbeats = self._swarm.members.latest_heartbeats(trio.current_time())
+        heartbeats = self._contact.members.latest_heartbeats(trio.current_time())
         return [
             own,
             *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without),
         ]
+
+    def knows_peers(self) -> bool:
+        return len(self._contact.book) > 0
 
     def slowest_step_s(self) -> float:
         """Return the step time of the slowest training member, or 0 if none is known."""

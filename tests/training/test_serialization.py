@@ -53,6 +53,7 @@ def test_corrupt_bytes_and_other_models_are_rejected(trainer: Trainer) -> None:
             load_exported(bad, trainer.layout)
 
 
+@pytest.mark.heavy
 def test_export_is_deterministic() -> None:
     program = (
         "import sys, torch; from gossamer.training.serialization import export_safetensors as e; "

@@ -72,6 +72,7 @@ def healthy(home: Home) -> Home:
 # --- the whole command ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 def test_healthy_home_passes(gossamer: Gossamer, healthy: Home) -> None:
     (port,) = free_ports(1)
     healthy.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{port}"]\ndevice = "cpu"\n')
@@ -230,6 +231,7 @@ async def test_conflict_between_installed_packages_fails(
 # --- the network ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 async def test_port_in_use_fails(healthy: Home) -> None:
     subject = subject_of(healthy)
     port = int(subject.config.listen[0].rpartition("/")[2])
@@ -345,6 +347,7 @@ def test_clock_is_checked_against_incarnations(
 # --- accelerator ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.heavy
 async def test_missing_device_fails(healthy: Home) -> None:
     subject = subject_of(healthy, config=NodeConfig(device="cuda:99"))
     (finding,) = await run_check(subject, "accelerator")

@@ -412,7 +412,7 @@ async def test_paused_node_disconnects_gracefully_is_rarely_dialled_and_resumes(
         assert 1200 / 300 - 2 < active.reputation.refusals["resting"] < 1200 / 150 + 2
         assert active.reputation.score(second.peer) == paused.reputation.score(first.peer) == 100.0
         assert paused.connections.problem == "enough for today"
-        assert "comes back by itself" in active.connections.problem
+        assert "paused" in active.connections.problem
         # A peer that stays connected has all its requests refused and is soon disconnected.
         await host.connect(paused.host.local)
         for request in (

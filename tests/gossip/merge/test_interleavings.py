@@ -35,7 +35,7 @@ from gossamer.gossip.merge.messages import (
     Nack,
     PartitionResult,
 )
-from gossamer.gossip.merge.proposer import Proposal
+from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.record import (
     MergeRound,
     can_decide,
@@ -188,9 +188,11 @@ def decided_under(
                 round_=round_,
                 ballot=Ballot(attempt=highest + 1, proposer=peer.name),
                 point=1,
-                alive=[name for name in names if name not in dead],
-                absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
-                select_absent=dead.intersection,
+                liveness=Liveness(
+                    alive=[name for name in names if name not in dead],
+                    absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
+                    select_absent=dead.intersection,
+                ),
                 rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
                 timeouts=MergeTimeouts(Limits()),
                 signer=CheapSigner(peer.name),
@@ -293,9 +295,11 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
             round_=round_,
             ballot=Ballot(attempt=number, proposer=peers[proposer].name),
             point=1,
-            alive=[peers[one].name for one in called],
-            absent=[peers[one].name for one in absent],
-            select_absent=lambda members: (),
+            liveness=Liveness(
+                alive=[peers[one].name for one in called],
+                absent=[peers[one].name for one in absent],
+                select_absent=lambda members: (),
+            ),
             rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
             timeouts=MergeTimeouts(Limits()),
             signer=CheapSigner(peers[proposer].name),

@@ -24,7 +24,7 @@ from gossamer.gossip.merge.messages import (
     PartitionResult,
     SignedContribution,
 )
-from gossamer.gossip.merge.proposer import Proposal
+from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.record import MergeRound, owners, sign_contribution
 from gossamer.gossip.merge.sums import PlanSums
 from gossamer.gossip.merge.timeouts import MergeTimeouts
@@ -90,9 +90,11 @@ def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
         round_=ROUND,
         ballot=Ballot(attempt=0, proposer=names[0]),
         point=1,
-        alive=names,
-        absent=[],
-        select_absent=lambda members: [],
+        liveness=Liveness(
+            alive=names,
+            absent=[],
+            select_absent=lambda members: [],
+        ),
         rules=MergeRules(SHAPE, replicas=2, period_s=60.0),
         timeouts=MergeTimeouts(Limits()),
         signer=CheapSigner(names[0]),

@@ -154,7 +154,7 @@ async def test_banned_peer_is_refused(autojump_clock: MockClock) -> None:
 async def test_request_is_refused_when_the_store_is_full(autojump_clock: MockClock) -> None:
     async with serving_node(1, quota_bytes=100) as node:
         for _ in range(2):
-            with pytest.raises(CallRefused, match="no room"):
+            with pytest.raises(CallRefused, match="no space"):
                 await node.ask(0)
 
 

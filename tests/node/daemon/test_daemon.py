@@ -84,6 +84,7 @@ def largest_blob(home: Home) -> BlobRef:
     return max(refs, key=lambda ref: ref.size)
 
 
+@pytest.mark.heavy
 async def test_hugging_face_model_is_trained_and_exported(tmp_path: Path) -> None:
     """The export comes with the files that transformers needs, and never overwrites another model's files."""
     save_model(tmp_path / "model")
@@ -189,7 +190,7 @@ async def test_spent_daily_budget_survives_a_restart_and_training_continues(tmp_
         peer = PeerInfo(PeerId(status.peer), (status.addresses[0].partition("/p2p/")[0],))
         async with open_libp2p(Identity.generate(), listen=[], limits=Limits()) as transport:
             await transport.connect(peer)
-            with pytest.raises(CallRefused, match="comes back by itself"):
+            with pytest.raises(CallRefused, match="paused"):
                 await fetch_spec(transport, peer.peer, run_id(SPEC), timeout_s=5)
         await ask(home.control_socket, "stop", Stop(), result_type=dict)
     after = msgspec.json.decode(home.day_traffic_file.read_bytes(), type=DayTraffic)

@@ -21,6 +21,8 @@ from gossamer.training.layout import Kind, TensorSpan
 from gossamer.training.outer.mixing import mix
 from gossamer.training.spec.sections import MixingRuleName
 
+pytestmark = pytest.mark.heavy
+
 NODES = 16
 NEIGHBOURS = (-4, -3, -2, -1, 1, 2, 3, 4)
 WIDTHS = (64, 64, 64, 64, 64, 64, 10)

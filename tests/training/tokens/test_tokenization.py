@@ -14,6 +14,8 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
 from tests.training.tiny_models import CHATML, save_model
 
+pytestmark = pytest.mark.heavy
+
 TALK = Conversation(
     (
         ChatMessage("user", "file 1?"),

@@ -21,6 +21,8 @@ from tests.node.daemon.dashboard.canned import (
 )
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
 
+pytestmark = pytest.mark.heavy
+
 A, B, C = PEERS
 MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
 MANY = 10_000
@@ -113,7 +115,7 @@ def test_page_keeps_last_state_when_node_stops(chromium: Any) -> None:
     page.close()
 
 
-def test_window_over_the_limit_shows_a_register(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "WINDOWS_MAX", 0)
     with running_dashboard(ScriptedSource()) as url:
         page = chromium.new_page()
