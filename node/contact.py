@@ -127,8 +127,8 @@ class Contact:
         )
         self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
         self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=pace)
-        self._bootstrap = bootstrap_records(options.bootstrap, limits)
-        named = [each for record in self._bootstrap if record.peer == self.local for each in record.addresses]
+        self._bootstrap = parse_bootstrap(options.bootstrap, limits)
+        named = [each for info in self._bootstrap if info.peer == self.local for each in info.addresses]
         self.duplicate_key = DuplicateKeyDetector(transport, named)
         self.registers.on_conflict(self.duplicate_key.record_conflict)
         self.dht = self._build_dht(wall_time_s) if options.dht else None
@@ -266,8 +266,8 @@ class Contact:
         """Yield DHT bootstrap candidates, which may belong to any run. At least one is needed to join the DHT."""
         yield from self._bootstrap
         for peer in self.connections.neighbours:
-            if (record := self.book.get(peer)) is not None:
-                yield record
+            if (info := self.book.get(peer)) is not None:
+                yield info
         yield from self.book.due(SEEDS_MAX, exclude=(), now_s=trio.current_time())
 
     def _build_adverts(self, wall_time_s: Callable[[], float]) -> AdvertExchange:
@@ -314,8 +314,8 @@ class Contact:
                 self._in_touch_s = now_s
 
 
-def bootstrap_records(bootstrap: Sequence[str], limits: Limits) -> list[PeerInfo]:
-    """Parse ``ADDRESS/p2p/PEER`` strings into one record per peer. Raises AddressError."""
+def parse_bootstrap(bootstrap: Sequence[str], limits: Limits) -> list[PeerInfo]:
+    """Parse ``ADDRESS/p2p/PEER`` strings into one ``PeerInfo`` per peer. Raises AddressError."""
     addresses: dict[PeerId, list[str]] = {}
     for text in dict.fromkeys(bootstrap):
         peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)

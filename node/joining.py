@@ -30,7 +30,7 @@ from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import ProviderRecord
 from gossamer.gossip.discovery.transient_connections import TransientConnections
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.contact import bootstrap_records
+from gossamer.node.contact import parse_bootstrap
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
@@ -60,11 +60,11 @@ class SpecFetcher:
         self._run = run
         self._transport = transport
         self._limits = limits
-        self._visits = TransientConnections(transport, inbound_max=0)
+        self._transient = TransientConnections(transport, inbound_max=0)
         self._other_run_peers: list[PeerInfo] = []
         self._search = DhtClient(
             transport=transport,
-            transient=self._visits,
+            transient=self._transient,
             signer=signer,
             reputation=PeerReputation(),
             limits=limits,
@@ -85,8 +85,8 @@ class SpecFetcher:
 
         Raises OtherRun if all peers belong to another run, and otherwise PeerUnreachable or AddressError.
         """
-        records = bootstrap_records(bootstrap, self._limits)
-        if records and lan_peers is None and all(each.peer == self._transport.local.peer for each in records):
+        infos = parse_bootstrap(bootstrap, self._limits)
+        if infos and lan_peers is None and all(each.peer == self._transport.local.peer for each in infos):
             raise PeerUnreachable(
                 "the address points to this node itself: it has the same key",
                 why="the invite was created in this home, or this home is a copy of the inviter's",
@@ -94,15 +94,15 @@ class SpecFetcher:
             )
         async with open_service_nursery() as services:
             services.start_soon(self._log_progress)
-            await self._ask_all(records, lan_peers, dht)
+            await self._ask_all(infos, lan_peers, dht)
         if self._answer is None and self._other_run_peers and not self._any_failed:
             raise OtherRun(
                 "every peer that answered belongs to another run",
                 why="; ".join(self._failures),
                 fix="check the run id, or ask a member of the run for a fresh invite",
             )
-        if self._answer is None and records and not self._connected:
-            raise _unreachable(records, self._failures)
+        if self._answer is None and infos and not self._connected:
+            raise _unreachable(infos, self._failures)
         if self._answer is None:
             reason = (
                 "no bootstrap address was given"
@@ -117,23 +117,23 @@ class SpecFetcher:
         return self._answer
 
     async def _ask_all(
-        self, records: Sequence[PeerInfo], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, dht: bool
+        self, infos: Sequence[PeerInfo], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, dht: bool
     ) -> None:
         async with trio.open_nursery() as nursery:
-            for record in records:
-                nursery.start_soon(self._ask_until_up, nursery, self._without_own_address(record), dht)
+            for info in infos:
+                nursery.start_soon(self._ask_until_up, nursery, self._without_own_address(info), dht)
             if lan_peers is not None:
                 with trio.move_on_after(LAN_WAIT_S):
-                    async for record in lan_peers:
-                        nursery.start_soon(self._ask_until_up, nursery, record, False)
+                    async for info in lan_peers:
+                        nursery.start_soon(self._ask_until_up, nursery, info, False)
 
-    def _without_own_address(self, record: PeerInfo) -> PeerInfo:
+    def _without_own_address(self, info: PeerInfo) -> PeerInfo:
         """Drop our own LAN address: households reuse private addresses, so dialling it gives a misleading error."""
         own = [each for each in self._transport.local.addresses if split_circuit(each) is None]
         others = tuple(
-            each for each in record.addresses if each not in own or scope_of(each) != "local-network"
+            each for each in info.addresses if each not in own or scope_of(each) != "local-network"
         )
-        return PeerInfo(record.peer, others or record.addresses)
+        return PeerInfo(info.peer, others or info.addresses)
 
     async def _log_progress(self) -> None:
         began_s = trio.current_time()
@@ -142,23 +142,23 @@ class SpecFetcher:
             event = "connected; waiting for the run spec" if self._connected else "trying to reach a member"
             log.info(event, waited_s=round(trio.current_time() - began_s))
 
-    async def _ask_until_up(self, nursery: trio.Nursery, record: PeerInfo, dht: bool) -> None:
+    async def _ask_until_up(self, nursery: trio.Nursery, info: PeerInfo, dht: bool) -> None:
         """Ask one peer for the spec. If it belongs to another run and ``dht`` is set, search the DHT through it."""
         for attempt in range(1, STARTING_ATTEMPTS + 1):
             try:
-                await self._transport.connect(record)
+                await self._transport.connect(info)
                 self._connected = True
-                await self._ask(nursery, record)
+                await self._ask(nursery, info)
             except GossamerError as error:
                 if isinstance(error, ProtocolUnsupported) and attempt < STARTING_ATTEMPTS:
                     await trio.sleep(STARTING_RETRY_S)
                     continue
-                self._failures.append(f"{self._full_address(record)}: {error.what}")
+                self._failures.append(f"{self._full_address(info)}: {error.what}")
                 self._connected |= isinstance(error, SwarmKeyMismatch | NotAllowed)
                 if not isinstance(error, CallRefused) or error.code != "wrong-run":
                     self._any_failed = True
                     return
-                self._other_run_peers.append(record)
+                self._other_run_peers.append(info)
                 if dht and len(self._other_run_peers) == 1:
                     nursery.start_soon(self._search_dht, nursery)
             return
@@ -184,28 +184,26 @@ class SpecFetcher:
             "no member listed in the DHT answered" if hints else "the DHT lists no member of this run"
         )
 
-    async def _ask_provider(self, nursery: trio.Nursery, record: PeerInfo) -> None:
+    async def _ask_provider(self, nursery: trio.Nursery, info: PeerInfo) -> None:
         try:
-            async with self._visits.connect(record):
-                await self._ask(nursery, record)
+            async with self._transient.connect(info):
+                await self._ask(nursery, info)
         except GossamerError as error:
-            log.debug("a provider did not answer", peer=record.peer, error=error.what)
+            log.debug("a provider did not answer", peer=info.peer, error=error.what)
 
-    async def _ask(self, nursery: trio.Nursery, record: PeerInfo) -> None:
+    async def _ask(self, nursery: trio.Nursery, info: PeerInfo) -> None:
         """Ask a connected peer. The first answer cancels all other requests. Raises GossamerError."""
-        data = await fetch_spec(
-            self._transport, record.peer, self._run, timeout_s=self._limits.call_timeout_s
-        )
-        self._answer = data, self._full_address(record)
+        data = await fetch_spec(self._transport, info.peer, self._run, timeout_s=self._limits.call_timeout_s)
+        self._answer = data, self._full_address(info)
         nursery.cancel_scope.cancel()
 
-    def _full_address(self, record: PeerInfo) -> str:
-        return f"{self._transport.dialled(record.peer) or record.addresses[0]}/p2p/{record.peer}"
+    def _full_address(self, info: PeerInfo) -> str:
+        return f"{self._transport.dialled(info.peer) or info.addresses[0]}/p2p/{info.peer}"
 
 
-def _unreachable(records: Sequence[PeerInfo], failures: Sequence[str]) -> PeerUnreachable:
+def _unreachable(infos: Sequence[PeerInfo], failures: Sequence[str]) -> PeerUnreachable:
     """Return the error for the case that no address accepted a connection, with the most likely cause."""
-    addresses = [address for record in records for address in record.addresses]
+    addresses = [address for info in infos for address in info.addresses]
     ask = "ask the inviter to check that the node is running and reachable, with: gossamer invite"
     match widest_scope(addresses):
         case "this-machine":

@@ -281,7 +281,7 @@ def open_blobs(transport: Transport, disk: Disk, options: NodeOptions) -> BlobSe
         transport=transport,
         store=BlobStore(disk, quota_bytes=options.store_bytes_max),
         reputation=PeerReputation(),
-        pacer=rate_limiter_for(options.upload_bytes_per_s_max),
+        limiter=rate_limiter_for(options.upload_bytes_per_s_max),
     )
 
 

@@ -41,13 +41,13 @@ from gossamer.cli.main import main
 from gossamer.node.daemon.dashboard import live
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 live.POLL_S, live.POLL_S_PER_MEMBER, live.IDLE_POLL_S_MAX = {1 / SPEEDUP}, 0.0, 0.0
-log, write = open(sys.argv.pop(1), "a"), LocalNodeSource.write
+log, write = open(sys.argv.pop(1), "a"), LocalNodeSource.generate_sample
 async def timed_write(node, count):
     written = await write(node, count)
     if written is not None:
         print(written.cpu_s, file=log, flush=True)
     return written
-LocalNodeSource.write = timed_write
+LocalNodeSource.generate_sample = timed_write
 sys.exit(main())
 """
 """Runs a node with a fast dashboard refresh that logs the CPU time of each sample to a file."""

@@ -65,10 +65,10 @@ class Traffic:
 
     async def pull_for(self, seconds: float) -> None:
         """Fetch at the limited rate for ``seconds``."""
-        pacer = RateLimiter(RATE_BYTES_PER_S, late_s_max=0.1)
+        limiter = RateLimiter(RATE_BYTES_PER_S, late_s_max=0.1)
         with trio.move_on_after(seconds):
             while True:
-                await self._fetcher.fetch_blob(self._blob, [self._peer.peer], timeout_s=60, pacer=pacer)
+                await self._fetcher.fetch_blob(self._blob, [self._peer.peer], timeout_s=60, limiter=limiter)
 
 
 async def _store(transport: Transport, folder: str) -> tuple[BlobStore, BlobRef]:

@@ -256,10 +256,10 @@ def _is_goodbye(register: SignedRegister) -> bool:
 async def _known_peers(context: CheckContext) -> list[PeerInfo]:
     """Return the peers to dial: first those from the command line, then those in the run's address book."""
     from gossamer.gossip.discovery.address_book import AddressBook
-    from gossamer.node.contact import bootstrap_records
+    from gossamer.node.contact import parse_bootstrap
     from gossamer.node.home.disk import LocalDisk
 
-    peers = bootstrap_records(context.bootstrap, DIAL_LIMITS)
+    peers = parse_bootstrap(context.bootstrap, DIAL_LIMITS)
     folder = None if context.run is None else context.home.run_folder(context.run)
     if folder is not None and folder.is_dir():
         book = AddressBook(LocalDisk(folder), local=PeerId(""), limits=DIAL_LIMITS, rng=random.Random())

@@ -364,13 +364,13 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
         name=model_info.name or UNSET,
         revision=model_info.revision or UNSET,
         lora=LoraSpec() if lora else UNSET,
-        context=defaults.tuning_context(model_info.sketch.positions, accelerated=accelerated),
+        context=defaults.tuning_context(model_info.config_info.positions, accelerated=accelerated),
     )
     spec = defaults.fine_tuning_run(
         name,
         model=model,
         source="text" if data_info is None else data_info.source,
-        parameters=model_info.sketch.parameters,
+        parameters=model_info.config_info.parameters,
         accelerated=accelerated,
     )
     return spec if data_info is None else _limit_to_one_epoch(spec, data_info)

@@ -90,11 +90,11 @@ def labelled_run(name: str, path: Path) -> RunSpec:
 
     The hyperparameters are those of examples/digits.toml, which trains an MLP on handwritten digits in a minute.
     """
-    from gossamer.training.data.npz_files import sizes_in
+    from gossamer.training.data.npz_files import infer_model_sizes
     from gossamer.training.spec.defaults import MERGE
     from gossamer.training.spec.run_spec import RunSpec
 
-    inputs, classes = sizes_in(path)
+    inputs, classes = infer_model_sizes(path)
     return RunSpec(
         name=name,
         model=MlpSpec(inputs=inputs, classes=classes),

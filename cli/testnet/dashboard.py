@@ -47,7 +47,7 @@ class SwarmDashboard:
             return status
         return replace(status, problems=[self._plan.adapt(problem) for problem in status.problems])
 
-    async def write(self, count: int) -> GeneratedSample | None:
+    async def generate_sample(self, count: int) -> GeneratedSample | None:
         """Generate text on the next node. Nodes take turns, which spreads the CPU cost."""
         up = [node for node in self._nodes if node.up]
         if self._prompt is None or not up:

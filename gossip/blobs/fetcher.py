@@ -99,20 +99,20 @@ class BlobFetcher:
         return max(received, default=self.partial_downloads.size_of(ref)), senders
 
     async def fetch(
-        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: RateLimiter | None = None
+        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, limiter: RateLimiter | None = None
     ) -> bytes:
         """Like ``fetch_blob``, but return a copy of the bytes."""
-        blob = await self.fetch_blob(ref, holders, timeout_s=timeout_s, pacer=pacer)
+        blob = await self.fetch_blob(ref, holders, timeout_s=timeout_s, limiter=limiter)
         return bytes(blob.data)
 
     async def fetch_blob(
-        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, pacer: RateLimiter | None = None
+        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, limiter: RateLimiter | None = None
     ) -> Blob:
         """Fetch and verify a blob from as many of ``holders`` as necessary.
 
         If a holder fails, its verified chunks are kept and the rest are requested from others. If this call
         fails or is cancelled, the chunks are cached for a while, and the next fetch of the same blob resumes
-        from them. ``pacer`` limits the combined rate of all its users. Raises FetchFailed.
+        from them. ``limiter`` limits the combined rate of all its users. Raises FetchFailed.
         """
         if ref.size > self.limits.shard_bytes_max:
             raise FetchFailed(f"a blob of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
@@ -127,7 +127,7 @@ class BlobFetcher:
                 async with self._slots, trio.open_nursery() as nursery:
                     for number in range(min(len(usable), HOLDERS_AT_ONCE_MAX)):
                         spare = max(number + 1 - download.missing, 0)
-                        nursery.start_soon(self._run_worker, download, pacer, nursery, spare)
+                        nursery.start_soon(self._run_worker, download, limiter, nursery, spare)
         finally:
             self._downloads.remove(download)
             self._recent_senders.append((ref, download.senders))

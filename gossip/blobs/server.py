@@ -52,7 +52,7 @@ class BlobServer:
         transport: Transport,
         store: BlobStore,
         reputation: PeerReputation,
-        pacer: RateLimiter | None = None,
+        limiter: RateLimiter | None = None,
         limits: Limits = DEFAULT_LIMITS,
     ) -> None:
         self._transport = transport
@@ -61,7 +61,7 @@ class BlobServer:
         self._serving = False
         self._readers = 0
         self._reader_done = ChangeNotifier()
-        self._limiter = pacer
+        self._limiter = limiter
         self._limits = limits
         self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""

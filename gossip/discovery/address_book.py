@@ -307,8 +307,8 @@ class AddressBook:
             entry.retry_s = 0.0
             entry.last_error = ""
 
-    def failed(self, peer: PeerId, error: str, now_s: float, *, for_long: bool = False) -> None:
-        """Record a failed dial and back off. ``for_long`` forces a long wait, as for a paused peer or another run."""
+    def failed(self, peer: PeerId, error: str, now_s: float, *, long_backoff: bool = False) -> None:
+        """Record a failed dial and back off. ``long_backoff`` is for a peer that is paused or in another run."""
         entry = self._entries.get(peer)
         if entry is None:
             return
@@ -320,7 +320,7 @@ class AddressBook:
         longest_s = BACKOFF_PERMANENT_MAX_S if may_be_only_way else gone_s
         # Cap the exponent too, or 2.0 ** failures would eventually overflow.
         delay_s = min(BACKOFF_FIRST_S * 2.0 ** min(entry.failures - 1, 16), longest_s)
-        if for_long:
+        if long_backoff:
             delay_s = BACKOFF_MAX_S
         entry.retry_s = now_s + delay_s * self._rng.uniform(0.5, 1.0)
 

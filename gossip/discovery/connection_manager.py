@@ -357,7 +357,7 @@ class ConnectionManager:
 
     async def _reject(self, peer: PeerId, reason: str, detail: str) -> None:
         self._reputation.penalize(peer, reason, detail)
-        self._book.failed(peer, detail, trio.current_time(), for_long=reason in ("wrong-run", "resting"))
+        self._book.failed(peer, detail, trio.current_time(), long_backoff=reason in ("wrong-run", "resting"))
         await self._transport.disconnect(peer, detail)
 
     def _on_handshake(self, peer: PeerId, hello: Hello) -> None:

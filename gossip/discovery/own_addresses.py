@@ -32,7 +32,7 @@ class OwnAddresses:
     def __init__(self, transport: Transport, listening: Sequence[str] = ()) -> None:
         self.mapped: tuple[str, ...] = ()
         """Public addresses that the router says it forwards to this node."""
-        self.named: tuple[str, ...] = ()
+        self.manual: tuple[str, ...] = ()
         """Addresses that the user says lead to this node."""
         self.confirmed: tuple[str, ...] = ()
         self.refuted: frozenset[str] = frozenset()
@@ -62,7 +62,7 @@ class OwnAddresses:
 
     def set_named(self, address: str) -> None:
         self.refuted -= {address}
-        self.named = (address,)
+        self.manual = (address,)
         self._announce()
 
     def set_router_host(self, host: str) -> None:
@@ -103,7 +103,7 @@ class OwnAddresses:
     @property
     def guessed(self) -> tuple[str, ...]:
         """Our external IP addresses with the listening port. They work only if the port was forwarded by hand."""
-        known = {_host_of(address) for address in (*self.mapped, *self.named, *self.confirmed)}
+        known = {_host_of(address) for address in (*self.mapped, *self.manual, *self.confirmed)}
         sockets = [host_and_port(address) for address in self.listening]
         ports = {
             ":" in host: port for host, port in sockets[::-1] if not ipaddress.ip_address(host).is_loopback
@@ -127,7 +127,7 @@ class OwnAddresses:
         """Return whether an address of this node, or of a member behind the same router, looks public but may fail."""
         if address in self.refuted:
             return True
-        if split_circuit(address) is not None or address in (*self.named, *self._last_confirmed):
+        if split_circuit(address) is not None or address in (*self.manual, *self._last_confirmed):
             return False
         if address in self.mapped:
             return self.behind_second_nat
@@ -139,7 +139,7 @@ class OwnAddresses:
             without_foreign_relays(self.transport.local.addresses),
             key=lambda address: (
                 self.is_doubtful(address) and scope_of(address) == "anyone",
-                address not in self.named,
+                address not in self.manual,
                 SCOPES.index(scope_of(address)),
             ),
         )
@@ -150,7 +150,7 @@ class OwnAddresses:
         self._last_confirmed = ()
 
     def _announce(self) -> None:
-        claimed = [address for address in (*self.named, *self.mapped) if address not in self.refuted]
+        claimed = [address for address in (*self.manual, *self.mapped) if address not in self.refuted]
         circuits = [address for addresses in self._circuits.values() for address in addresses]
         before = self.transport.local.addresses
         self.transport.announce(())

@@ -158,7 +158,7 @@ class Reachability:
                 await trio.sleep(POLL_S if busy else IDLE_POLL_S)
 
     async def _check_if_due(self) -> None:
-        unchecked = {*self.addresses.named, *self.mapped, *self.addresses.guessed}
+        unchecked = {*self.addresses.manual, *self.mapped, *self.addresses.guessed}
         if unchecked != self._checked_addresses:
             self._checked_addresses, self._check_at_s = unchecked, 0.0
         if not self._connections.neighbours:
@@ -182,7 +182,7 @@ class Reachability:
         Return the combined result, the addresses that they could not reach, and the host that each one observed.
         """
         local = [address for address in self._transport.local.addresses if split_circuit(address) is None]
-        candidates = dict.fromkeys((*self.addresses.named, *self.mapped, *local))
+        candidates = dict.fromkeys((*self.addresses.manual, *self.mapped, *local))
         own = list(candidates)[: self._limits.addresses_per_peer_max]
         requested = list(dict.fromkeys(map(dial_back_address, own)))
         seen = {peer: self._transport.host_of(peer) for peer in self._connections.neighbours}

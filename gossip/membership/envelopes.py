@@ -85,7 +85,7 @@ def decode_envelope(packed: bytes) -> Envelope:
     return Envelope(packed, register, key, key + numbers + register.signature[:8])
 
 
-def claim_of(run: bytes, register: SignedRegister) -> bytes:
+def signed_payload(run: bytes, register: SignedRegister) -> bytes:
     """Return the bytes that a register's signature covers."""
     fields = asdict(register)
     del fields["signature"]

@@ -22,10 +22,10 @@ from gossamer.gossip.membership.envelopes import (
     OfferResult,
     RegisterEntry,
     check_length,
-    claim_of,
     decode_entry,
     decode_envelope,
     register_key,
+    signed_payload,
 )
 from gossamer.gossip.membership.messages import (
     REGISTER_BODIES,
@@ -137,7 +137,9 @@ class RegisterTable:
             body=encode(body),
             signature=bytes(64),
         )
-        register = replace(unsigned, signature=self._signer.sign(PURPOSE, claim_of(self._run, unsigned)))
+        register = replace(
+            unsigned, signature=self._signer.sign(PURPOSE, signed_payload(self._run, unsigned))
+        )
         packed = encode(register)
         if len(packed) > self._limits.notice_bytes_max or len(register.body) > REGISTER_BODY_BYTES_MAX:
             raise ValueError(f"a {kind} register of {len(packed)} bytes is larger than peers accept")
@@ -166,7 +168,7 @@ class RegisterTable:
         if envelope.row <= self._tombstone_row(key):
             return OfferResult.KNOWN
         author = PeerId(register.author)
-        if not self._signer.verify(author, PURPOSE, claim_of(self._run, register), register.signature):
+        if not self._signer.verify(author, PURPOSE, signed_payload(self._run, register), register.signature):
             return OfferResult.SIGNATURE
         try:
             entry = decode_entry(envelope)
@@ -277,7 +279,7 @@ class RegisterTable:
         author = PeerId(register.author)
         if not isinstance(body, body_type):
             return None
-        if not self._signer.verify(author, PURPOSE, claim_of(self._run, register), register.signature):
+        if not self._signer.verify(author, PURPOSE, signed_payload(self._run, register), register.signature):
             return None
         return author, body
 

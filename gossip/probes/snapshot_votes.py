@@ -42,14 +42,14 @@ class SnapshotVotes:
         *,
         local: PeerId,
         registers: RegisterTable,
-        ledger: PeerReputation,
+        reputation: PeerReputation,
         alive: Callable[[], Collection[PeerId]],
         probe_holders: Callable[[], Collection[PeerId]],
         votes_needed: int,
     ) -> None:
         self._local = local
         self._registers = registers
-        self._reputation = ledger
+        self._reputation = reputation
         self._alive = alive
         self._probe_holders = probe_holders
         self._votes_needed = votes_needed

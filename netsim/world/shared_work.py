@@ -15,7 +15,7 @@ import msgspec
 
 from gossamer.common import cbor
 from gossamer.gossip.membership import envelopes, register_table
-from gossamer.gossip.membership.envelopes import claim_of, decode_entry, decode_envelope
+from gossamer.gossip.membership.envelopes import decode_entry, decode_envelope, signed_payload
 from gossamer.netsim.world.patching import replace_function
 
 REGISTER_CACHE_SIZE = 1 << 14
@@ -28,7 +28,7 @@ ENCODING_CACHE_SIZE = 1 << 10
 def memoize_registers() -> Iterator[None]:
     """Within the block, equal registers share one object, as do their claims and bodies."""
     cached = functools.lru_cache(maxsize=REGISTER_CACHE_SIZE)
-    functions: list[Callable[..., object]] = [decode_envelope, claim_of, decode_entry]
+    functions: list[Callable[..., object]] = [decode_envelope, signed_payload, decode_entry]
     with contextlib.ExitStack() as stack:
         for function in functions:
             stack.enter_context(replace_function(function, cached(function), register_table))

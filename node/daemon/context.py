@@ -170,7 +170,7 @@ async def open_daemon_context(
                     run=run, peer=identity.peer, listening=transport.listening, swarm_key=swarm_key
                 )
                 services.start_soon(search.run)
-                found = search.found
+                found = search.discovered
             if spec is None:
                 spec = await _stored_spec(home, run)
             if spec is None:

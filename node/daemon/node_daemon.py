@@ -15,7 +15,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
-from gossamer.node.contact import bootstrap_records
+from gossamer.node.contact import parse_bootstrap
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import Evaluate
@@ -84,7 +84,7 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
     stored = await load_gate_state(context.disk)
     if stored.started and context.config.wait_for:
         log.info("not waiting for members: this run has already begun")
-    bootstrap = bootstrap_records(context.bootstrap, context.limits)
+    bootstrap = parse_bootstrap(context.bootstrap, context.limits)
     others = [record for record in bootstrap if record.peer != context.identity.peer]
     lobby = Lobby(
         context.transport,

@@ -18,14 +18,14 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.gossip.merge.chain import RECORDS
 from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.contact import bootstrap_records
+from gossamer.node.contact import parse_bootstrap
 from gossamer.node.daemon.context import AGENT, DaemonContext
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_source import BaseSource
-from gossamer.node.model.execution_plan import fit_for
+from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.node import rate_limiter_for
 from gossamer.training.data.corpus import DataLocation, UserData
@@ -63,7 +63,7 @@ async def build_learner(
         )
     await _in_thread(check_data, context.home, context.config, context.spec)
     source = BaseSource(
-        path=context.config.base_path, store=store, holders=await _holders(context), downloading=downloading
+        path=context.config.base_path, store=store, providers=await _holders(context), downloading=downloading
     )
     if isinstance(context.spec.one_byte, OneByteSpec):
         return await _build_one_byte(context, source)
@@ -80,12 +80,12 @@ async def _build_trainer(context: DaemonContext, source: BaseSource) -> Trainer:
     files = files_ref(spec)
     make_task: Callable[..., Task] = build_task
     if files is None:
-        fit = await _in_thread(fit_for, config, spec)
+        fit = await _in_thread(plan_execution, config, spec)
     else:
         pretrained = await source.pretrained(files, spec)
         # Importing the model's libraries is slow, so overlap it with the download.
         fit, folder = await _gather(
-            partial(_in_thread, fit_for, config, spec, pretrained.config),
+            partial(_in_thread, plan_execution, config, spec, pretrained.config),
             partial(_model_folder, context, source, pretrained),
         )
         make_task = partial(build_task, pretrained=pretrained, folder=folder)
@@ -162,7 +162,7 @@ def _trainer_of(context: DaemonContext, make_task: Callable[..., Task], fit: Mem
         part=config.part,
         device=config.device,
         task=task,
-        fit=fit,
+        plan=fit,
     )
 
 
@@ -214,9 +214,9 @@ async def _holders(context: DaemonContext) -> BaseProviders:
     known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
     return BaseProviders(
         transport=context.transport,
-        seeds=[*bootstrap_records(context.bootstrap, context.limits), *known],
+        seeds=[*parse_bootstrap(context.bootstrap, context.limits), *known],
         run=run_id(context.spec),
         agent=AGENT,
         limits=context.limits,
-        pacer=rate_limiter_for(context.config.download_bytes_per_s_max),
+        limiter=rate_limiter_for(context.config.download_bytes_per_s_max),
     )

@@ -43,7 +43,7 @@ class BaseSource:
 
     path: Path | None
     store: BlobStore
-    holders: BaseProviders
+    providers: BaseProviders
     downloading: Callable[[], contextlib.AbstractContextManager[None]] = contextlib.nullcontext
 
     async def pretrained(self, ref: BlobRef, spec: RunSpec) -> Pretrained:
@@ -55,7 +55,7 @@ class BaseSource:
             if self.path is None:
                 own = partial(_empty_if_incomplete, own)
         # A directory may have the run's weights even if its config or tokenizer files differ.
-        strict = self.path == folder and not self.holders.has_peers
+        strict = self.path == folder and not self.providers.has_peers
         return Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
 
     async def weights(self, ref: BlobRef, shapes: Shapes, pretrained: Pretrained | None) -> dict[str, Tensor]:
@@ -85,7 +85,7 @@ class BaseSource:
         elsewhere += [other for other in run_folder.parent.glob(f"*/{FOLDER}") if other != folder.path]
         await folder.fill_from_local(pretrained, own=self.path, elsewhere=elsewhere)
         with self.downloading():
-            await ModelFetch(folder, self.holders, _hub_source(spec)).run()
+            await ModelFetch(folder, self.providers, _hub_source(spec)).run()
         return folder.path
 
     async def _obtain(
@@ -107,7 +107,7 @@ class BaseSource:
                 )
         if data is None:
             with self.downloading():
-                data = await self.holders.fetch(ref)
+                data = await self.providers.fetch(ref)
         await self.store.put(data, owner="base", sync=True)
         return data
 

@@ -9,7 +9,7 @@ from __future__ import annotations
 import msgspec
 
 from gossamer.node.home.folder import Home
-from gossamer.node.model.last_result import live_weights, open_store
+from gossamer.node.model.last_result import last_checkpoint, open_store
 from gossamer.node.model.past_runs import PastRun
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.spec.run_spec import RunSpec
@@ -23,7 +23,7 @@ async def continue_run(
 
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
-    weights, _ = await live_weights(home, run)
+    weights, _ = await last_checkpoint(home, run)
     store = await open_store(home, run)
     start = await store.put(FP32.encode(weights), owner="start", sync=True)
     spec = run.spec

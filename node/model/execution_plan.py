@@ -9,7 +9,7 @@ from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.spec.run_spec import RunSpec
 
 
-def fit_for(config: NodeConfig, spec: RunSpec, model: str | None = None) -> MemoryPlan | None:
+def plan_execution(config: NodeConfig, spec: RunSpec, model: str | None = None) -> MemoryPlan | None:
     """Return the execution plan for the model of ``spec``, or None for a model that fits on any machine.
 
     ``model`` is a Hugging Face model's config text. No weights are needed. Raises FitError if it does not fit.

@@ -12,7 +12,7 @@ from msgspec import UNSET
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import hub
 from gossamer.node.model.base import download_metadata
-from gossamer.node.model.execution_plan import fit_for
+from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -29,7 +29,7 @@ class ModelInfo:
     """The name on the hub; None for a local directory."""
     revision: str | None
     pretrained: Pretrained
-    sketch: huggingface.ModelInfo
+    config_info: huggingface.ModelInfo
 
 
 async def inspect_model(source: str | Path, revision: str | None = None) -> ModelInfo:
@@ -64,4 +64,4 @@ async def check_fits(spec: RunSpec, config: NodeConfig) -> None:
     if isinstance(model, HuggingFaceSpec) and model.name is not UNSET and spec.one_byte is UNSET:
         revision = None if model.revision is UNSET else model.revision
         hub_model = await inspect_model(model.name, revision)
-        await trio.to_thread.run_sync(fit_for, config, spec, hub_model.pretrained.config)
+        await trio.to_thread.run_sync(plan_execution, config, spec, hub_model.pretrained.config)

@@ -61,7 +61,7 @@ async def open_store(home: Home, run: PastRun) -> BlobStore:
     return store
 
 
-async def live_weights(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]]:
+async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]]:
     """Return the flat weights and the metadata of the newest checkpoint. Raises GossamerError if there is none."""
     checkpoint = await Checkpoints(LocalDisk(home.run_folder(run.id))).load()
     missing = f"the run {run.spec.name} has left no weights in this home"
@@ -80,8 +80,8 @@ async def live_weights(home: Home, run: PastRun) -> tuple[Tensor, dict[str, str]
 
 async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, Any]:
     """Export the model of a node that is not running. Raises GossamerError."""
-    live, progress = await live_weights(home, run)
-    model, layout = await _model_of(home, run)
+    live, progress = await last_checkpoint(home, run)
+    model, layout = await _load_model(home, run)
     state = await read_state(LocalDisk(home.run_folder(run.id)))
     values, behind = live, None
     if request.which == "anchor":
@@ -169,7 +169,7 @@ class MergeReplay:
         return None
 
 
-async def _model_of(home: Home, run: PastRun) -> tuple[TunedModel | None, ParameterLayout]:
+async def _load_model(home: Home, run: PastRun) -> tuple[TunedModel | None, ParameterLayout]:
     """Return the run's Hugging Face model (None for a built-in one) and its parameter layout."""
     spec: RunSpec = run.spec
     if isinstance(spec.model, HuggingFaceSpec):

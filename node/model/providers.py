@@ -45,14 +45,14 @@ class BaseProviders:
         run: bytes,
         agent: str,
         limits: Limits,
-        pacer: RateLimiter | None = None,
+        limiter: RateLimiter | None = None,
     ) -> None:
         self._transport = transport
         self._seeds = seeds
         self._run = run
         self._agent = agent
         self._limits = limits
-        self._rate_limiter = pacer
+        self._rate_limiter = limiter
         self._fetcher = BlobFetcher(
             transport=transport,
             reputation=PeerReputation(),
@@ -117,7 +117,7 @@ class BaseProviders:
         if self._transport.peers().isdisjoint(self._known):
             await self.refresh()
         return await self._fetcher.fetch(
-            ref, self._known, timeout_s=FETCH_TIMEOUT_S, pacer=self._rate_limiter
+            ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter
         )
 
     async def fetch(self, ref: BlobRef) -> bytes:

@@ -143,7 +143,7 @@ class AppliedProbes:
         log. If only batches are missing, as after adopting a snapshot, the step count is still restored.
         """
         try:
-            positions = msgspec.json.decode(self.learner.applied_in(data), type=list[_Position])
+            positions = msgspec.json.decode(self.learner.read_applied(data), type=list[_Position])
         except msgspec.MsgspecError as error:
             raise bad_checkpoint(str(error)) from error
         wanted = {position.log: position for position in positions}

@@ -98,7 +98,7 @@ class ProbeSnapshots:
         self._votes = SnapshotVotes(
             local=swarm.local,
             registers=registers,
-            ledger=swarm.reputation,
+            reputation=swarm.reputation,
             alive=swarm.alive,
             probe_holders=probe_holders,
             votes_needed=spec.snapshot_votes,

@@ -92,7 +92,7 @@ class Exchanger:
                 if warming_up
                 else self._judge(due.fragment, own.values, [theirs.values for _, theirs in pulled])
             )
-            inliers = [theirs for index, (_, theirs) in enumerate(pulled) if index not in judgement.left_out]
+            inliers = [theirs for index, (_, theirs) in enumerate(pulled) if index not in judgement.excluded]
             return judgement, mix_measured(rule, own, *inliers) if inliers else None
 
         judgement, result = await self._live.in_background(mixed, cost_s=self._live.costs.mix_s)
@@ -110,7 +110,7 @@ class Exchanger:
         self.last_mix = MixReport(
             rule=rule,
             fragment=due.fragment,
-            peers=[peer for index, (peer, _) in enumerate(pulled) if index not in judgement.left_out],
+            peers=[peer for index, (peer, _) in enumerate(pulled) if index not in judgement.excluded],
             step=due.step,
             variance_ratio_before=result.variance_ratio_before,
             variance_ratio_after=result.variance_ratio_after,

@@ -71,8 +71,8 @@ class LiveWeights:
         """Run ``work`` concurrently with training. Weights that it reads may be from the middle of a step."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         # Two threads that use an Apple GPU at once can crash the process (PyTorch issue 197805).
-        lane: Worker = "train" if self.trainer.device.type == "mps" else "side"
-        return await self._compute.run(work, worker=lane, cost_s=cost_s)
+        worker: Worker = "train" if self.trainer.device.type == "mps" else "side"
+        return await self._compute.run(work, worker=worker, cost_s=cost_s)
 
     async def held_out_loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of ``values`` or the live weights, on all the data or about ``bytes_max`` of it."""

@@ -96,7 +96,7 @@ class _Applied:
 
 class MergeValues:
     def __init__(
-        self, live: LiveWeights, form: MergeFormat, *, store: BlobStore, ledger: PeerReputation
+        self, live: LiveWeights, form: MergeFormat, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
         self.form = form
         self.partitions = Partitions.of(
@@ -104,7 +104,7 @@ class MergeValues:
         )
         self._live = live
         self._store = store
-        self._ledger = ledger
+        self._reputation = reputation
         self._updates = form.updates
         self._residuals = [ErrorFeedbackResidual(size) for size in self.partitions.sizes]
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
@@ -179,8 +179,8 @@ class MergeValues:
             lambda: self._compute_sum(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
         )
         if isinstance(outcome, InputFault):
-            peer, refused = peers[outcome.index], outcome.refused
-            self._ledger.penalize(peer, refused.code, refused.text)
+            peer, refused = peers[outcome.index], outcome.rejection
+            self._reputation.penalize(peer, refused.code, refused.text)
             raise InputRefused(peer, refused.text)
         if isinstance(outcome, Blob):
             return PartitionResult(
@@ -216,7 +216,7 @@ class MergeValues:
         if base is None:
             return Blob.of(total.data)
         stored = self._outer_step(
-            base.partition(inputs.partition), total.data, summing.measure, inputs.warming_up
+            base.partition(inputs.partition), total.data, summing.reference, inputs.warming_up
         )
         return Blob.of(total.data), total, stored
 

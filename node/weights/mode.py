@@ -120,7 +120,7 @@ class WeightsMode:
             self.live,
             fetcher=self._node.fetcher,
             codec=WEIGHT_CODECS[spec.exchange.wire],
-            pacer=self._download_limiter,
+            limiter=self._download_limiter,
         )
         self.exchanger = self._build_exchanger(spec)
         self._build_merges(spec, state)
@@ -134,7 +134,7 @@ class WeightsMode:
 
     def _build_merges(self, spec: RunSpec, state: NodeState) -> None:
         values = MergeValues(
-            self.live, MergeFormat.of(spec), store=self._node.store, ledger=self._contact.reputation
+            self.live, MergeFormat.of(spec), store=self._node.store, reputation=self._contact.reputation
         )
         self.merge_host = NodeMergeHost(
             self._contact.swarm,
@@ -187,7 +187,7 @@ class WeightsMode:
                 fetcher=self._node.fetcher,
                 partners=partners,
                 is_far_ahead=self._is_far_ahead,
-                pacer=self._download_limiter,
+                limiter=self._download_limiter,
             )
         return Exchanger(
             self._contact.swarm,

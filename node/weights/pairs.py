@@ -91,7 +91,7 @@ class PairExchanger:
         fetcher: BlobFetcher,
         partners: Partners,
         is_far_ahead: Callable[[PeerId], bool],
-        pacer: RateLimiter | None,
+        limiter: RateLimiter | None,
     ) -> None:
         assert isinstance(spec.outer, PairsSpec)
         self._outer = spec.outer
@@ -105,7 +105,7 @@ class PairExchanger:
         self._fetcher = fetcher
         self._partners = partners
         self._is_far_ahead = is_far_ahead
-        self._pacer = pacer
+        self._limiter = limiter
         self._reset_outer_state()
         self._epoch = 0
         self._asking = False
@@ -298,7 +298,7 @@ class PairExchanger:
     async def _pull(self, meeting: _Meeting) -> None:
         try:
             data = await self._fetcher.fetch(
-                meeting.theirs, [meeting.peer], timeout_s=MEETING_S_MAX, pacer=self._pacer
+                meeting.theirs, [meeting.peer], timeout_s=MEETING_S_MAX, limiter=self._limiter
             )
         except MalformedMessage as error:
             self._swarm.report(meeting.peer, "malformed", error.what)

@@ -53,7 +53,7 @@ class SnapshotServer:
         self._live = live
         self._trainer = live.trainer
         self._store = store
-        self._ledger = swarm.reputation
+        self._reputation = swarm.reputation
         self._codec = WEIGHT_CODECS[wire]
         # On average as many peers pull from us as we pull from; twice as many at a time are rare.
         self.retained_max = 2 + 2 * peers_max
@@ -70,7 +70,7 @@ class SnapshotServer:
         self._swarm.serve(SNAPSHOT_PROTOCOL, WantSnapshot, self._answer)
 
     async def _answer(self, peer: PeerId, want: WantSnapshot) -> Snapshot:
-        if self._ledger.is_blocked(peer):
+        if self._reputation.is_blocked(peer):
             raise CallRefused("banned", "this node does not serve you for now")
         if want.fragment >= self._trainer.layout.fragments:
             raise CallRefused("no-fragment", f"this run has {self._trainer.layout.fragments} fragments")
@@ -117,13 +117,13 @@ class SnapshotPuller:
         *,
         fetcher: BlobFetcher,
         codec: Codec,
-        pacer: RateLimiter | None,
+        limiter: RateLimiter | None,
     ) -> None:
         self._swarm = swarm
         self._live = live
         self._fetcher = fetcher
         self._codec = codec
-        self._pacer = pacer
+        self._limiter = limiter
 
     async def pull(
         self, peer: PeerId, fragment: int, own: MeasuredValues, *, warming_up: bool
@@ -162,4 +162,4 @@ class SnapshotPuller:
             self._swarm.report(peer, "shape", f"a snapshot of {snapshot.blob.size} bytes, expected {size}")
             return None
         timeout_s = FETCH_TIMEOUT_S + size / BYTES_PER_S_MIN
-        return await self._fetcher.fetch(snapshot.blob, [peer], timeout_s=timeout_s, pacer=self._pacer)
+        return await self._fetcher.fetch(snapshot.blob, [peer], timeout_s=timeout_s, limiter=self._limiter)

@@ -101,7 +101,7 @@ def read_examples(path: Path, *, inputs: int, classes: int) -> ReadExamples:
         return ReadExamples(train, test[0] if test else None, tuple(remarks))
 
 
-def sizes_in(path: Path) -> tuple[int, int]:
+def infer_model_sizes(path: Path) -> tuple[int, int]:
     """Infer the model's numbers of inputs and classes from a file. Raises DataError."""
     with _errors_naming(path):
         arrays, _ = _arrays(path)

@@ -81,7 +81,7 @@ class Trainer:
         part: tuple[int, int] | None,
         device: str,
         task: Task | None = None,
-        fit: MemoryPlan | None = None,
+        plan: MemoryPlan | None = None,
     ) -> None:
         """With ``part = (k, n)``, train on the k-th of n parts of the data.
 
@@ -112,14 +112,14 @@ class Trainer:
         self._optimizer = build_optimizer(spec.optimizer, self.layout, self._live, self._gradient)
         self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
-        self._rows = fit.rows if fit else None
+        self._rows = plan.rows if plan else None
         self._autocast = (
-            fit.autocast if fit else self.device.type == "cuda" and spec.train.precision == "auto"
+            plan.autocast if plan else self.device.type == "cuda" and spec.train.precision == "auto"
         )
         self._forward: Callable[[Any], Tensor] = self._model
-        if fit and fit.checkpoint_activations:
+        if plan and plan.checkpoint_activations:
             checkpoint_layers(self._model)
-        if fit and fit.compile:
+        if plan and plan.compile:
             self._compile()
 
     def _bind(self) -> None:

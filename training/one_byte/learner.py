@@ -120,7 +120,7 @@ class ProbeLearner(Protocol):
     def save(self, applied: str) -> bytes:
         """Return a checkpoint. ``applied`` is stored with it and describes which probes the state contains."""
 
-    def applied_in(self, data: bytes) -> str:
+    def read_applied(self, data: bytes) -> str:
         """Return the ``applied`` string of a checkpoint. Raises CheckpointError if the checkpoint is invalid."""
 
     def load_counters(self, data: bytes) -> None:
@@ -248,7 +248,7 @@ class OneByteLearner:
         )
         return save({"state": self.state.values.cpu()}, metadata=metadata_as_text(header))
 
-    def applied_in(self, data: bytes) -> str:
+    def read_applied(self, data: bytes) -> str:
         return self._read(data)[0].applied
 
     def load_counters(self, data: bytes) -> None:

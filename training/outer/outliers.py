@@ -132,7 +132,7 @@ class PullOutliers:
     """Pointing against the local weights, which an honest member's never do, however they were initialized."""
 
     @property
-    def left_out(self) -> frozenset[int]:
+    def excluded(self) -> frozenset[int]:
         return self.far.union(self.opposed)
 
 

@@ -38,7 +38,7 @@ class PartitionInput:
 @dataclass(frozen=True, slots=True)
 class InputFault:
     index: int
-    refused: RejectedValues
+    rejection: RejectedValues
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -97,7 +97,7 @@ class PartitionAverager:
         inputs: Sequence[PartitionInput],
         codec: BlockCodec,
         global_weights: Tensor | None,
-        measure: MeasuredValues,
+        reference: MeasuredValues,
         *,
         own: int,
         compared: bool,
@@ -105,9 +105,9 @@ class PartitionAverager:
         self._inputs = inputs
         self._codec = codec
         self._global_weights = global_weights
-        self.measure = measure
+        self.reference = reference
         self._compared = compared
-        self._count = len(measure.values)
+        self._count = len(reference.values)
         self._contributions: dict[int, EncodedValues] = {}
         self._norms = [0.0] * len(inputs)
         self.fault = self._validate(own)
@@ -133,7 +133,7 @@ class PartitionAverager:
         squares = None if self._global_weights is None else contribution.squares()
         if squares is not None and self._passes_by_bound(squares, warming_up=warming_up):
             return math.sqrt(squares.sum().item())
-        spans = self.measure.spans
+        spans = self.reference.spans
         accumulator = MomentAccumulator(spans)
         for at in block_slices(self._count):
             if self._global_weights is None:
@@ -145,20 +145,20 @@ class PartitionAverager:
             (span.stop - span.start) * item.mean_square for span, item in zip(spans, moments, strict=True)
         )
         square = weights_square if self._global_weights is None else accumulator.subtrahend_square
-        return self.measure.check_moments(moments, warming_up=warming_up) or math.sqrt(square)
+        return self.reference.check_moments(moments, warming_up=warming_up) or math.sqrt(square)
 
     @cached_property
     def _global_moments(self) -> Sequence[Moments]:
         assert self._global_weights is not None
-        return MeasuredValues.of(self._global_weights, self.measure.spans).moments
+        return MeasuredValues.of(self._global_weights, self.reference.spans).moments
 
     def _passes_by_bound(self, squares: Tensor, *, warming_up: bool) -> bool:
         """Return whether any pseudo-gradient with these per-block ``squares`` must pass the magnitude check."""
         bounds, blocks = [], squares.numpy()
-        for span, moments in zip(self.measure.spans, self._global_moments, strict=True):
+        for span, moments in zip(self.reference.spans, self._global_moments, strict=True):
             square = blocks[span.start // BLOCK : -(-span.stop // BLOCK)].sum().item()
             bounds.append(moments.within(math.sqrt(square / (span.stop - span.start))))
-        return self.measure.check_moments(bounds, warming_up=warming_up) is None
+        return self.reference.check_moments(bounds, warming_up=warming_up) is None
 
     def averages(self) -> Iterator[tuple[slice, Tensor]]:
         """Yield the weighted average block by block. ``fault`` is final only once the iterator is exhausted."""
@@ -189,7 +189,7 @@ def apply_update(
     optimizer: OuterOptimizer,
     before: OuterState,
     update: Data,
-    measure: MeasuredValues,
+    reference: MeasuredValues,
     *,
     warming_up: bool,
     on_block: Callable[[int, memoryview], None],
@@ -198,7 +198,7 @@ def apply_update(
 
     ``on_block(offset, data)`` receives the bytes of the new state block by block, while they are in the cache.
     """
-    count, accumulator = len(before.global_weights), MomentAccumulator(measure.spans)
+    count, accumulator = len(before.global_weights), MomentAccumulator(reference.spans)
     try:
         state = LazyOuterState(optimizer, before, EncodedValues(optimizer.codec, update, count))
         for at, part in state.parts(accumulator):
@@ -207,4 +207,4 @@ def apply_update(
     except ValueError as error:
         return rejection_of(error)
     # Non-finite momentum makes the weights non-finite, and those fail the magnitude check.
-    return AppliedUpdate(state, measure.check_moments(accumulator.moments(), warming_up=warming_up) is None)
+    return AppliedUpdate(state, reference.check_moments(accumulator.moments(), warming_up=warming_up) is None)

@@ -40,7 +40,7 @@ class DashboardSource(Protocol):
     async def poll(self) -> Sequence[MonitoredNode]:
         """Return the current state of the nodes."""
 
-    async def write(self, count: int) -> GeneratedSample | None:
+    async def generate_sample(self, count: int) -> GeneratedSample | None:
         """Generate about ``count`` bytes of sample text, or return None if there is nothing to show."""
 
 
@@ -208,7 +208,7 @@ class Dashboard:
             sample = None
             # Fails if the node is still starting or has no model.
             with contextlib.suppress(GossamerError):
-                sample = await self._source.write(budget.bytes)
+                sample = await self._source.generate_sample(budget.bytes)
             if sample is not None:
                 self._text = SampleText(round(self._uptime_s(), 2), sample.name, sample.text)
             await trio.sleep(budget.pause_s(sample))

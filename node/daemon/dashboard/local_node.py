@@ -30,7 +30,7 @@ class LocalNodeSource:
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
         return [MonitoredNode(status.display_name or status.name, phase_text(status), status, advice=advice)]
 
-    async def write(self, count: int) -> GeneratedSample | None:
+    async def generate_sample(self, count: int) -> GeneratedSample | None:
         spec = self._startup.spec
         prompt = "" if spec is None else prompt_of(spec)
         if prompt is None:

@@ -46,7 +46,7 @@ CANDIDATES_WAITING_MAX = 16
 CANDIDATE_PAUSE_S = 1.0
 """Limits discovery to 60 candidates per minute, however many are announced."""
 RESOLVE_TIMEOUT_S = 1.0
-INTERFACES_LOOK_S = 10.0
+INTERFACES_POLL_S = 10.0
 """How often to check for network changes, such as a laptop moving or a cable being plugged in."""
 
 Interface = ipaddress.IPv4Interface | ipaddress.IPv6Interface
@@ -66,7 +66,7 @@ class LanSearch:
         self._listening = listening
         self._names: queue.Queue[str] = queue.Queue(NAMES_WAITING_MAX)
         self._name_queued = trio.Event()
-        self._send, self.found = trio.open_memory_channel[PeerInfo](CANDIDATES_WAITING_MAX)
+        self._send, self.discovered = trio.open_memory_channel[PeerInfo](CANDIDATES_WAITING_MAX)
         """``found`` yields the announced peers. They are dropped if the channel is full."""
 
     async def run(self) -> None:
@@ -83,7 +83,7 @@ class LanSearch:
                 problem = str(error)
             if problem != logged:
                 log.warning("local network discovery is unavailable for now", error=problem)
-            await trio.sleep(INTERFACES_LOOK_S)
+            await trio.sleep(INTERFACES_POLL_S)
 
     async def _search(self, interfaces: Sequence[Interface]) -> None:
         """Search until this machine's interfaces differ from ``interfaces``. Raises OSError or zeroconf.Error."""
@@ -98,7 +98,7 @@ class LanSearch:
             async with open_service_nursery() as nursery:
                 nursery.start_soon(self._resolve_names, zeroconf, interfaces)
                 while True:
-                    await trio.sleep(INTERFACES_LOOK_S)
+                    await trio.sleep(INTERFACES_POLL_S)
                     if await trio.to_thread.run_sync(own_interfaces) != interfaces:
                         return
         finally:

@@ -42,7 +42,9 @@ async def honest(*, cache_bytes: int = 1 << 30) -> Holder:
     return BlobServer(transport=transport, store=store, reputation=PeerReputation())._answer_stream
 
 
-async def fetched(line: SessionPair, holder: Holder, pacer: RateLimiter | None = None) -> bytes | FetchFailed:
+async def fetched(
+    line: SessionPair, holder: Holder, limiter: RateLimiter | None = None
+) -> bytes | FetchFailed:
     await line.fast_stream()
     line.sending.bulk_frames = 0
     outward, inward = await line.stream()
@@ -64,7 +66,7 @@ async def fetched(line: SessionPair, holder: Holder, pacer: RateLimiter | None =
     async with trio.open_nursery() as nursery:
         nursery.start_soon(serve)
         try:
-            return await fetcher.fetch(BLOB.ref, [HOLDER], timeout_s=60, pacer=pacer)
+            return await fetcher.fetch(BLOB.ref, [HOLDER], timeout_s=60, limiter=limiter)
         except FetchFailed as failure:
             return failure
         finally:

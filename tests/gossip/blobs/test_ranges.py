@@ -159,7 +159,7 @@ async def test_range_requests_respect_the_rate_limit(autojump_clock: trio.abc.Cl
     ref, _ = await manifest_of(SMALL)
     async with limited_world(cut_after=1 << 30) as seeker:
         began_s = trio.current_time()
-        assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600, pacer=RateLimiter(50_000)) == SMALL
+        assert await seeker.fetcher.fetch(ref, [HOLDER], timeout_s=600, limiter=RateLimiter(50_000)) == SMALL
         assert trio.current_time() - began_s == pytest.approx(len(SMALL) / 50_000, rel=0.15)
 
 

@@ -405,14 +405,14 @@ async def test_paused_node_serves_no_blobs(autojump_clock):
         assert await seeker.fetch(ref, HOLDERS[:1]) == SMALL
 
 
-async def test_pacer_limits_the_combined_rate_of_its_fetches(autojump_clock):
+async def test_limiter_limits_the_combined_rate_of_its_fetches(autojump_clock):
     ref, _ = await manifest_of(LARGE)
     async with world(None, None) as seeker:
-        pacer = RateLimiter(2e6)
+        limiter = RateLimiter(2e6)
         began_s = trio.current_time()
         async with trio.open_nursery() as nursery:
             for _ in range(2):
-                nursery.start_soon(lambda: seeker.fetch(ref, HOLDERS[:2], pacer=pacer))
+                nursery.start_soon(lambda: seeker.fetch(ref, HOLDERS[:2], limiter=limiter))
         taken_s = trio.current_time() - began_s
     expected_s = 2 * len(LARGE) / 2e6
     assert expected_s * 0.85 < taken_s < expected_s * 1.15
@@ -423,7 +423,9 @@ async def test_rate_limited_server_is_slow_but_not_stalled(autojump_clock):
     async with world() as seeker, seeker.network.open_host(HOLDERS[0]) as host:
         store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
         await store.put(LARGE)
-        BlobServer(transport=host, store=store, reputation=PeerReputation(), pacer=RateLimiter(100e3)).serve()
+        BlobServer(
+            transport=host, store=store, reputation=PeerReputation(), limiter=RateLimiter(100e3)
+        ).serve()
         began_s = trio.current_time()
         assert await seeker.fetch(ref, HOLDERS[:1]) == LARGE
         assert trio.current_time() - began_s == pytest.approx(len(LARGE) / 100e3, rel=0.1)

@@ -10,7 +10,7 @@ from hypothesis import strategies as st
 from gossamer.common.cbor import encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
-from gossamer.gossip.membership.envelopes import OfferResult, claim_of
+from gossamer.gossip.membership.envelopes import OfferResult, signed_payload
 from gossamer.gossip.membership.messages import ProbeSnapshot, SignedRegister, SnapshotVote
 from gossamer.gossip.membership.register_table import (
     AUTHOR_SILENCE_S,
@@ -99,7 +99,7 @@ def _forgeries():
 
     def signed(**changes: object) -> SignedRegister:
         changed = msgspec.structs.replace(genuine, **changes)
-        return msgspec.structs.replace(changed, signature=BOB.sign(PURPOSE, claim_of(RUN, changed)))
+        return msgspec.structs.replace(changed, signature=BOB.sign(PURPOSE, signed_payload(RUN, changed)))
 
     return {
         "someone else's name": (msgspec.structs.replace(genuine, author=CAROL.peer), OfferResult.SIGNATURE),

@@ -86,10 +86,12 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
         await world.start(1, bootstrap=0)
         await trio.sleep(300)
         newcomer = await world.start(2, bootstrap=0)
-        fetch, pacer = newcomer.fetcher.fetch_blob, rate_limiter_for(int(8 * dimension / takes_s))
+        fetch, limiter = newcomer.fetcher.fetch_blob, rate_limiter_for(int(8 * dimension / takes_s))
 
         async def slowly(ref, holders, *, timeout_s):
-            return await fetch(ref, holders, timeout_s=timeout_s, pacer=pacer if ref.size > 100_000 else None)
+            return await fetch(
+                ref, holders, timeout_s=timeout_s, limiter=limiter if ref.size > 100_000 else None
+            )
 
         monkeypatch.setattr(newcomer.fetcher, "fetch_blob", slowly)
         with trio.fail_after(2 * takes_s):

@@ -162,7 +162,7 @@ async def test_fetch_timeout_grows_with_snapshot_size() -> None:
     timeouts_s: list[float] = []
 
     class Fetcher:
-        async def fetch(self, ref: BlobRef, holders: object, *, timeout_s: float, pacer: object) -> bytes:
+        async def fetch(self, ref: BlobRef, holders: object, *, timeout_s: float, limiter: object) -> bytes:
             timeouts_s.append(timeout_s)
             raise FetchFailed("not now")
 
@@ -170,7 +170,7 @@ async def test_fetch_timeout_grows_with_snapshot_size() -> None:
         return Snapshot(blob=BlobRef(root=bytes(32), size=4 * 100_000_000))
 
     swarm: Any = SimpleNamespace(reach=answer, call=answer)
-    puller = SnapshotPuller(swarm, bare_instance(LiveWeights), fetcher=Fetcher(), codec=FP32, pacer=None)  # type: ignore[arg-type]
+    puller = SnapshotPuller(swarm, bare_instance(LiveWeights), fetcher=Fetcher(), codec=FP32, limiter=None)  # type: ignore[arg-type]
     own: Any = SimpleNamespace(values=torch.empty(100_000_000, device="meta"))
     assert await puller.pull(PeerId("peer"), 0, own, warming_up=False) is None
     assert timeouts_s[0] > 300

@@ -13,11 +13,11 @@ class Machine:
 
     def __init__(self, slowness: float = 1.0) -> None:
         self.compute: Compute = SimCompute(slowness=slowness)
-        self.notify: list[tuple[str, float]] = []
+        self.finished: list[tuple[str, float]] = []
 
-    async def work(self, name: str, lane: Worker = "train", cost_s: float = 1.0) -> None:
+    async def work(self, name: str, worker: Worker = "train", cost_s: float = 1.0) -> None:
         await self.compute.run(
-            lambda: self.notify.append((name, trio.current_time())), worker=lane, cost_s=cost_s
+            lambda: self.finished.append((name, trio.current_time())), worker=worker, cost_s=cost_s
         )
 
 
@@ -50,10 +50,10 @@ def test_workers_are_fifo_and_independent(seed: int, cost_s: float) -> None:
         return machine
 
     with deterministic_scheduling(seed):
-        made = trio.run(main, clock=SimClock()).notify
-    for lane, step_s in (("train", cost_s), ("side", 2 * cost_s)):
-        assert [entry for entry in made if entry[0].startswith(lane)] == [
-            (f"{lane}-{number}", pytest.approx((number + 1) * step_s)) for number in range(4)
+        made = trio.run(main, clock=SimClock()).finished
+    for worker, step_s in (("train", cost_s), ("side", 2 * cost_s)):
+        assert [entry for entry in made if entry[0].startswith(worker)] == [
+            (f"{worker}-{number}", pytest.approx((number + 1) * step_s)) for number in range(4)
         ]
 
 
@@ -71,7 +71,7 @@ async def test_cancelled_call_never_runs_and_frees_the_worker(
             nursery.start_soon(cancelled, name)
         await trio.sleep(0.1)
         nursery.start_soon(machine.work, "next")
-    assert machine.notify == [("next", pytest.approx(1.5))]
+    assert machine.finished == [("next", pytest.approx(1.5))]
 
 
 async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
@@ -86,8 +86,8 @@ async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
         await trio.sleep(6.0)
         machine.compute.resume()
         await trio.sleep(2.0)
-        assert not machine.notify
+        assert not machine.finished
         machine.compute.resume()
-    assert dict(machine.notify) == pytest.approx({"under way": 14.0, "asked meanwhile": 14.0})
+    assert dict(machine.finished) == pytest.approx({"under way": 14.0, "asked meanwhile": 14.0})
     await machine.work("afterwards")
-    assert machine.notify[-1] == ("afterwards", pytest.approx(15.0))
+    assert machine.finished[-1] == ("afterwards", pytest.approx(15.0))

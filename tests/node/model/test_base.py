@@ -22,7 +22,7 @@ from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.network import LinkModel, open_sim_network
-from gossamer.node.contact import bootstrap_records
+from gossamer.node.contact import parse_bootstrap
 from gossamer.node.model.base import files_ref, spec_based_on, weights_ref
 from gossamer.node.model.base_source import BaseSource
 from gossamer.node.model.providers import BaseProviders
@@ -65,12 +65,12 @@ class Holder:
     def source(self) -> BaseSource:
         holders = BaseProviders(
             transport=self.transport,
-            seeds=bootstrap_records(self.bootstrap, LIMITS),
+            seeds=parse_bootstrap(self.bootstrap, LIMITS),
             run=RUN,
             agent="test",
             limits=LIMITS,
         )
-        return BaseSource(path=self.path, store=self.store, holders=holders)
+        return BaseSource(path=self.path, store=self.store, providers=holders)
 
     async def obtain(self, spec: RunSpec) -> tuple[Pretrained, dict[str, torch.Tensor]]:
         """Obtain the base model as the daemon does."""

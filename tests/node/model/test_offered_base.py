@@ -84,7 +84,7 @@ class World:
         source = BaseSource(
             path=path,
             store=self.store,
-            holders=BaseProviders(
+            providers=BaseProviders(
                 transport=self.host,
                 seeds=[PeerInfo(peer, (address_of(peer),)) for peer in holders],
                 run=RUN,

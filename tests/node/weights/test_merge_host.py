@@ -118,7 +118,7 @@ class Node:
             points=10,
             error_feedback=True,
         )
-        self.values = MergeValues(live, form, store=self.store, ledger=PeerReputation())
+        self.values = MergeValues(live, form, store=self.store, reputation=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(

@@ -16,7 +16,7 @@ async def search(seconds: float) -> None:
     with trio.move_on_after(seconds):
         async with trio.open_nursery() as nursery:
             nursery.start_soon(lan.run)
-            async for record in lan.found:
+            async for record in lan.discovered:
                 sys.stdout.write(json.dumps({"peer": record.peer, "addresses": record.addresses}) + "\n")
 
 

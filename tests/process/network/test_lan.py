@@ -10,7 +10,7 @@ from typing import Any
 
 import pytest
 
-from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_LOOK_S
+from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_POLL_S
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
@@ -90,11 +90,11 @@ def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path)
         logs = [tmp_path / name for name in ("one.log", "other.log", "late.log")]
         searches = [
             stack.enter_context(
-                running([str(SEARCH), str(3 * INTERFACES_LOOK_S)], log_file, namespace=namespace)
+                running([str(SEARCH), str(3 * INTERFACES_POLL_S)], log_file, namespace=namespace)
             )
             for log_file, namespace in zip(logs, (left, left, right), strict=True)
         ]
-        time.sleep(INTERFACES_LOOK_S)
+        time.sleep(INTERFACES_POLL_S)
         ip("-n", right, "addr", "add", "10.77.0.2/24", "dev", "eth0")
         assert [search.wait(90) for search in searches] == [0, 0, 0]
     assert "discovery is unavailable" in logs[2].read_text()

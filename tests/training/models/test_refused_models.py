@@ -147,7 +147,7 @@ def test_one_byte_checkpoint_without_state_is_rejected() -> None:
     one = learner(digits_spec(), 0)
     whole = one.save("here")
     tensors, metadata = read_safetensors(whole)
-    assert one.applied_in(whole) == "here"
+    assert one.read_applied(whole) == "here"
     with pytest.raises(CheckpointError, match="it holds no state of this model"):
         one.load(save({"other": tensors["state"]}, metadata=metadata))
 

@@ -131,7 +131,7 @@ def test_contributions_are_not_modified() -> None:
 
 def judged(distances: DistanceCheck, own: Tensor, *pulled: Tensor) -> tuple[list[int], list[int]]:
     judgement = distances.judge(own, pulled)
-    assert judgement.left_out == judgement.far | judgement.opposed.keys()
+    assert judgement.excluded == judgement.far | judgement.opposed.keys()
     return sorted(judgement.far), sorted(judgement.opposed)
 
 

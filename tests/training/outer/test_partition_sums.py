@@ -148,7 +148,7 @@ def test_faulty_input_is_identified(
     )
     result = judged.sum(None)
     assert isinstance(result, InputFault)
-    assert (result.index, result.refused.code) == (3, code)
+    assert (result.index, result.rejection.code) == (3, code)
 
 
 @pytest.mark.parametrize("size", [1e-3, 1.0, 2.0, 5.0, 1e3])

@@ -48,7 +48,7 @@ class ScriptedSource:
         self.polls += 1
         return self.nodes
 
-    async def write(self, count: int) -> GeneratedSample | None:
+    async def generate_sample(self, count: int) -> GeneratedSample | None:
         self.requests.append(count)
         return self.text
 

@@ -73,7 +73,7 @@ async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> Non
 
 async def test_sampling_error_does_not_stop_the_dashboard(autojump_clock: SimClock) -> None:
     class Faulty(ScriptedSource):
-        async def write(self, count: int) -> GeneratedSample | None:
+        async def generate_sample(self, count: int) -> GeneratedSample | None:
             self.requests.append(count)
             raise MemoryError("out of device memory")
 

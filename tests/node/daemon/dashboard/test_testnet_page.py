@@ -45,7 +45,7 @@ async def test_nodes_take_turns_and_commands_refer_to_the_testnet(
     assert [watched.name for watched in seen] == ["node-1", "node-2", "node-3"]
     assert seen[0].status is not None
     assert seen[0].status.problems[0].endswith("testnet status --dir mine")
-    written = [await shown.write(16) for _ in range(3)]
+    written = [await shown.generate_sample(16) for _ in range(3)]
     assert [(each.name, each.text, each.writers) for each in written if each] == [
         ("node-1", "def node-1():", 2),
         ("node-3", "def node-3():", 2),

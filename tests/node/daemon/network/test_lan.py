@@ -150,7 +150,7 @@ async def test_discovery_survives_a_failure_to_list_interfaces(
         raise OSError(errno.EMFILE, "Too many open files")
 
     monkeypatch.setattr(lan, "own_interfaces", list_interfaces)
-    monkeypatch.setattr(lan, "INTERFACES_LOOK_S", 0.01)
+    monkeypatch.setattr(lan, "INTERFACES_POLL_S", 0.01)
     search = lan.LanSearch(run=RUN, peer=PEER, listening=[])
     with trio.move_on_after(5):
         async with trio.open_nursery() as nursery:
