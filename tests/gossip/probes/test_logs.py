@@ -529,7 +529,7 @@ def test_long_log_is_caught_up_from_any_position() -> None:
 
 
 def test_malformed_version_vectors_are_refused() -> None:
-    with pytest.raises(MalformedMessage, match=rf"1 bytes .* {HEAD_ROW_BYTES} "):
+    with pytest.raises(MalformedMessage, match=rf"1 bytes .* {HEAD_ROW_BYTES}"):
         parse_rows(b"x")
     with pytest.raises(MalformedMessage, match="invalid version vector"):
         parse_rows(b"\xff" * HEAD_ROW_BYTES)
