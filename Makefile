@@ -34,10 +34,9 @@ compare: $(READY)  ## compare the merged model with single nodes and plain avera
 quick: check  ## lint, types, and the fast tests: two minutes at most
 	OMP_NUM_THREADS=1 $(PYTEST) $(QUICK)
 
-# Process tests are idle half of the time, so the CPU-bound checks run alongside them.
+# Process tests often wait for timers, so the other checks run alongside them.
 test: $(READY)  ## what every change must pass
-	$(MAKE) --jobs 2 processes check conformance
-	$(MAKE) unit
+	$(MAKE) --jobs 2 processes check conformance unit
 
 test-full: check  ## everything, the slow tests included
 	$(PYTEST) tests
@@ -70,10 +69,10 @@ unit: $(READY)
 conformance: $(READY)
 	$(PYTEST) tests/conformance -m "not process and not slow"
 
-# Run three files at a time, since most are idle half of the time. This order avoids leaving a long file for last.
+# Each test starts several nodes, so at most three files run at a time. This order avoids leaving a long file for last.
 # Only folders with process tests are listed, because collecting all tests is slow.
 processes: $(READY)
-	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
+	$(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
 
 bench: $(READY)  ## the figures in docs/PERFORMANCE.md; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl

@@ -34,6 +34,7 @@ def reachability_is_known(statuses: list[NodeStatus]) -> bool:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.process
 async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
