@@ -33,7 +33,10 @@ if CPU_INFO.exists() and "avx512" in CPU_INFO.read_text():
 structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
 # Hypothesis's timing checks depend on the machine and its load, so they are disabled.
-settings.register_profile("any machine", deadline=None, suppress_health_check=[HealthCheck.too_slow])
+# Examples are derandomized so that a test has the same result on every run.
+settings.register_profile(
+    "any machine", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
+)
 settings.load_profile("any machine")
 
 PROCESS_TEST_S_MAX = 600

@@ -16,7 +16,7 @@ from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 
 # Example sizes vary and the first ones warm up torch, so a per-example deadline would only measure the machine.
-settings.register_profile("training", deadline=None, max_examples=50)
+settings.register_profile("training", derandomize=True, deadline=None, max_examples=50)
 settings.load_profile("training")
 
 TINY = """
