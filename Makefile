@@ -15,9 +15,10 @@ DOCS_VENV ?= .venv-docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 PYTEST := $(BIN)/python -m pytest -q
 WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/process
-PARALLEL := -n auto --maxprocesses 8 --dist worksteal
-QUICK := $(PARALLEL) tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
-UNIT := $(PARALLEL) tests -m "not process and not slow" --ignore tests/conformance
+# Some unit tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
+UNIT_WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
+QUICK := -n auto --maxprocesses 8 --dist worksteal tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
+UNIT := -n $(UNIT_WORKERS) --dist worksteal tests -m "not process and not slow" --ignore tests/conformance
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 

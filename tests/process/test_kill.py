@@ -45,8 +45,9 @@ def merged(statuses: list[NodeStatus], *, contributors: int, height: int) -> boo
     return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
 
 
+@pytest.mark.slow
 @pytest.mark.process
-@pytest.mark.parametrize("victim", [0, pytest.param(2, marks=pytest.mark.slow)])
+@pytest.mark.parametrize("victim", [0, 2])
 async def test_killed_node_causes_no_pause_and_rejoins(tmp_path: Path, victim: int) -> None:
     async with small_swarm(tmp_path, nodes=4, steps=STEPS, merges=MERGES) as swarm:
         dead, rest = swarm[victim], [node for number, node in enumerate(swarm) if number != victim]

@@ -161,6 +161,7 @@ def test_detached_testnet_obeys_kill_start_and_down(tmp_path: Path, spec_file: P
     assert "no testnet is running" in ran.stderr
 
 
+@pytest.mark.slow
 def test_nodes_exit_with_their_supervisor_and_can_resume(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
