@@ -1,7 +1,7 @@
 """Kill, stop and restart five real nodes in turn while they merge almost continuously.
 
-    python -m benchmarks.endurance.merge_kills [--kills N] [--stops] [--small] [--seed N] [--earlier
-    COMMIT|CHECKOUT]
+    python -m benchmarks.endurance.merge_kills [--kills N] [--stops] [--small] [--seed N]
+        [--earlier COMMIT|CHECKOUT]
 
 The model has ten million parameters, so most merge results are not on disk and must be recomputed. With
 ``--earlier``, two of the five nodes run that version, such as the release 5a3c07a or f45b162. With

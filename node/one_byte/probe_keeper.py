@@ -149,7 +149,8 @@ class ProbeKeeper:
                 log.warning("checkpoint unusable", reason=error.what)
                 checkpoint = await self._checkpoints.load(below=checkpoint.serial)
             else:
-                log.info("resumed", step=self.learner.step, probes=self.applied.probes)
+                # Log keys match the spelling of ``status --json``.
+                log.info("resumed", step=self.learner.step, records=self.applied.probes)
                 return True
         return False
 
@@ -220,7 +221,7 @@ class ProbeKeeper:
             self._to_undo.clear()
             self.logs.begin_from(settlement)
             await self._drain()
-        log.info("began from a snapshot", probes=self.logs.probes)
+        log.info("began from a snapshot", records=self.logs.probes)
 
     async def prune(self, certified: CertifiedSnapshot) -> bool:
         if not self.logs.prune(certified.settlement):

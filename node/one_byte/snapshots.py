@@ -215,7 +215,7 @@ class ProbeSnapshots:
         self._votes.refuse(snapshot)
         for peer in voters:
             self._swarm.report(peer, "false-snapshot", f"of {snapshot.probes:,} probes")
-        log.warning("snapshot cannot be reproduced", probes=snapshot.probes, voters=sorted(voters))
+        log.warning("snapshot cannot be reproduced", records=snapshot.probes, voters=sorted(voters))
 
     async def _vote(self, settlement: Settlement, state: bytes) -> None:
         probes = sum(entry.end for entry in settlement.logs)
@@ -234,7 +234,7 @@ class ProbeSnapshots:
         self._voted = snapshot
         await self._publish_vote()
         await self._release_others()
-        log.info("voted for a snapshot", probes=probes)
+        log.info("voted for a snapshot", records=probes)
 
     async def _read_certificates(self) -> None:
         for ref, peer in self._votes.unread(trio.current_time()):
@@ -273,7 +273,7 @@ class ProbeSnapshots:
         self._votes.ours = best
         if self._voted is None or self._voted.probes < best.probes:
             self._voted = best
-        log.info("snapshot certified", probes=best.probes)
+        log.info("snapshot certified", records=best.probes)
         await self._publish_vote()
         if was_reset:
             before = self.certified  # The held batches now continue from this snapshot.
@@ -303,7 +303,7 @@ class ProbeSnapshots:
             self._report(error)
             return False
         except (FetchFailed, ValueError) as error:
-            log.warning("snapshot not adopted", probes=snapshot.probes, error=str(error))
+            log.warning("snapshot not adopted", records=snapshot.probes, error=str(error))
             return False
         self.problem = ""
         return True
