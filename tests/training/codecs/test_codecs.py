@@ -69,8 +69,7 @@ def test_decoded_values_are_a_fixed_point(codec: Codec, flat: Tensor) -> None:
     back = codec.decode(codec.encode(flat), len(flat))
     assert torch.isfinite(back).all()
     again = codec.decode(codec.encode(back), len(flat))
-    # NF2 fits its scale with two pairwise sums over the block, each of which rounds eight times.
-    torch.testing.assert_close(again, back, rtol=1e-6 if isinstance(codec, NF2) else 3e-7, atol=1e-38)
+    torch.testing.assert_close(again, back, rtol=3e-7, atol=1e-38)
 
 
 @given(flat=values())
