@@ -6,6 +6,7 @@ reduces precision only within that block.
 
 from __future__ import annotations
 
+import abc
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -82,7 +83,7 @@ class Int8:
 
 
 @dataclass(frozen=True, slots=True)
-class SubByteCodec:
+class SubByteCodec(abc.ABC):
     """Base class of the codecs that pack several values into each byte. Subclasses implement ``encode``."""
 
     block: int = 256
@@ -123,8 +124,8 @@ class SubByteCodec:
         check_scales(scales, self.scale_max)
         return scales, tensor_in(data[at:], torch.uint8)
 
-    def encode(self, values: Tensor) -> bytes:
-        raise NotImplementedError
+    @abc.abstractmethod
+    def encode(self, values: Tensor) -> bytes: ...
 
 
 class E3M0(SubByteCodec):
