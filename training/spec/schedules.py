@@ -86,7 +86,7 @@ def _preset_phases(preset: SchedulePreset, steps: int, every_steps: int) -> tupl
             )
         case "final-only":
             return (PhaseSpec(until=1.0, probability=0.0, merges=1),)
-        case "every":
+        case "every" | "adaptive":
             return (PhaseSpec(until=1.0, probability=0.0, merges=merges(1.0)),)
         case _:
             return (PhaseSpec(until=1.0, merges=1),)

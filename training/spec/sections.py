@@ -160,7 +160,8 @@ class ExchangeSpec(Section, frozen=True):
 
     every_steps: Annotated[int, Meta(ge=1, le=1_000_000)] = 5
     """Inner steps between exchanges, or between merges under the `every` and `early-dense` presets (H in
-    DiLoCo). Raise it to send less over slow networks; lower it to keep members' weights closer together.
+    DiLoCo). Under `adaptive`, it is the shortest interval between merges. Raise it to send less over slow
+    networks; lower it to keep members' weights closer together.
     """
     fragments: Annotated[int, Meta(ge=1, le=128)] = 1
     """Number of groups of whole layers that the model is split into. An exchange, or a streaming merge,
@@ -192,7 +193,9 @@ class PhaseSpec(Section, frozen=True):
     """Number of merges in this phase. They are evenly spaced, with the last at the end of the phase."""
 
 
-SchedulePreset = Literal["constant", "early-dense", "late-heavy", "window", "final-only", "every", "custom"]
+SchedulePreset = Literal[
+    "constant", "early-dense", "late-heavy", "window", "final-only", "every", "adaptive", "custom"
+]
 
 
 class ScheduleSpec(Section, frozen=True):
@@ -201,8 +204,10 @@ class ScheduleSpec(Section, frozen=True):
     preset: SchedulePreset = "constant"
     """A predefined schedule. H is `exchange.every_steps`.
 
+    * `adaptive`: merge as often as the members' connections and data budgets allow, but at most every H steps,
+      with no exchanges. Generated specs use it.
     * `every`: merge every H steps, with no exchanges. This is federated averaging, or DiLoCo with `outer.kind
-      = "nesterov"`. Generated specs use it.
+      = "nesterov"`.
     * `constant`: exchange every H steps, and merge once at the end.
     * `early-dense`: merge every H steps in the first half of the run and every 5 H steps after that, with no
       exchanges.
