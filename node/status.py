@@ -46,6 +46,32 @@ class MergeReport(msgspec.Struct, frozen=True, kw_only=True):
     duration_s: float
 
 
+class CurvePoint(msgspec.Struct, frozen=True, kw_only=True):
+    """The loss of one merge on this node's held-out sample."""
+
+    step: int
+    """This node's step when it adopted the merge."""
+    height: int
+    """The merge's number; 0 for the initial model."""
+    loss: float
+
+
+class HeldOutCurve(msgspec.Struct, frozen=True, kw_only=True):
+    """The merged model's loss during the run, on a fixed sample of this node's held-out data.
+
+    The points are comparable with each other, but not with losses on all of the held-out data.
+    """
+
+    points: list[CurvePoint]
+    """Oldest first. Not every merge is measured, and a long curve is thinned."""
+    best: CurvePoint | None
+    """The merge that is kept on disk for ``export --which best``."""
+    sample_size: int
+    """The number of bytes, tokens or examples in the sample."""
+    rising: bool
+    """True if the loss is above its minimum by more than noise explains."""
+
+
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
@@ -218,11 +244,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     steps_total: int
     loss: float | None
-    """Training loss in nats per ``unit``, smoothed over about 20 steps."""
+    """Training loss in nats per ``unit``, averaged over the latest steps."""
     unit: str = "byte"
     """The unit of losses and token counts: byte, token or example."""
     tokens_per_s: float
-    """Smoothed like ``loss``; 0 while the node is not training."""
+    """Smoothed over about 20 steps; 0 while the node is not training."""
     tokens: int
     mixing: bool = True
     """True if this run exchanges weights between merges."""
@@ -232,6 +258,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Pairwise exchanges that the partner may have applied but this node did not."""
     loss_at_start: float | None = None
     """Held-out loss of the pretrained model that the run started from; None if not measured."""
+    curve: HeldOutCurve | None = None
+    """None until the first point is measured, and in one-byte mode."""
+    stop_reason: str = ""
+    """Why the run ends before ``steps_total``; empty unless it stops early."""
     last_mix: MixReport | None
     last_merge: MergeReport | None
     last_merge_s_ago: float | None = None
