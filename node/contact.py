@@ -13,7 +13,7 @@ from collections import Counter
 from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol
+from typing import NamedTuple, Protocol
 
 import trio
 
@@ -75,6 +75,13 @@ class Membership:
     say_goodbye: Callable[[], Awaitable[None]] | None = None
     """Awaited before a pause disconnects the neighbours."""
     on_resume: Callable[[], None] = lambda: None
+
+
+class Allowance(NamedTuple):
+    """The bytes that a node may still send, and receive, in the given time."""
+
+    bytes: float
+    seconds: float
 
 
 class Contact:
@@ -141,6 +148,8 @@ class Contact:
         self.bytes_sent_today = 0
         """Since 00:00 UTC, including earlier processes. Updated by ``node.daemon.network.daily_budget``."""
         self.bytes_received_today = 0
+        self.allowance: Allowance | None = None
+        """What is left of the daily data budget; None if there is no budget."""
 
     async def pause(self, why: str) -> None:
         """Leave the swarm gracefully and stay disconnected until ``resume``. ``why`` is shown to the user."""

@@ -10,7 +10,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
-from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.home.config import UPLINK_SHARE, MeasuredLoss
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
@@ -56,6 +56,8 @@ class NodeOptions(ContactOptions):
     """Rate limit for serving blobs; 0 means unlimited."""
     download_bytes_per_s_max: int = 0
     """Rate limit for fetching blobs to mix; 0 means unlimited."""
+    uplink_share: float = UPLINK_SHARE
+    """The share of the measured uplink that merges may use under the adaptive schedule."""
     measures: Collection[MeasuredLoss] = ("own", "merged")
     """Which held-out losses to measure. For a large model, each costs as much as many steps."""
     keep_initial_weights: bool = False

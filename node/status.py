@@ -72,6 +72,24 @@ class HeldOutCurve(msgspec.Struct, frozen=True, kw_only=True):
     """True if the loss is above its minimum by more than noise explains."""
 
 
+PaceLimit = Literal["steps", "uplink", "budget"]
+
+
+class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """How often merges happen under the adaptive schedule."""
+
+    interval_steps: float
+    """The run's steps between the last two merges; 0 before the first."""
+    interval_s: float
+    """The shortest interval that the uplinks and data budgets of the members allow, except for slow members."""
+    own_interval_s: float
+    """The shortest interval that this node's uplink and data budget allow."""
+    own_limit: PaceLimit
+    """What limits how often this node can merge."""
+    is_slow: bool
+    """True if this node sits out most merges, because it needs much longer for one than the majority."""
+
+
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
@@ -267,6 +285,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     last_merge_s_ago: float | None = None
     """Seconds since this process adopted the last merge; None if that happened before a restart."""
     merges: int
+    pace: PaceStatus | None = None
+    """None unless the run has the adaptive schedule."""
     arrival: WeightsDownload | None = None
     """None unless merged weights are being downloaded."""
     records: ProbeStatus | None = None

@@ -5,7 +5,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.gossip.messages import (
     Address,
@@ -24,6 +24,7 @@ SYNC_PROTOCOL = ProtocolName("/gossamer/sync/1")
 RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 """The name of a register. REGISTER_BODIES lists the kinds in use."""
 
+MERGE_INTERVAL_S_MAX = 86_400
 REGISTER_BODY_BYTES_MAX = 12 << 10
 RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
 
@@ -56,7 +57,16 @@ class RegisterClaim(GossipMessage, frozen=True, tag="NoticeClaim"):
     body: RegisterBody
 
 
-class Heartbeat(GossipMessage, frozen=True):
+class MergePace(GossipMessage, frozen=True):
+    """How often a member can merge under the adaptive schedule."""
+
+    interval_s: Annotated[float, Meta(ge=0, le=MERGE_INTERVAL_S_MAX)]
+    """The shortest interval between merges that the member's uplink and data budget allow."""
+    steps_skipped: Count
+    """Steps to add to ``step`` for the member's progress, because it joined late or is slower than the others."""
+
+
+class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Body of kind ``heartbeat``: a member's liveness, addresses and training progress."""
 
     addresses: Annotated[list[Address], Meta(max_length=8)]
@@ -82,6 +92,8 @@ class Heartbeat(GossipMessage, frozen=True):
     """The digest of the version vector for those probes. Empty in gossip mode."""
     state: Digest
     """The state hash at that version vector. Empty if it was not computed."""
+    pace: MergePace | UnsetType = UNSET
+    """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
 
 
 class ProbeSnapshot(GossipMessage, frozen=True, tag="RecordSnapshot"):

@@ -77,8 +77,35 @@ class MergeHost(Protocol):
         """
 
 
+class Participation(Protocol):
+    """Decides which members contribute to a merge. Slow members sit out most merges, so that they delay few."""
+
+    def slow_members(self) -> frozenset[PeerId]:
+        """Return the slow members, which may include this node. They are always a minority of the live ones."""
+
+    async def takes_part(self, point: int) -> bool:
+        """Return whether this node contributes to the merge at ``point``, for which it has just been called."""
+
+
+class FullParticipation:
+    """Every member contributes to every merge."""
+
+    def slow_members(self) -> frozenset[PeerId]:
+        return frozenset()
+
+    async def takes_part(self, point: int) -> bool:
+        return True
+
+
 class MemberCallbacks(Protocol):
     """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
+
+    @property
+    def participation(self) -> Participation: ...
+
+    @property
+    def is_behind(self) -> bool:
+        """True if this node has not adopted the head yet."""
 
     def heard(self, ballot: Ballot) -> None:
         """Note that the proposer of ``ballot`` is alive."""

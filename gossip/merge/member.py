@@ -154,6 +154,11 @@ class MergeMember:
         self._adoption.notify()
 
     @property
+    def has_contributed(self) -> bool:
+        """True if this node has contributed to the current round."""
+        return bool(self._contributions.get(self._chain.head))
+
+    @property
     def is_involved(self) -> bool:
         """True if this node has contributed to the current round or accepted a record in it."""
         round_ = self._chain.current_round
@@ -289,6 +294,7 @@ class MergeMember:
         if request.ballot != promised:
             # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
             raise CallRefused("not-promised", "nothing was promised to this ballot here")
+        self._check_keeping_up()
         self._check_record(record, round_)
         await self._all_reduce.prefetch(record, request.timeout_s)
         return Ack()
@@ -305,6 +311,7 @@ class MergeMember:
         check_attempt(self._acceptor(round_), request.ballot)
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
+        self._check_keeping_up()
         self._check_record(record, round_)
         # A re-proposed record was checked by its first acceptors, and its absent members may have returned.
         if record.ballot == request.ballot:
@@ -359,6 +366,11 @@ class MergeMember:
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"nobody else is near point {point} of the schedule")
 
+    def _check_keeping_up(self) -> None:
+        """Raise CallRefused if this node is slow and behind. It would have to download the full results to vote."""
+        if self._merger.is_behind and self._local in self._merger.participation.slow_members():
+            raise CallRefused("behind", "this member has not adopted the previous merge yet")
+
     def _check_absent(self, absent: list[str]) -> None:
         """Raise CallRefused if ``absent`` lists a member that has a recent heartbeat and has not departed."""
         peers = [PeerId(peer) for peer in absent]
@@ -406,6 +418,8 @@ class MergeMember:
 
     async def _contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         async with self._contribution_lock:
+            if not self.has_contributed and not await self._merger.participation.takes_part(point):
+                return None
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
                 while self._adopted != self._chain.head:

@@ -33,7 +33,7 @@ from gossamer.gossip.merge.effects import (
     SendRequest,
     StartTimer,
 )
-from gossamer.gossip.merge.host import MergeHost, ResultRefused
+from gossamer.gossip.merge.host import FullParticipation, MergeHost, Participation, ResultRefused
 from gossamer.gossip.merge.member import ABSENT_PERIODS, MergeMember
 from gossamer.gossip.merge.messages import (
     MERGE_PROTOCOL,
@@ -62,7 +62,7 @@ TICK_S = 0.5
 """How often a node that waits for its turn checks whether the proposer is still alive."""
 DEPARTURE_TIMEOUT_S = 2.0
 """Timeout for writing a departure to disk. Without a departure, the others treat this node as crashed."""
-NOT_READY = frozenset({"early", "turn", "departed", "present"})
+NOT_READY = frozenset({"early", "turn", "departed", "present", "behind"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
 
 EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
@@ -95,8 +95,10 @@ class Merger:
         is_near: Callable[[int, PeerId], bool],
         slowest_step_s: Callable[[], float],
         announce: Callable[[], VotingStatus],
+        participation: Participation | None = None,
     ) -> None:
         limits = swarm.limits
+        self.participation = participation or FullParticipation()
         self.is_near = is_near
         self._swarm = swarm
         self._local = swarm.local
@@ -190,7 +192,11 @@ class Merger:
     @property
     def in_progress(self) -> bool:
         """True if this node has contributed to an undecided round, or has not yet adopted the head."""
-        return bool(self.member.contributions(self.head)) or self._adopter.adopted != self.head
+        return self.member.has_contributed or self.is_behind
+
+    @property
+    def is_behind(self) -> bool:
+        return self._adopter.adopted != self.head
 
     @property
     def problem(self) -> str:
@@ -229,9 +235,10 @@ class Merger:
         round_ = self.chain.round_after(parent) if self._rules.downweight_newcomers else None
         return round_.voters(absent=()) if round_ is not None else frozenset()
 
-    def due(self, point: int) -> None:
-        """Request the scheduled merge for ``point``. Idempotent."""
-        if self._rotation.due(point, self.chain.current_round, trio.current_time()):
+    def due(self, point: int, *, this_round_only: bool = False) -> None:
+        """Request the scheduled merge for ``point``. Idempotent. See ``ProposerRotation.due``."""
+        round_, now_s = self.chain.current_round, trio.current_time()
+        if self._rotation.due(point, round_, now_s, this_round_only=this_round_only):
             self._changed.notify()
 
     def merge_now(self) -> None:
@@ -315,7 +322,8 @@ class Merger:
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
                 self._rotation.retry_soon(now_s)
-            at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=self._adopter.is_behind)
+            behind, slow = self._adopter.is_behind, self.participation.slow_members()
+            at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=behind, slow=slow)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
             if wait_s <= 0:
                 await self._propose()
@@ -332,7 +340,7 @@ class Merger:
             round_=round_,
             ballot=ballot,
             point=self._rotation.point(round_),
-            liveness=Liveness(alive, absent, self.member.absent),
+            liveness=Liveness(alive, absent, self.member.absent, self.participation.slow_members()),
             rules=self._rules,
             timeouts=self._timeouts,
             signer=self._swarm.signer,

@@ -124,6 +124,8 @@ class Liveness:
     absent: Collection[PeerId]
     """The members to leave out of the electorate."""
     select_absent: SelectAbsent
+    slow: Collection[PeerId] = ()
+    """The members that are expected to answer most calls without a contribution."""
 
 
 class Proposal:
@@ -144,6 +146,7 @@ class Proposal:
         self._ballot = ballot
         self._point = point
         self._alive = frozenset(liveness.alive)
+        self._slow = frozenset(liveness.slow)
         self._absent = sorted(liveness.absent)
         self._shape = rules.shape
         self._moved = rules.shape.partitions_to_merge(round_.point, point, height=round_.height)
@@ -267,7 +270,8 @@ class Proposal:
 
     def _should_call_again(self, peer: PeerId) -> bool:
         """Return whether to call ``peer`` again for its contribution. A re-proposed record needs none."""
-        return peer in self._alive and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
+        expected = peer in self._alive and peer not in self._slow
+        return expected and self._calls_answered[peer] < CALLS_MAX and not self._promises.accepted
 
     def _end_call(self) -> list[ProposerEffect]:
         if (accepted := self._promises.to_propose_again()) is not None:

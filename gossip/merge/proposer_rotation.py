@@ -39,6 +39,7 @@ class ProposerRotation:
         self._limits = limits
         self._rng = rng
         self._due_point: int | None = None
+        self._this_round_only = False
         self._unscheduled = False
         self._wanted_s = math.inf
         """When this node began to want a merge."""
@@ -56,11 +57,14 @@ class ProposerRotation:
         self.began_s: float | None = None
         """When this node first heard of the merge in progress."""
 
-    def due(self, point: int, round_: MergeRound, now_s: float) -> bool:
-        """Note that the scheduled merge for ``point`` is due. Return False if that was already known."""
+    def due(self, point: int, round_: MergeRound, now_s: float, *, this_round_only: bool = False) -> bool:
+        """Note that the scheduled merge for ``point`` is due. Return False if that was already known.
+
+        With ``this_round_only``, a merge for an earlier point fulfills the request too.
+        """
         if point <= max(round_.point, self._due_point or 0):
             return False
-        self._due_point = point
+        self._due_point, self._this_round_only = point, this_round_only
         self._want(now_s)
         return True
 
@@ -82,7 +86,7 @@ class ProposerRotation:
         self._highest = self._proposer_lost_s = None
         self._failures = 0
         self._unscheduled = False
-        if self._due_point is not None and self._due_point <= round_.point:
+        if self._due_point is not None and (self._this_round_only or self._due_point <= round_.point):
             self._due_point = None
         self._wanted_s = math.inf if self._due_point is None else now_s
 
@@ -157,11 +161,18 @@ class ProposerRotation:
         return Ballot(attempt=max(attempts, default=-1) + 1, proposer=self._local)
 
     def turn_s(
-        self, parent: bytes, alive: Collection[PeerId], now_s: float, *, behind: bool = False
+        self,
+        parent: bytes,
+        alive: Collection[PeerId],
+        now_s: float,
+        *,
+        behind: bool = False,
+        slow: Collection[PeerId] = (),
     ) -> float:
         """Return when this node should propose: infinity if no merge is wanted, a past time if it is overdue.
 
-        ``alive`` includes this node. ``behind`` is true if it cannot validate the results of a merge yet.
+        ``alive`` includes this node. ``behind`` is true if it cannot validate the results of a merge yet. The
+        ``slow`` members propose last.
         """
         highest = self._highest
         delay_s = BEHIND_S if behind and len(alive) > 1 else 0.0
@@ -178,7 +189,7 @@ class ProposerRotation:
                 self.lost(PeerId(highest.proposer), now_s)
             comes_first = self._expired_turns[self._local] < self._expired_turns[highest.proposer]
             since_s = max(self._wanted_s, self._turn_began_s) if comes_first else self._turn_end_s()
-        ranked = sorted(ranking(parent, alive), key=self._expired_turns.__getitem__)
+        ranked = sorted(ranking(parent, alive), key=lambda peer: (self._expired_turns[peer], peer in slow))
         return since_s + delay_s + turns_before(self._local, ranked, highest) * self._limits.merge_turn_s
 
 

@@ -6,6 +6,7 @@ next sum, so it also tracks each incarnation's error-feedback residuals.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 
 import numpy as np
@@ -26,10 +27,23 @@ from gossamer.netsim.checkers.contributions import (
 )
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
-from gossamer.training.outer.state import outer_optimizer_of
+from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.state import is_variance_corrected, outer_optimizer_of
 
 ZERO_RESIDUAL = np.zeros(1, np.float32)
 """The initial residual. It broadcasts to a partition of any size."""
+
+
+def correct_variance(
+    mean: Values, inputs: Sequence[Values], weights: Sequence[int], spans: Sequence[TensorSpan]
+) -> None:
+    """Rescale each tensor of ``mean`` in place to the weighted mean norm of ``inputs``, by at most sqrt(N)."""
+    for span in spans:
+        at = slice(span.start, span.stop)
+        *norms, norm = (np.linalg.norm(values[at].astype(np.float64)) for values in (*inputs, mean))
+        if norm:
+            factor = np.average(norms, weights=weights) / norm
+            mean[at] *= np.float32(np.clip(factor, 1.0, math.sqrt(len(inputs))))
 
 
 class ExactUpdates(BaseChecker):
@@ -93,7 +107,11 @@ class ExactUpdates(BaseChecker):
                     return
                 decoded = [codec.decode(data, partitions.size(partition)).numpy() for data in given]
                 new = newcomers_among(spec, [peer for peer, _, _ in inputs], round_)
-                expected = average(decoded, [weight for _, _, weight in inputs], new) + before
+                weights = [weight for _, _, weight in inputs]
+                expected = average(decoded, weights, new)
+                if is_variance_corrected(spec.outer):
+                    correct_variance(expected, decoded, weights, partitions.spans(partition))
+                expected = expected + before
                 data = codec.encode(torch.from_numpy(expected))
                 if result.update != blob_ref_of(data):
                     self.fail(

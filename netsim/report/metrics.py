@@ -83,11 +83,11 @@ class SimMetrics:
         due, adopt = node.mode.merger.due, node.mode.merge_host.adopt
 
         @functools.wraps(due)
-        def watched_due(point: int) -> None:
+        def watched_due(point: int, *, this_round_only: bool = False) -> None:
             if point not in self._merges:
                 self._merges[point] = _Merge(trio.current_time(), self._members())
                 self._learning.merge_due()
-            due(point)
+            due(point, this_round_only=this_round_only)
 
         @functools.wraps(adopt)
         async def watched_adopt(

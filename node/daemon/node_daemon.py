@@ -121,6 +121,7 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         bootstrap=context.bootstrap,
         store_bytes_max=config.disk_bytes_max,
         upload_bytes_per_s_max=config.upload_bytes_per_s_max,
+        uplink_share=config.uplink_share,
         download_bytes_per_s_max=config.download_bytes_per_s_max,
         limits=context.limits,
         allowed=context.allowed,

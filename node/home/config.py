@@ -30,6 +30,8 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
 
+UPLINK_SHARE = 0.5
+
 MeasuredLoss = Literal["start", "own", "merged"]
 
 
@@ -181,6 +183,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             ge=0,
         ),
     ] = 12_500_000
+    uplink_share: Annotated[
+        float,
+        _about(
+            "The share of this machine's uplink that merges may use on average, if the run has the adaptive"
+            " schedule. Lower it to leave more for others on the same connection; merges then become less frequent.",
+            gt=0,
+            le=1,
+        ),
+    ] = UPLINK_SHARE
     download_bytes_per_s_max: Annotated[
         int, _about("Download rate limit in bytes per second; 0 means unlimited.", ge=0)
     ] = 12_500_000

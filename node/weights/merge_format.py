@@ -10,6 +10,7 @@ from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import (
     OuterOptimizer,
     is_streaming,
+    is_variance_corrected,
     outer_optimizer_of,
     state_bytes,
 )
@@ -30,6 +31,7 @@ class MergeFormat:
     points: int
     error_feedback: bool
     """True if owners add their residuals to their sums. False with replicas, whose sums must be bit-identical."""
+    variance_correction: bool = False
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -40,6 +42,7 @@ class MergeFormat:
             streaming=is_streaming(spec.outer),
             points=len(Schedule.of(spec).merge_points),
             error_feedback=spec.merge.replicas == 1,
+            variance_correction=is_variance_corrected(spec.outer),
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:

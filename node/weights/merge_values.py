@@ -210,7 +210,8 @@ class MergeValues:
         This is a single call, because each thread switch costs training more than the arithmetic.
         """
         summing = self._summing(base, inputs, payloads)
-        total = summing.sum(None if base is None else self._residuals[inputs.partition].values())
+        residual = None if base is None else self._residuals[inputs.partition].values()
+        total = summing.sum(residual, corrected=self.form.variance_correction)
         if isinstance(total, InputFault):
             return total
         if base is None:

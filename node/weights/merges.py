@@ -1,4 +1,4 @@
-"""Requests merges when they are due, and reports and saves those that this node adopts.
+"""Reports and saves the merges that this node adopts.
 
 This module maintains the report of the last merge and the ``NodeState`` that records adoptions across
 restarts. It assumes that adoptions arrive oldest first, each after the live weights were rebased.
@@ -25,14 +25,12 @@ from gossamer.node.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
-from gossamer.node.weights.schedule import Finished, MergeWatch, NodeSchedule, Train
-from gossamer.node.weights.swarm_progress import SwarmProgress
+from gossamer.node.weights.pacing.pace import Pace
+from gossamer.node.weights.schedule import Finished, NodeSchedule, Train
 from gossamer.training.outer.averaging import weights_hash
 
 log = structlog.get_logger()
 
-POLL_MEMBERS_MAX = 64
-"""Above this many members, progress is polled less often, because their heartbeats are less frequent too."""
 RECOVERY_RETRY_S = 3.0
 WAIT_POLL_S = 5.0
 WAIT_LOGGED_EVERY_S = 15.0
@@ -52,7 +50,7 @@ class MergeTracker:
         merger: Merger,
         host: NodeMergeHost,
         memory: NodeStateStore,
-        swarm: SwarmProgress,
+        pace: Pace,
         progress: ChangeNotifier,
         settled: Callable[[], Awaitable[None]],
     ) -> None:
@@ -61,11 +59,9 @@ class MergeTracker:
         self._merger = merger
         self._host = host
         self._memory = memory
-        self._swarm = swarm
+        self._pace = pace
         self._progress = progress
         self._settled = settled
-        wait_s_max = live.trainer.spec.merge.wait_s_max
-        self._watch = MergeWatch(schedule.merge_points, wait_s_max=wait_s_max)
         self.last: MergeReport | None = None
         """The last adopted merge. None before the first, and after a restart until it is recovered."""
         self.last_s: float | None = None
@@ -83,10 +79,9 @@ class MergeTracker:
     @property
     def waiting(self) -> str:
         """User-facing text on which members the next merge waits for and for how long; empty if none."""
-        plan = self._schedule.plan()
-        if isinstance(plan, Finished):
+        if isinstance(self._schedule.plan(), Finished):
             return ""
-        until_s = None if isinstance(plan, Train) else self._watch.alone_until_s
+        until_s = self._pace.alone_until_s
         return self._merger.waiting or (
             "" if until_s is None else alone_wait_text(until_s - trio.current_time())
         )
@@ -118,17 +113,19 @@ class MergeTracker:
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(self._request_when_due)
+            nursery.start_soon(self._pace.run, self._merger, self)
             nursery.start_soon(self._recover_global_weights)
             nursery.start_soon(self._report_adoptions)
             nursery.start_soon(self._log_waits)
 
     async def wait_settled(self) -> None:
         """Wait until no merge is in progress and the head has been adopted and reported."""
-        while self._merger.in_progress or not self._holds_head():
+        while not self.is_settled():
             await self._progress.wait()
 
-    def _holds_head(self) -> bool:
+    def is_settled(self) -> bool:
+        if self._merger.in_progress:
+            return False
         committed = self._merger.head_record
         return committed is None or (self.last is not None and self.last.record == self._merger.head.hex())
 
@@ -154,23 +151,6 @@ class MergeTracker:
             host.based_on = checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis)
         if host.based_on != saved:
             host.tokens_at_last_merge = self._live.trainer.tokens
-
-    async def _request_when_due(self) -> None:
-        started_s = trio.current_time()
-        while True:
-            point = self._schedule.points_passed
-            members = self._swarm.of_alive()
-            others_known = self._swarm.knows_peers() and not self._merger.others_have_left
-            if self._watch.due(point, members, trio.current_time(), others_known=others_known):
-                self._merger.due(self._watch.passed(point, members))
-            elif self._holds_head() and not self._merger.in_progress:
-                unmerged_s = trio.current_time() - (self.last_s or started_s)
-                if self._watch.extra_due(point, members, unmerged_s):
-                    self._merger.merge_now()
-            pause_s = self._watch.pause_s(point, members) * max(1.0, len(members) / POLL_MEMBERS_MAX)
-            with trio.move_on_after(pause_s):
-                # When a merge ends, the next may already be due.
-                await self._progress.wait()
 
     async def _log_waits(self) -> None:
         while True:

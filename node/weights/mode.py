@@ -22,6 +22,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
+from gossamer.gossip.merge.record import capped_weights
 from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
@@ -43,6 +44,9 @@ from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import MergeValues
 from gossamer.node.weights.merges import MergeTracker
+from gossamer.node.weights.pacing.adaptive import AdaptivePace
+from gossamer.node.weights.pacing.fixed import FixedPace
+from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, Pace
 from gossamer.node.weights.pairs import PairExchanger
 from gossamer.node.weights.partners import Partners
 from gossamer.node.weights.preview import preview_merge
@@ -52,15 +56,16 @@ from gossamer.node.weights.schedule import (
     Finished,
     NodeSchedule,
     Train,
-    has_stragglers,
 )
 from gossamer.node.weights.snapshots import SnapshotPuller, SnapshotServer
 from gossamer.node.weights.swarm_progress import SwarmProgress
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.learner import Learner
+from gossamer.training.inner.swarm_scaling import RateScaling
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
+from gossamer.training.outer.state import scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
@@ -72,8 +77,6 @@ LEFT_OUT_WARNING = 3
 """Warn after this many consecutive merges without this node's contribution. Missing one now and then is normal."""
 FINISH_MERGE_S = 4.0
 """How long a stopping node waits for a merge that it takes part in."""
-IDLE_WAIT_S = 2.0
-"""A node that has taken all its steps keeps training if other members need longer than this."""
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
 INITIAL_WEIGHTS_MAX = 1 << 24
@@ -91,6 +94,7 @@ class WeightsMode:
         self._eligible = eligible
         self._problem = ""
         self._initial_weights: Tensor | None = None
+        self._rate_scaling = RateScaling()
         runtime, spec = node.runtime, node.spec
         self.trainer = trainer
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
@@ -146,6 +150,11 @@ class WeightsMode:
             is_far_ahead=self._is_far_ahead,
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
+        self.pace: Pace = (
+            AdaptivePace(self._node, self.trainer, self.schedule, values.shape)
+            if spec.schedule.preset == "adaptive"
+            else FixedPace(self.trainer, self.schedule, self.progress, self._node.changed)
+        )
         self.merger = Merger(
             self._contact.swarm,
             host=self.merge_host,
@@ -156,9 +165,10 @@ class WeightsMode:
                 spec.merge.period_s,
                 downweight_newcomers=spec.merge.newcomers == "light",
             ),
-            is_near=self.progress.is_near,
+            is_near=self.pace.is_near,
             slowest_step_s=self.progress.slowest_step_s,
             announce=self._announce,
+            participation=self.pace,
         )
         self.merges = MergeTracker(
             self.live,
@@ -166,7 +176,7 @@ class WeightsMode:
             merger=self.merger,
             host=self.merge_host,
             memory=NodeStateStore(self._node.runtime.disk, state, self._contact.registers),
-            swarm=self.progress,
+            pace=self.pace,
             progress=self._node.changed,
             settled=self._merge_settled,
         )
@@ -272,6 +282,7 @@ class WeightsMode:
             last_merge=merges.last,
             last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
             merges=merges.count,
+            pace=self.pace.status(),
             arrival=merges.arrival,
             peers=list(map(self._peer_status, members, common.peers)),
         )
@@ -370,6 +381,9 @@ class WeightsMode:
         then adopts the last global weights again and loses only the steps since.
         """
         self._problem = ""
+        if scales_with_swarm(self._node.spec.outer) and (head := self.merger.head_record) is not None:
+            weights = capped_weights([contribution.weight for contribution in head.record.contributors])
+            self._rate_scaling.merged(weights, self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
         if isinstance(self.schedule.plan(), Train):
@@ -390,7 +404,7 @@ class WeightsMode:
                 case Train(steps_max=steps_max):
                     self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, steps_max)
-                case AwaitFinalMerge() if has_stragglers(self.progress.of_alive(), longer_s=IDLE_WAIT_S):
+                case AwaitFinalMerge() if self.pace.keeps_training():
                     # Merges without this node's progress would forget its data.
                     self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
@@ -404,9 +418,10 @@ class WeightsMode:
 
     async def _train_slice(self, steps: int, steps_max: int) -> int:
         """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
+        await self.pace.before_slice(self.merger)
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
-        self.trainer.stage = self.schedule.stage
+        self.trainer.rate_factor = self._rate_scaling.factor(self.trainer.step)
         report = await self.live.train(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
         self._node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
@@ -462,7 +477,7 @@ class WeightsMode:
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         return replace(
-            common,
+            self.pace.heartbeat(common),
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,

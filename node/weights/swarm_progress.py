@@ -40,9 +40,6 @@ class SwarmProgress:
             (1 / member.steps_per_s for member in self.of_alive() if member.steps_per_s > 0), default=0.0
         )
 
-    def is_near(self, point: int, proposer: PeerId) -> bool:
-        return self._schedule.is_near(point, self.of_alive(without=proposer))
-
 
 def _progress_now(beat: Heartbeat, age_s: float) -> MemberProgress:
     """Extrapolate a member's progress from its heartbeat. Only the member itself can report its last step."""

@@ -38,6 +38,9 @@ class Learner(Protocol):
     stage: tuple[int, int]
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
+    rate_factor: float
+    """Multiplies the learning rate. See ``training.inner.swarm_scaling``."""
+
     should_yield: Callable[[], bool]
     """Returns True if another task is waiting for the weights. Polled between steps."""
 

@@ -93,6 +93,7 @@ class Trainer:
         self.device = resolve_device(device)
         self.step = 0
         self.stage = (0, spec.train.steps)
+        self.rate_factor = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self._run = run
@@ -167,9 +168,8 @@ class Trainer:
             self._gradient.mul_(divisor / targets_count.clamp(min=1))
         self._clip()
         self._before_update()
-        self._optimizer.take_step(
-            rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
-        )
+        rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
+        self._optimizer.take_step(self.rate_factor * rate)
         self.step += 1
         return loss, targets_count
 

@@ -23,6 +23,7 @@ from gossamer.training.outer.averaging import average_with_agreement
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, rejection_of
 from gossamer.training.outer.outliers import DirectionCheck, norm_outliers
 from gossamer.training.outer.state import LazyOuterState, OuterOptimizer, OuterState
+from gossamer.training.outer.variance_correction import VarianceCorrection
 from gossamer.training.pooled_tensors import pooled_empty
 
 
@@ -54,6 +55,7 @@ class PartitionSum:
     codec: BlockCodec
     inputs: Sequence[tuple[EncodedValues, int]]
     """The inputs and their weights. They are much smaller than the compression error, which is recomputed from them."""
+    correction: VarianceCorrection | None = None
 
 
 class ErrorFeedbackResidual:
@@ -78,6 +80,8 @@ class ErrorFeedbackResidual:
             for at in block_slices(self._count):
                 parts = [(item.part(at), weight) for item, weight in result.inputs]
                 average = average_with_agreement(parts).values
+                if result.correction is not None:
+                    result.correction.apply(at, average)
                 residual = self._values[at]
                 subtract(residual.add_(average), sent.part(at), out=residual)
         return self._values
@@ -173,16 +177,23 @@ class PartitionAverager:
     def _weighted(self) -> list[tuple[EncodedValues, int]]:
         return [(self._contributions[number], item.weight) for number, item in enumerate(self._inputs)]
 
-    def sum(self, residual: Tensor | None) -> PartitionSum | InputFault:
-        """Encode the average. For pseudo-gradients, add the error-feedback ``residual`` first."""
+    def sum(self, residual: Tensor | None, *, corrected: bool = False) -> PartitionSum | InputFault:
+        """Encode the average.
+
+        An average of pseudo-gradients is first variance-corrected, if ``corrected`` is set, and the error-feedback
+        ``residual`` is added to it.
+        """
         if self.fault is not None:
             return self.fault
-        blocks = self.averages()
+        blocks, correction = self.averages(), None
+        if corrected and self._global_weights is not None and len(self._inputs) > 1:
+            correction = VarianceCorrection.of(self._weighted(), self.reference.spans, self._count)
+            blocks = ((at, correction.apply(at, values)) for at, values in blocks)
         if self._global_weights is not None:
             # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
             blocks = ((at, values.add_(0.0 if residual is None else residual[at])) for at, values in blocks)
         data = encode_blocks(self._codec, blocks, self._count)
-        return self.fault or PartitionSum(data, self._codec, self._weighted())
+        return self.fault or PartitionSum(data, self._codec, self._weighted(), correction)
 
 
 def apply_update(

@@ -173,6 +173,14 @@ def is_streaming(spec: OuterSpec) -> bool:
     return isinstance(spec, NesterovSpec) and spec.streaming
 
 
+def is_variance_corrected(spec: OuterSpec) -> bool:
+    return isinstance(spec, NesterovSpec) and spec.variance_correction is True
+
+
+def scales_with_swarm(spec: OuterSpec) -> bool:
+    return isinstance(spec, NesterovSpec) and spec.scale_with_swarm is True
+
+
 def merge_partitions(layout: ParameterLayout, spec: OuterSpec) -> Partitions:
     return Partitions.of(layout, streaming=is_streaming(spec), states=outer_optimizer_of(spec) is not None)
 

@@ -281,6 +281,15 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     rotation, so transfers are smaller. Requires `exchange.fragments` of 2 or more. Lower
     `exchange.every_steps` by the same factor to merge each weight as often as before.
     """
+    variance_correction: bool | UnsetType = UNSET
+    """Rescale each tensor of the average pseudo-gradient to the mean norm of the members' pseudo-gradients.
+    Averaging cancels noise and thereby shortens the step, by up to the square root of the number of members;
+    this restores its length. Off if omitted.
+    """
+    scale_with_swarm: bool | UnsetType = UNSET
+    """Multiply the inner learning rate by up to the square root of the number of contributors to the last merge,
+    and by less if merges are far apart. Set `optimizer.learning_rate` as for a single machine. Off if omitted.
+    """
 
     def __post_init__(self) -> None:
         if self.rate > (most := nesterov_rate_max(self.momentum)):

@@ -20,7 +20,7 @@ import trio
 from msgspec import Meta
 
 from gossamer.gossip.disk import Disk
-from gossamer.node.contact import Contact
+from gossamer.node.contact import Allowance, Contact
 from gossamer.node.home.config import format_bytes
 
 DAY_S = 86_400
@@ -67,6 +67,11 @@ class DayBudget:
             for setting, _, used, bytes_max in self._budgets(self.today)
             if used_before[setting] < WARN_SHARE * bytes_max <= used
         ]
+
+    def allowance(self, now_unix_s: float) -> Allowance | None:
+        """Return what merges may use today, or None without a budget. The part above WARN_SHARE is a reserve."""
+        left = [WARN_SHARE * bytes_max - used for _, _, used, bytes_max in self._budgets(self.today)]
+        return Allowance(max(0.0, min(left)), DAY_S - now_unix_s % DAY_S) if left else None
 
     @property
     def problem(self) -> str:
@@ -159,6 +164,7 @@ class BudgetKeeper:
         today = self.budget.today
         self._contact.bytes_sent_today = today.bytes_sent
         self._contact.bytes_received_today = today.bytes_received
+        self._contact.allowance = self.budget.allowance(self._wall_time_s())
         self._unsaved_bytes += max(0, today.bytes_sent - before.bytes_sent)
         self._unsaved_bytes += max(0, today.bytes_received - before.bytes_received)
 

@@ -1,0 +1,1 @@
+"""Pacing: when merges are due, and which members take part in them."""

@@ -1,0 +1,251 @@
+"""The pace of the adaptive schedule: merge as often as the members' connections allow.
+
+A merge is due once the previous one is adopted, the run has passed another merge point, and the swarm's interval
+has elapsed (``node.weights.pacing.intervals``). Slow members sit out most merges. They still adopt them, and
+their progress stays in their live weights until they contribute again.
+
+A member whose steps are longer than the swarm's interval would hold up any merge that waits for it. It therefore
+pauses between two steps to adopt the merges that it missed and, when it is due to contribute, to await a call.
+"""
+
+from __future__ import annotations
+
+import bisect
+import math
+from collections.abc import Callable
+
+import trio
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from gossamer.gossip.membership.messages import Heartbeat, MergePace
+from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.merger import Merger
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.status import PaceStatus
+from gossamer.node.weights.pacing.intervals import (
+    SLOW_FACTOR,
+    Interval,
+    MemberPace,
+    SwarmPace,
+    bytes_per_merge,
+    own_interval,
+)
+from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
+from gossamer.node.weights.schedule import MemberProgress, NodeSchedule
+from gossamer.p2p.transport import PeerId
+from gossamer.training.inner.learner import Learner
+
+POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
+SLACK_S, SLACK_POINTS = 2.0, 2
+"""How far members' estimates of the run's progress may differ, as a time and in merge points."""
+ALONE_S, ALONE_SHARE = 10.0, 0.05
+"""A member alone merges only to evaluate and save its work: after this time, or this share of a shorter run."""
+
+
+class AdaptivePace:
+    """Implements ``Pace``."""
+
+    def __init__(self, node: Node[Mode], trainer: Learner, schedule: NodeSchedule, shape: MergeShape) -> None:
+        self._node = node
+        self._contact = node.contact
+        self._trainer = trainer
+        self._schedule = schedule
+        self._shape = shape
+        self._every_steps = node.spec.exchange.every_steps
+        self._skipped = 0
+        """Steps added to this node's own, to keep it close to the run's progress."""
+        self._called_s = self._contributed_s = self._accompanied_s = trio.current_time()
+        """When the last merge began, when this node last contributed, and when it last saw another member."""
+        self._called_point = 0
+        self._interval_steps = 0.0
+        """The steps between the last two merges."""
+        self._last_point = 0
+        self._is_between_steps = False
+        self.alone_until_s: float | None = None
+
+    # --- the members ------------------------------------------------------------------------------------------
+
+    def swarm(self) -> SwarmPace:
+        return SwarmPace.of(self._members(), every_steps=self._every_steps)
+
+    def _members(self) -> dict[PeerId, MemberPace]:
+        total = self._schedule.steps_total
+        members = {self._contact.local: self._own()}
+        for peer, beat, age_s in self._contact.members.latest_heartbeats(trio.current_time()):
+            if beat.pace is not UNSET:
+                step = beat.step + beat.pace.steps_skipped + beat.steps_per_s * age_s
+                members[peer] = MemberPace(
+                    MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s
+                )
+        return members
+
+    def _own(self) -> MemberPace:
+        return MemberPace(self._own_progress(), self._own_interval().seconds)
+
+    def _own_progress(self) -> MemberProgress:
+        return MemberProgress(
+            self._trainer.step + self._skipped, self._schedule.steps_total, self._node.steps_per_s
+        )
+
+    def _own_interval(self) -> Interval:
+        members = len(self._contact.swarm.alive())
+        uplink = self._node.options.upload_bytes_per_s_max or None
+        return own_interval(
+            bytes_per_merge(self._shape, members=members, replicas=self._node.spec.merge.replicas),
+            upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
+            allowance=self._contact.allowance,
+            run_s=self._own_progress().eta_s(1.0),
+        )
+
+    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
+        pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._skipped)
+        return replace(beat, pace=pace)
+
+    def status(self) -> PaceStatus:
+        swarm, own = self.swarm(), self._own_interval()
+        return PaceStatus(
+            interval_steps=self._interval_steps,
+            interval_s=swarm.interval_s,
+            own_interval_s=own.seconds,
+            own_limit=own.limit if own.seconds >= self._own().needed_s else "steps",
+            is_slow=self._contact.local in swarm.slow,
+        )
+
+    # --- requesting merges ------------------------------------------------------------------------------------
+
+    async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
+        while True:
+            swarm = self.swarm()
+            self._follow_schedule(swarm)
+            wait_s = self._wait_s(swarm, merger, merges)
+            if wait_s <= 0 or merger.member.has_contributed:
+                # A member that has contributed wants the merge too, in case its proposer dies.
+                merger.due(self._point_at(swarm.progress.step), this_round_only=True)
+            with trio.move_on_after(min(max(wait_s, POLL_S_MIN), POLL_S_MAX) if wait_s > 0 else POLL_S_MAX):
+                await self._node.changed.wait()
+
+    def _follow_schedule(self, swarm: SwarmPace) -> None:
+        """Note the last merge's point, and skip steps if this node has fallen behind it.
+
+        The node stays a slack behind that point. Otherwise a proposer could call a merge a little early, have all
+        members skip ahead, and repeat that until the run is used up.
+        """
+        point = self._schedule.points_passed
+        if point > self._last_point:
+            self._interval_steps = self._step_at(point) - self._step_at(self._last_point)
+            self._last_point = point
+        behind = self._step_at(point) - self._slack_steps(swarm) - self._trainer.step
+        self._skipped = max(self._skipped, int(behind))
+
+    def _wait_s(self, swarm: SwarmPace, merger: Merger, merges: AdoptedMerges) -> float:
+        """Return the time until the next merge is due, as far as is known now."""
+        points, passed, progress = self._schedule.merge_points, self._schedule.points_passed, swarm.progress
+        if passed >= len(points) or not merges.is_settled():
+            return math.inf
+        now_s, end_s = trio.current_time(), _eta_s(progress, 1.0)
+        interval_s = swarm.interval_s
+        if len(self._contact.swarm.alive()) > 1:
+            self._accompanied_s, self.alone_until_s = now_s, None
+        elif (alone_s := self._wait_for_others_s(merger, end_s)) > 0:
+            return alone_s
+        elif progress.steps_per_s:
+            interval_s = min(ALONE_S, ALONE_SHARE * progress.steps_total / progress.steps_per_s)
+        wait_s = max(_eta_s(progress, points[passed]), self._called_s + interval_s - now_s)
+        # A merge that is still in progress when the run ends would delay the final one.
+        duration_s = merges.last.duration_s if merges.last is not None else 0.0
+        return end_s if end_s < max(wait_s, 0.0) + min(duration_s, IDLE_WAIT_S + interval_s) else wait_s
+
+    def _wait_for_others_s(self, merger: Merger, end_s: float) -> float:
+        """Return how much longer this node waits before it merges alone. It may have just started, or be cut off."""
+        until_s = self._accompanied_s + self._node.spec.merge.wait_s_max
+        waits = len(self._contact.book) > 0 and not merger.others_have_left and trio.current_time() < until_s
+        self.alone_until_s = until_s if waits and end_s == 0 else None
+        return until_s - trio.current_time() if waits else 0.0
+
+    def is_near(self, point: int, proposer: PeerId) -> bool:
+        swarm = self.swarm()
+        return point <= self._point_at(swarm.progress.step + self._slack_steps(swarm))
+
+    def _slack_steps(self, swarm: SwarmPace) -> float:
+        return max(SLACK_S * swarm.progress.steps_per_s, SLACK_POINTS * self._step_at(1))
+
+    def _step_at(self, point: int) -> float:
+        points = self._schedule.merge_points
+        return points[min(point, len(points)) - 1] * self._schedule.steps_total if point else 0.0
+
+    def _point_at(self, step: float) -> int:
+        """Return the number of merge points up to ``step``."""
+        total = self._schedule.steps_total
+        return bisect.bisect_right(self._schedule.merge_points, step, key=lambda point: point * total)
+
+    # --- taking part ------------------------------------------------------------------------------------------
+
+    def slow_members(self) -> frozenset[PeerId]:
+        return self.swarm().slow
+
+    async def takes_part(self, point: int) -> bool:
+        swarm, now_s = self.swarm(), trio.current_time()
+        if point != self._called_point:
+            self._called_s, self._called_point = now_s, point
+        is_final = point >= len(self._schedule.merge_points)
+        is_requested = point == self._schedule.points_passed
+        if self._contact.local in swarm.slow and not is_requested:
+            is_free = self._is_between_steps or not self._has_long_steps(swarm)
+            if not (is_free and (is_final or self._is_due(swarm))):
+                return False
+        elif is_final:
+            await self._finish_steps()
+        self._contributed_s = now_s
+        return True
+
+    async def _finish_steps(self) -> None:
+        """Wait for this node's last steps if they are close, so that the final merge includes them."""
+        total = self._schedule.steps_total
+        own = MemberProgress(self._trainer.step, total, self._node.steps_per_s)
+        if _eta_s(own, 1.0) <= IDLE_WAIT_S:
+            await self._wait_until(lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
+
+    def _has_long_steps(self, swarm: SwarmPace) -> bool:
+        return self._contact.local in swarm.slow and self._own().step_s > swarm.interval_s
+
+    def _is_due(self, swarm: SwarmPace) -> bool:
+        """Return whether this slow node should contribute: after a pause, or if the run ends during its next step."""
+        own = self._own()
+        rested = trio.current_time() - self._contributed_s >= SLOW_FACTOR * own.needed_s
+        return rested or (self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < own.step_s)
+
+    # --- training ---------------------------------------------------------------------------------------------
+
+    def keeps_training(self) -> bool:
+        return _eta_s(self.swarm().progress, 1.0) > IDLE_WAIT_S
+
+    async def before_slice(self, merger: Merger) -> None:
+        if self._has_long_steps(swarm := self.swarm()):
+            await self._meet_swarm(merger)
+            swarm = self.swarm()
+        step = int(swarm.progress.step)
+        self._trainer.stage = (step - self._every_steps, step + self._every_steps)
+
+    async def _meet_swarm(self, merger: Merger) -> None:
+        """Adopt the merges of the last step and, if it is due, contribute. Each takes at most as long as a step."""
+        step_s = self._own().step_s
+        await self._wait_until(lambda: not merger.is_behind, timeout_s=step_s)
+        if self._is_due(self.swarm()) and not merger.is_behind:
+            self._is_between_steps = True
+            try:
+                await self._wait_until(lambda: merger.member.has_contributed, timeout_s=step_s)
+            finally:
+                self._is_between_steps = False
+
+    async def _wait_until(self, condition: Callable[[], bool], *, timeout_s: float) -> None:
+        with trio.move_on_after(timeout_s):
+            while not condition():
+                with trio.move_on_after(POLL_S_MIN):
+                    await self._node.changed.wait()
+
+
+def _eta_s(progress: MemberProgress, point: float) -> float:
+    eta_s = progress.eta_s(point)
+    return math.inf if eta_s is None else eta_s

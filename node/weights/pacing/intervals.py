@@ -1,0 +1,101 @@
+"""The arithmetic of the adaptive schedule: how often a member can merge, and how often the swarm does. No I/O.
+
+Each member advertises the shortest interval that its uplink and data budget allow. The swarm merges at the
+longest interval among the members that are not *slow*. A member is slow if it needs more than twice as long as
+a majority does, so a majority is never slow and can always commit a merge by itself.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from typing import NamedTuple
+
+from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
+from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.node.contact import Allowance
+from gossamer.node.status import PaceLimit
+from gossamer.node.weights.schedule import MemberProgress
+from gossamer.p2p.transport import PeerId
+
+OVERHEAD_BYTES_PER_PEER = 8 << 10
+"""The records, manifests and heartbeats that one merge costs, for each other member."""
+STEPS_PER_MERGE = 2
+"""A merge waits for a member's current step twice: to take its snapshot, and to rebase its weights."""
+SLOW_FACTOR = 2.0
+SLOW_S_MIN = 1.0
+"""A member that needs less time than this is never slow, because round trips alone take a good part of it."""
+
+
+class Interval(NamedTuple):
+    seconds: float
+    limit: PaceLimit
+
+
+def bytes_per_merge(shape: MergeShape, *, members: int, replicas: int) -> float:
+    """Estimate what each member sends, and receives, in a merge: its inputs to the owners, and its own sums to all."""
+    payload = sum(shape.updates or shape.weights) / max(1, len(shape.turns))
+    return (members - 1) * ((replicas + 1) * payload / members + OVERHEAD_BYTES_PER_PEER)
+
+
+def own_interval(
+    merge_bytes: float, *, upload_bytes_per_s: float | None, allowance: Allowance | None, run_s: float | None
+) -> Interval:
+    """Return the shortest interval between merges that keeps this node within its limits.
+
+    ``upload_bytes_per_s`` is the share of the uplink that merges may use, and ``run_s`` the time until the run ends;
+    None if unknown. The ``allowance`` is spread over the rest of the day or of the run, whichever is shorter.
+    """
+    intervals = [Interval(0.0, "steps")]
+    if upload_bytes_per_s:
+        intervals.append(Interval(merge_bytes / upload_bytes_per_s, "uplink"))
+    if allowance is not None:
+        horizon_s = min(allowance.seconds, math.inf if run_s is None else run_s)
+        intervals.append(Interval(horizon_s * merge_bytes / max(allowance.bytes, merge_bytes, 1), "budget"))
+    longest = max(intervals, key=lambda interval: interval.seconds)
+    return Interval(min(longest.seconds, MERGE_INTERVAL_S_MAX), longest.limit)
+
+
+class MemberPace(NamedTuple):
+    progress: MemberProgress
+    """The member's steps, including those that it skipped because it is slower or joined late."""
+    interval_s: float
+
+    @property
+    def step_s(self) -> float:
+        """The duration of a step, or 0 if the member has not taken one yet."""
+        return 1 / self.progress.steps_per_s if self.progress.steps_per_s else 0.0
+
+    @property
+    def needed_s(self) -> float:
+        return max(self.interval_s, STEPS_PER_MERGE * self.step_s)
+
+
+@dataclass(frozen=True, slots=True)
+class SwarmPace:
+    """What the members' heartbeats imply for the next merge."""
+
+    progress: MemberProgress
+    """The run's progress: the step that half of the members have reached."""
+    interval_s: float
+    slow: frozenset[PeerId]
+
+    @classmethod
+    def of(cls, members: Mapping[PeerId, MemberPace], *, every_steps: int) -> SwarmPace:
+        progress = _middle([member.progress for member in members.values()])
+        majority_s = sorted(member.needed_s for member in members.values())[len(members) // 2]
+        steps_s = every_steps / progress.steps_per_s if progress.steps_per_s else math.inf
+        tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
+        slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
+        interval_s = max(member.interval_s for peer, member in members.items() if peer not in slow)
+        return cls(progress, interval_s, slow)
+
+
+def _middle(members: Sequence[MemberProgress]) -> MemberProgress:
+    """Return the median step and speed, rounding up. Members that have yet to take a step are ignored."""
+    started = [member for member in members if member.steps_per_s > 0] or members
+    steps = sorted(member.step for member in started)
+    speeds = sorted(member.steps_per_s for member in started)
+    middle = len(started) // 2
+    return MemberProgress(steps[middle], members[0].steps_total, speeds[middle])

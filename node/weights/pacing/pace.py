@@ -1,0 +1,47 @@
+"""The interface between a node and its pace. ``fixed`` and ``adaptive`` implement it."""
+
+from __future__ import annotations
+
+from typing import Protocol
+
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.host import Participation
+from gossamer.gossip.merge.merger import Merger
+from gossamer.node.status import MergeReport, PaceStatus
+from gossamer.p2p.transport import PeerId
+
+IDLE_WAIT_S = 2.0
+"""A node that has taken all its steps keeps training if the final merge is further away than this."""
+
+
+class AdoptedMerges(Protocol):
+    """The merges that this node has adopted and reported."""
+
+    last: MergeReport | None
+    last_s: float | None
+
+    def is_settled(self) -> bool:
+        """Return whether no merge is in progress, and the head has been adopted and reported."""
+
+
+class Pace(Participation, Protocol):
+    @property
+    def alone_until_s(self) -> float | None:
+        """When this node stops waiting for members that it knows of but cannot see; None if it is not waiting."""
+
+    async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
+        """Request each merge when it is due, until cancelled."""
+
+    def is_near(self, point: int, proposer: PeerId) -> bool:
+        """Return whether the run has progressed far enough for ``proposer`` to call the merge at ``point``."""
+
+    def keeps_training(self) -> bool:
+        """Return whether this node, having taken all its steps, should take more until the final merge."""
+
+    async def before_slice(self, merger: Merger) -> None:
+        """Set the learning-rate schedule for the next slice of inner steps, and wait until it may begin."""
+
+    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
+        """Return ``beat`` with what the other members need to know about this node's pace."""
+
+    def status(self) -> PaceStatus | None: ...

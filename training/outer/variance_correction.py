@@ -1,0 +1,69 @@
+"""Variance correction of an averaged pseudo-gradient (after Tian et al., arXiv 2404.04616).
+
+The members' pseudo-gradients share a signal and differ in their noise. Averaging cancels noise, which makes the
+average shorter than its inputs, so the swarm would move less far than one member alone. The correction rescales
+each tensor of the average to the mean norm of the inputs. The factor is 1 if the inputs agree, and approaches
+the square root of their number if they are independent.
+
+Replicas of a sum must be bit-identical, so squares are exact in fp64 and are added strictly in order.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from torch import Tensor
+
+from gossamer.training.codecs.streaming import EncodedValues, block_slices
+from gossamer.training.kernels import as_tensor
+from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.averaging import average_with_agreement
+
+
+@dataclass(frozen=True, slots=True)
+class VarianceCorrection:
+    """One factor for each tensor, or part of a tensor, in a partition."""
+
+    spans: Sequence[TensorSpan]
+    factors: Sequence[float]
+
+    @classmethod
+    def of(
+        cls, inputs: Sequence[tuple[EncodedValues, int]], spans: Sequence[TensorSpan], count: int
+    ) -> VarianceCorrection:
+        """Compute the factors for the weighted average of ``inputs``, which have ``count`` values each."""
+        weights = [weight for _, weight in inputs]
+        squares = np.zeros((len(spans), len(inputs) + 1))
+        for at in block_slices(count):
+            parts = [(values.part(at), weight) for values, weight in inputs]
+            vectors = [*(as_tensor(part) for part, _ in parts), average_with_agreement(parts).values]
+            for column, vector in enumerate(vectors):
+                for row, inside in _overlaps(spans, at):
+                    # Unlike sum, cumsum fixes the order of the additions.
+                    squares[row, column] += np.square(vector.numpy()[inside], dtype=np.float64).cumsum()[-1]
+        return cls(spans, [_factor(row[:-1], weights, row[-1]) for row in np.sqrt(squares).tolist()])
+
+    def apply(self, at: slice, average: Tensor) -> Tensor:
+        """Rescale the block ``at`` of the average in place, and return it."""
+        for row, inside in _overlaps(self.spans, at):
+            average[inside].mul_(self.factors[row])
+        return average
+
+
+def _factor(norms: Sequence[float], weights: Sequence[int], average_norm: float) -> float:
+    """Return the factor as an fp32 value. It is capped, because opposing inputs can average to almost nothing."""
+    if average_norm == 0.0:
+        return 1.0
+    mean_norm = math.fsum(norm * weight for norm, weight in zip(norms, weights, strict=True)) / sum(weights)
+    return float(np.float32(min(max(mean_norm / average_norm, 1.0), math.sqrt(len(norms)))))
+
+
+def _overlaps(spans: Sequence[TensorSpan], at: slice) -> Iterator[tuple[int, slice]]:
+    """Yield the index of each span that overlaps the block ``at``, and the overlap relative to the block."""
+    for row, span in enumerate(spans):
+        start, stop = max(span.start, at.start), min(span.stop, at.stop)
+        if start < stop:
+            yield row, slice(start - at.start, stop - at.start)
