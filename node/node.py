@@ -34,6 +34,7 @@ from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
 from gossamer.node.mode import Mode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.time_remaining import Forecast, SwarmPace
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.inner.learner import Learner
 from gossamer.training.one_byte.learner import ProbeLearner
@@ -125,6 +126,7 @@ class Node(Generic[M]):
         self.steps_per_s = 0.0
         self.stepped_s = trio.current_time()
         """When the last step ended."""
+        self._speeds = SwarmPace(spec.train.steps)
         self.mode = build_mode(self)
 
     @property
@@ -262,12 +264,19 @@ class Node(Generic[M]):
             " before. The device may be hung. To test it, run: gossamer doctor"
         )
 
+    def forecasts(self) -> list[Forecast]:
+        """Return the step and speed of this node and of each live member, or nothing while its speed is unknown."""
+        now_s = trio.current_time()
+        others = self.contact.members.latest_heartbeats(now_s)
+        return self._speeds.forecasts(self.step, self.stepped_s, others, now_s)
+
     def record_steps(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
         """Update the smoothed loss and speed after ``steps`` steps.
 
         ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
         """
         self.stepped_s = trio.current_time()
+        self._speeds.own.record(self.step, self.stepped_s)
         self.losses.update(self.step, steps, loss)
         keep = math.exp(-steps / SMOOTHING_STEPS)
         speed = steps / elapsed_s

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from typing import Literal
 
 import msgspec
@@ -261,6 +262,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     steps_total: int
+    remaining_s: float | None = None
+    """Estimated seconds until the run is finished, including the wait for slower members; None if unknown."""
     loss: float | None
     """Training loss in nats per ``unit``, averaged over the latest steps."""
     unit: str = "byte"
@@ -351,6 +354,17 @@ def duration(seconds: float) -> str:
     if total < 86400:
         return f"{total // 3600}h{total % 3600 // 60:02}m"
     return f"{total // 86400}d{total % 86400 // 3600:02}h"
+
+
+def rough_duration(seconds: float) -> str:
+    """Format an estimate without false precision, as 42s, 3m10s, 12m, 2h05m or 4d03h."""
+    unit_s = 1 if seconds < 60 else 10 if seconds < 600 else 60 if seconds < 86400 else 3600
+    return re.sub(r"(?<=[mhd])00[smh]$", "", duration(max(1, round(seconds / unit_s)) * unit_s))
+
+
+def remaining_text(status: NodeStatus) -> str:
+    """Return the time remaining for users, or an empty string if it is unknown or the run is finished."""
+    return f"about {rough_duration(status.remaining_s)} left" if status.remaining_s else ""
 
 
 def phase_text(status: NodeStatus) -> str:

@@ -24,7 +24,7 @@ from gossamer.cli.views.status import (
     progress_text,
 )
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import NodeStatus
+from gossamer.node.status import NodeStatus, remaining_text
 
 LINES_EVERY_S = 4.0
 LINES_SHARE = 0.02
@@ -74,9 +74,8 @@ class LiveView:
 
     def show_work(self, doing: str, elapsed_s: float) -> None:
         """Show what the supervisor is ``doing``. An empty string clears it."""
-        head = Text.assemble(
-            (self._title, "bold"), f"   {duration(elapsed_s)}   Ctrl-C stops everything cleanly"
-        )
+        times = f"{duration(elapsed_s)}, {time_left(self._rows)}".removesuffix(", ")
+        head = Text.assemble((self._title, "bold"), f"   {times}   Ctrl-C stops everything cleanly")
         self._live.update(
             Group(head, nodes_table(self._rows), *([Text(doing)] if doing else [])), refresh=True
         )
@@ -128,6 +127,13 @@ class PlainView:
 
 
 SupervisorView = LiveView | PlainView
+
+
+def time_left(rows: Sequence[NodeRow]) -> str:
+    """Return the time remaining of the running node that will finish last, or an empty string if none knows."""
+    running = [row.status for row in rows if row.status and row.state in ("training", "waiting", "merging")]
+    last = max(running, key=lambda status: status.remaining_s or 0.0, default=None)
+    return "" if last is None else remaining_text(last)
 
 
 def names_by_peer(rows: Sequence[NodeRow]) -> dict[str, str]:

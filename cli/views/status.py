@@ -22,6 +22,7 @@ from gossamer.node.status import (
     WeightsDownload,
     phase_text,
     pluralize,
+    remaining_text,
     steps_text,
 )
 from gossamer.node.status import duration as duration
@@ -95,7 +96,8 @@ def progress_text(status: NodeStatus) -> str:
         f"step {min(status.step, status.steps_total)}/{status.steps_total}  loss {loss(status.loss)}"
         f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {pluralize(connected_count(status), 'peer')}"
         f"  up {format_bytes(status.bytes_sent)}  down {format_bytes(status.bytes_received)}"
-    )
+        f"  {remaining_text(status)}"
+    ).rstrip()
 
 
 def peers_table(
@@ -254,7 +256,10 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
     size = parameters_text(status.parameters, status.parameters_trained)
     stored = format_bytes(status.disk_bytes)
     return [
-        ("run", f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]"),
+        (
+            "run",
+            f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]  {remaining_text(status)}".rstrip(),
+        ),
         *_waiting_lines(status),
         ("train", f"loss {loss(status.loss)}  {speed}  {status.device}  {size}"),
         *([("data", escape(one_line(status.data)))] if status.data else []),

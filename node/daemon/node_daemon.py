@@ -220,6 +220,8 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
         if node.loss is not None:
             facts |= {"loss": round(node.loss, 4), "tokens_per_s": round(node.tokens_per_s)}
         status = commands.snapshot()
+        if status.remaining_s:
+            facts["remaining_s"] = round(status.remaining_s)
         counters = {"mixes": status.mixes, "records": status.records.applied if status.records else 0}
         facts |= {name: count for name, count in counters.items() if count}
         log.info("training", **facts, peers=len(node.contact.members.alive(trio.current_time())))

@@ -35,6 +35,7 @@ from gossamer.node.status import (
     PeerStatus,
     ProbeStatus,
 )
+from gossamer.node.time_remaining import until_all_reach
 from gossamer.p2p.transport import PeerId
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeLearner
 from gossamer.training.spec.sections import OneByteSpec
@@ -152,9 +153,19 @@ class OneByteMode:
         vector = self.logs.digest()
         return replace(
             common,
+            remaining_s=self._remaining_s(),
             records=self._probe_status(vector) if self.is_loaded else None,
             peers=list(map(partial(self._peer_status, vector), members, common.peers)),
         )
+
+    def _remaining_s(self) -> float | None:
+        """Return the estimated seconds until every live member has taken its steps."""
+        if self._finished():
+            return 0.0
+        members = self._node.forecasts()
+        if not members or self._capacity_problem():
+            return None
+        return until_all_reach(members, self._node.spec.train.steps) or None
 
     def _probe_status(self, vector: bytes) -> ProbeStatus:
         heads, state = self.logs.heads(), self.keeper.state_hash

@@ -59,6 +59,7 @@ from gossamer.node.weights.schedule import (
 )
 from gossamer.node.weights.snapshots import SnapshotPuller, SnapshotServer
 from gossamer.node.weights.swarm_progress import SwarmProgress
+from gossamer.node.weights.time_remaining import remaining_s
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.learner import Learner
@@ -274,6 +275,9 @@ class WeightsMode:
             common,
             measuring=self._node.phase == "merging" and has_final_weights,
             mixing=Schedule.of(self._node.spec).exchanges,
+            remaining_s=remaining_s(
+                self._node, self.schedule, common.held_out_bytes, merges, is_final=is_final
+            ),
             mixes=exchanger.mixes,
             mixes_failed=exchanger.mixes_failed,
             mixes_one_sided=exchanger.one_sided,

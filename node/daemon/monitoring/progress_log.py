@@ -8,7 +8,7 @@ from collections.abc import Callable
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
-from gossamer.node.status import NodeStatus, phase_text, pluralize, steps_text
+from gossamer.node.status import NodeStatus, phase_text, pluralize, remaining_text, steps_text
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -28,7 +28,7 @@ def progress_text(status: NodeStatus) -> str:
         case "starting":
             return "starting: loading the checkpoint, or measuring the held-out loss"
         case "training" if status.loss is not None:
-            return f"training, {steps}, loss {status.loss:.4f}"
+            return f"training, {steps}, loss {status.loss:.4f}, {remaining_text(status)}".removesuffix(", ")
         case "merging" if status.measuring:
             return phase_text(status)
         case "merging":
