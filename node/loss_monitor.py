@@ -9,7 +9,9 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
 
 SMOOTHING_STEPS = 20
-"""The reported loss and speed are exponential moving averages over about this many steps."""
+"""The reported loss and speed are exponential moving averages over at most about this many steps."""
+SMOOTHING_SHARE = 0.1
+"""Early in a run the loss falls quickly, so it is averaged over only this fraction of the steps so far."""
 WORSE_BY = 0.5
 """A loss this many nats above uniform guessing is too high. Freshly initialized weights stay below that."""
 WORSE_STEPS = 50
@@ -34,6 +36,8 @@ class LossMonitor:
     def __init__(self, spec: RunSpec) -> None:
         self.loss: float | None = None
         """Smoothed; None before the first step."""
+        self._weight = 0.0
+        """The total weight of the losses in the average. Dividing by it removes the bias toward the first one."""
         self._guessing = loss_of_guessing(spec)
         self._spec = spec
         self._worse_steps_max = min(WORSE_STEPS, spec.train.steps // 2)
@@ -48,8 +52,9 @@ class LossMonitor:
             self._non_finite_steps += steps
             return
         self._non_finite_steps = 0
-        keep = math.exp(-steps / SMOOTHING_STEPS)
-        self.loss = loss if self.loss is None else keep * self.loss + (1 - keep) * loss
+        keep = math.exp(-steps / min(SMOOTHING_STEPS, SMOOTHING_SHARE * max(1, step)))
+        self._weight = keep * self._weight + (1 - keep)
+        self.loss = loss if self.loss is None else self.loss + (1 - keep) / self._weight * (loss - self.loss)
         if step <= SMOOTHING_STEPS:
             self._initial_loss_sum += steps * loss
             self._initial_steps += steps

@@ -7,7 +7,7 @@ A mode decides how members share what they learn: ``node.weights.mode`` merges w
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from typing import Literal, Protocol
 
 import trio
@@ -15,11 +15,12 @@ from torch import Tensor
 
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.node.curve.history import Curve
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.p2p.transport import PeerId
 
-WeightsKind = Literal["live", "anchor"]
-"""The live weights, or the global weights of the last merge."""
+WeightsKind = Literal["live", "anchor", "best"]
+"""The live weights, or the global weights of the last merge or of the merge with the lowest held-out loss."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -39,6 +40,7 @@ class Provenance:
     merge: MergeReport | None = None
     behind: dict[str, int] | None = None
     """Set if the weights lack much of this node's training (``node.model.unmerged``)."""
+    curve: Curve = field(default_factory=Curve)
 
 
 class Mode(Protocol):
@@ -80,7 +82,7 @@ class Mode(Protocol):
         """Return the held-out loss of the run's initial weights, measuring it if necessary and still possible."""
 
     async def record_loss(self, weights: Weights, loss: float) -> None:
-        """Remember the loss of the global ``weights`` on all held-out data, if the status reports it."""
+        """Remember the loss of the global ``weights`` on all held-out data, if the status or an export reports it."""
 
     def provenance(self, which: WeightsKind) -> Provenance: ...
 

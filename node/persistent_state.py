@@ -7,7 +7,7 @@ registers of a restarted node always supersede its earlier ones.
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, TypeVar
 
 import msgspec
 import structlog
@@ -17,6 +17,8 @@ from msgspec.structs import replace
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.node.status import MergeReport
+
+T = TypeVar("T")
 
 PATH = "node.json"
 
@@ -52,7 +54,7 @@ class NodeStateStore:
 async def read_state(disk: Disk) -> NodeState:
     """Return the stored state, or the defaults if it is missing or damaged."""
     try:
-        return _decode_state(await disk.read(PATH))
+        return decode_with_hash(await disk.read(PATH), NodeState)
     except (OSError, ValueError):
         return NodeState()
 
@@ -63,7 +65,7 @@ async def begin_incarnation(disk: Disk, *, wall_time_s: float) -> NodeState:
     The incarnation must never decrease, so the wall clock replaces the counter if the file is missing or damaged.
     """
     try:
-        state = _decode_state(await disk.read(PATH))
+        state = decode_with_hash(await disk.read(PATH), NodeState)
     except FileNotFoundError:
         state = NodeState(incarnation=int(wall_time_s))
     except (OSError, ValueError) as error:
@@ -75,25 +77,27 @@ async def begin_incarnation(disk: Disk, *, wall_time_s: float) -> NodeState:
 
 
 async def save_state(disk: Disk, state: NodeState) -> None:
-    data = msgspec.json.encode(state)
-    await disk.write_atomic(
-        PATH, msgspec.json.encode(_Stored(hash=blake3(data).hexdigest(), state=msgspec.Raw(data)))
-    )
+    await disk.write_atomic(PATH, encode_with_hash(state))
 
 
 class _Stored(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
-    """The file format: ``state`` is a NodeState as JSON, and ``hash`` is the BLAKE3 of those bytes in hex."""
+    """The file format: ``state`` is JSON, and ``hash`` is the BLAKE3 of those bytes in hex."""
 
     hash: str
     state: msgspec.Raw
 
 
-def _decode_state(data: bytes) -> NodeState:
-    """Decode the file's contents. Raises ValueError if they are corrupted."""
+def encode_with_hash(state: msgspec.Struct) -> bytes:
+    data = msgspec.json.encode(state)
+    return msgspec.json.encode(_Stored(hash=blake3(data).hexdigest(), state=msgspec.Raw(data)))
+
+
+def decode_with_hash(data: bytes, kind: type[T]) -> T:
+    """Decode a file's contents. Raises ValueError if they are corrupted."""
     try:
         stored = msgspec.json.decode(data, type=_Stored)
         if blake3(bytes(stored.state)).hexdigest() != stored.hash:
             raise ValueError("its bytes do not match their hash")
-        return msgspec.json.decode(stored.state, type=NodeState)
+        return msgspec.json.decode(stored.state, type=kind)
     except msgspec.MsgspecError as error:
         raise ValueError(str(error)) from error

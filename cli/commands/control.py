@@ -31,16 +31,18 @@ HAND_OVER_WAIT_S = 120.0
 EXIT_S_MAX = 30.0
 """A stopping node needs up to eight seconds to finish a merge and notify its peers, then writes a checkpoint."""
 POLL_S = 0.1
+WEIGHTS_NAMES = {"anchor": "merged weights", "best": "best merge", "live": "live weights"}
 
 merge_app = typer.Typer(
     help="Start or preview a merge, which averages the progress of all members.", no_args_is_help=True
 )
 
 Which = Annotated[
-    Literal["anchor", "live"],
+    Literal["anchor", "live", "best"],
     typer.Option(
         "--which",
-        help="Weights to use: 'anchor' for the result of the last merge, 'live' for this node's current weights.",
+        help="Weights to use: 'anchor' for the result of the last merge, 'best' for the merge with the lowest"
+        " held-out loss, 'live' for this node's current weights.",
     ),
 ]
 
@@ -205,7 +207,19 @@ def export(
             fix=shlex.join(["gossamer", "export", *flags, "--out", str(visible_path)]),
         )
     text = f"wrote    {escape(answer['path'])}  ({format_bytes(answer['bytes'])})\nweights  {answer['weights_hash']}"
+    if which == "best":
+        text += (
+            f"\nmerge    number {answer['merge']}, which has the lowest held-out loss that this node measured"
+        )
     common.print(answer, text)
+    if better := answer.get("better"):
+        best, latest = better["best"], better["latest"]
+        export_best = shlex.join(["gossamer", "export", "--which", "best", *format_flags, "--out", str(out)])
+        common.warn(
+            f"warning  an earlier merge is better: the held-out loss was {best['loss']:.4f} at step {best['step']:,},"
+            f" and has risen to {latest['loss']:.4f} at step {latest['step']:,}\n"
+            f"best     export that merge instead: {export_best}"
+        )
     if behind := answer.get("behind"):
         live = shlex.join(["gossamer", "export", "--which", "live", *format_flags, "--out", str(out)])
         merge = "gossamer merge now" if is_running else "gossamer run    then: gossamer merge now"
@@ -264,7 +278,7 @@ def evaluate(
     with common.activity("measuring the held-out loss"):
         answer: dict[str, Any] = common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
     text = (
-        f"loss  {answer['loss']:.4f} per {answer['unit']}, {'merged' if which == 'anchor' else 'live'} weights,"
+        f"loss  {answer['loss']:.4f} per {answer['unit']}, {WEIGHTS_NAMES[which]},"
         f" {answer['held_out_bytes']:,} held-out bytes"
     )
     common.print(answer, text)

@@ -10,6 +10,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.cli.views.curve import curve_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import (
@@ -261,7 +262,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
             f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]  {remaining_text(status)}".rstrip(),
         ),
         *_waiting_lines(status),
-        ("train", f"loss {loss(status.loss)}  {speed}  {status.device}  {size}"),
+        ("train", f"loss {loss(status.loss)} on training data  {speed}  {status.device}  {size}"),
         *([("data", escape(one_line(status.data)))] if status.data else []),
         *_exchange_lines(status),
         *_network_lines(status),
@@ -310,6 +311,7 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             *([("mix", mix)] if status.mixing else []),
             ("merge", _merge_text(status)),
             *_held_out_lines(status),
+            *([("curve", curve_text(status.curve, status.unit))] if status.curve is not None else []),
             *([("fetch", arrival_text(status.arrival))] if status.arrival is not None else []),
         ]
     backlog = {"unsent": probes.unsent, "waiting": probes.waiting}

@@ -32,7 +32,7 @@ from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.messages import Count, GossipMessage, Hash
-from gossamer.training.inner.learner import SliceReport, Snapshot
+from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import Kind, ParameterLayout, TensorSpan
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
@@ -179,6 +179,9 @@ class Quadratic:
         """Return ``LOSS_MIN`` plus the excess of the mean f_i over its minimum, at ``values`` or the live weights."""
         distance = (self._live if values is None else values.numpy()) - self._optimum
         return LOSS_MIN + float(np.dot(self._half_curvature * distance, distance))
+
+    def held_out_sample(self) -> HeldOutSample:
+        return HeldOutSample(self._run, 1, [lambda values: torch.tensor([self.evaluate(values)])])
 
     def snapshot(self) -> Snapshot:
         return [self.save()]

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
-from collections.abc import AsyncIterator, Callable, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
 from dataclasses import dataclass, field
 from typing import Any, Protocol, cast
 
@@ -20,6 +20,7 @@ from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, addr
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
+from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, begin_incarnation
@@ -139,6 +140,8 @@ class World:
         """The machines that must converge during the liveness phase."""
         self.fault_free_since_s: float | None = 0.0
         """When the last fault ended, or None while a fault is active."""
+        self.measures: Collection[MeasuredLoss] = ("own", "merged")
+        """The ``measure`` setting of nodes that start from now on. The held-out curve is off by default."""
         self._nursery = nursery
         self._learners = learners
         self._signer = signer
@@ -293,6 +296,7 @@ class World:
                 limits=self.network.limits,
                 allowed=frozenset(self.network.allowed.get(machine.peer, ())),
                 swarm_key=self.network.swarm_keys.get(machine.peer),
+                measures=self.measures,
             )
             machine.node = self._build(machine, runtime, options, state)
             if machine.corrupt is not None:

@@ -94,7 +94,7 @@ class NodeHandlers(ContactHandlers):
     async def export(self, request: Export) -> dict[str, Any]:
         weights = await self._mode.weights(request.which)
         provenance = self._mode.provenance(request.which)
-        written = await trio.to_thread.run_sync(
+        return await trio.to_thread.run_sync(
             partial(
                 write_result,
                 request,
@@ -102,19 +102,16 @@ class NodeHandlers(ContactHandlers):
                 self._task,
                 weights,
                 data=self._task.summary,
-                tokens=provenance.tokens,
-                loss_at_start=provenance.loss_at_start,
-                merge=provenance.merge,
+                provenance=provenance,
             )
         )
-        return written | {"behind": provenance.behind}
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
         weights = await self._mode.weights(request.which)
         loss = await self._on_training_worker(
             lambda: held_out_loss(self._task, self._on_device(weights), request.bytes_max)
         )
-        if request.which == "anchor" and request.bytes_max is None:
+        if request.which != "live" and request.bytes_max is None:
             await self._mode.record_loss(weights, loss)
         held_out_bytes = self._task.held_out_bytes
         return {

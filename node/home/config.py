@@ -32,7 +32,7 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
 
 UPLINK_SHARE = 0.5
 
-MeasuredLoss = Literal["start", "own", "merged"]
+MeasuredLoss = Literal["start", "own", "merged", "curve"]
 
 
 class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -259,11 +259,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     measure: Annotated[
         tuple[MeasuredLoss, ...],
         _about(
-            "Held-out losses to measure: start (the model before the run), own (this node's weights at the end)"
-            " and merged (the final merged model). Remove entries to save time with large models.",
-            max_length=3,
+            "Held-out losses to measure: start (the model before the run), own (this node's weights at the end),"
+            " merged (the final merged model) and curve (merges during the run, on a sample, for at most 3% of"
+            " training time; this also keeps the best merge on disk). Remove entries to save time with large"
+            " models.",
+            max_length=4,
         ),
-    ] = ("start", "own", "merged")
+    ] = ("start", "own", "merged", "curve")
     part: Annotated[
         tuple[int, int] | None,
         _about(

@@ -17,6 +17,6 @@ class Export(Params, frozen=True, omit_defaults=True):
     path: str
     dtype: Literal["fp32", "bf16"] | None = None
     """None means fp32 for a file, and the base model's dtype for a directory."""
-    which: Literal["anchor", "live"] = "anchor"
+    which: Literal["anchor", "live", "best"] = "anchor"
     merged: bool = False
     """If True, merge the adapters into the base model and write the full model."""

@@ -11,6 +11,7 @@ from dataclasses import dataclass, replace
 from typing import Any, TypeVar
 
 import torch
+import trio
 from msgspec import UNSET
 from torch import Tensor
 
@@ -23,9 +24,10 @@ from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.curve.storage import best_of, read_best, read_curve
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import Weights
+from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.base import build_builtin_model, files_ref
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
@@ -82,12 +84,19 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
     """Export the model of a node that is not running. Raises GossamerError."""
     live, progress = await last_checkpoint(home, run)
     model, layout = await _load_model(home, run)
-    state = await read_state(LocalDisk(home.run_folder(run.id)))
-    values, behind = live, None
-    if request.which == "anchor":
-        chain = MergeChain(LocalDisk(home.run_folder(run.id)), run=run.id, limits=Limits())
+    disk = LocalDisk(home.run_folder(run.id))
+    state, curve = await read_state(disk), await read_curve(disk)
+    values, provenance = live, Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
+    if request.which == "best":
+        best = best_of(curve)
+        values = await read_best(disk, best, trio.to_thread.run_sync)
+        provenance = replace(provenance, tokens=best.tokens, merge=best.report)
+    elif request.which == "anchor":
+        chain = MergeChain(disk, run=run.id, limits=Limits())
         await chain.load()
         values = await _global_weights(home, run, chain, live, layout, state)
+        if state.last_merge is not None and state.last_merge.weights_hash == weights_hash(values).hex():
+            provenance = replace(provenance, merge=state.last_merge)
         if values is not live and chain.head_record is not None:
             behind = far_behind(
                 run.spec,
@@ -96,17 +105,15 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
                 tokens_merged=state.tokens_at_last_merge,
                 point=chain.head_record.record.point,
             )
-    written = write_result(
+            provenance = replace(provenance, behind=behind)
+    return write_result(
         request,
         run.spec,
         model,
         Weights(layout.views(values), weights_hash(values)),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
-        tokens=state.tokens_merged,
-        loss_at_start=state.loss_at_start,
-        merge=state.last_merge if request.which == "anchor" else None,
+        provenance=provenance,
     )
-    return written | {"behind": behind}
 
 
 async def _global_weights(

@@ -8,13 +8,12 @@ from pathlib import Path
 from typing import Any
 
 import torch
-from msgspec import UNSET
+from msgspec import UNSET, to_builtins
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.mode import Weights
+from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
-from gossamer.node.status import MergeReport
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
@@ -40,24 +39,21 @@ def write_result(
     weights: Weights,
     *,
     data: str,
-    tokens: int,
-    loss_at_start: float | None,
-    merge: MergeReport | None,
+    provenance: Provenance,
 ) -> dict[str, Any]:
     """Write the export and return a summary of it. Raises GossamerError.
 
-    ``model`` is None unless it is a Hugging Face model. ``data`` and ``tokens`` describe the training data,
-    and ``merge`` is the merge that produced the weights, if any.
+    ``model`` is None unless it is a Hugging Face model. ``data`` describes the training data.
     """
-    out, run = Path(request.path), run_id(spec).hex()
+    out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     try:
         if isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
             card = ModelCard(
                 run=spec.name,
                 run_id=run,
                 data=data,
-                tokens=tokens,
-                loss_before=loss_at_start,
+                tokens=provenance.tokens,
+                loss_before=provenance.loss_at_start,
                 loss_after=None if merge is None else merge.loss_merged,
             )
             written = write_model(
@@ -74,7 +70,15 @@ def write_result(
             why="the node process writes the export, with the permissions of its own user",
             fix="choose another path: gossamer export --out PATH",
         ) from error
-    return {"path": str(out), "bytes": size, "weights_hash": weights.hash.hex(), "kind": kind}
+    return {
+        "path": str(out),
+        "bytes": size,
+        "weights_hash": weights.hash.hex(),
+        "kind": kind,
+        "merge": None if merge is None else merge.height,
+        "behind": provenance.behind,
+        "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
+    }
 
 
 def _write_file(

@@ -206,7 +206,13 @@ class OneByteMode:
         pass
 
     async def weights(self, which: WeightsKind) -> Weights:
-        """Return the weights with all counted probes applied, and their state hash. ``which`` is ignored."""
+        """Return the weights with all counted probes applied, and their state hash. They are both live and anchor."""
+        if which == "best":
+            raise GossamerError(
+                "this run has no best merge",
+                why="one-byte mode has no merges",
+                fix="use the current weights: --which live",
+            )
         while True:
             weights = await self.keeper.on_training_worker(self.keeper.weights)
             if weights is not None:

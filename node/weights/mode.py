@@ -23,6 +23,7 @@ from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.gossip.merge.record import capped_weights
+from gossamer.node.curve.storage import best_of
 from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
@@ -39,6 +40,7 @@ from gossamer.node.status import (
 )
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.exchange import Exchanger
+from gossamer.node.weights.held_out_curve import AdoptedMerge, CurveRecorder
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
@@ -100,6 +102,7 @@ class WeightsMode:
         self.trainer = trainer
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
         self.live = LiveWeights(trainer, runtime.compute, runtime.costs, node.options.measures)
+        self.recorder = CurveRecorder(self.live, runtime)
         self._download_limiter = rate_limiter_for(node.options.download_bytes_per_s_max)
         self._exchanges_in, self._exchanges_out = trio.open_memory_channel[Exchange](1)
         schedule = Schedule.of(spec)
@@ -226,6 +229,8 @@ class WeightsMode:
     async def weights(self, which: WeightsKind) -> Weights:
         if which == "live":
             values = await self.live.between_steps(self.trainer.read)
+        elif which == "best":
+            _, values = await self.recorder.best_weights()
         elif (
             global_weights := await self.live.in_background(lambda: self.merge_host.global_weights)
         ) is None:
@@ -241,9 +246,12 @@ class WeightsMode:
         )
 
     def provenance(self, which: WeightsKind) -> Provenance:
-        merges = self.merges
+        merges, curve = self.merges, self.recorder.curve
         if which == "live":
-            return Provenance(merges.tokens, merges.loss_at_start)
+            return Provenance(merges.tokens, merges.loss_at_start, curve=curve)
+        if which == "best":
+            best = best_of(curve)
+            return Provenance(best.tokens, merges.loss_at_start, best.report, curve=curve)
         behind = far_behind(
             self._node.spec,
             step=self.trainer.step,
@@ -251,7 +259,7 @@ class WeightsMode:
             tokens_merged=self.merge_host.tokens_at_last_merge,
             point=self.schedule.points_passed,
         )
-        return Provenance(merges.tokens, merges.loss_at_start, merges.last, behind)
+        return Provenance(merges.tokens, merges.loss_at_start, merges.last, behind, curve)
 
     async def initial_loss(self) -> float | None:
         loss = self.merges.loss_at_start
@@ -266,6 +274,7 @@ class WeightsMode:
 
     async def record_loss(self, weights: Weights, loss: float) -> None:
         await self.merges.measured(weights.hash.hex(), loss)
+        await self.recorder.record_loss(weights.hash.hex(), loss)
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
         exchanger, merges, head = self.exchanger, self.merges, self.merger.head_record
@@ -283,6 +292,7 @@ class WeightsMode:
             mixes_one_sided=exchanger.one_sided,
             last_mix=exchanger.last_mix,
             loss_at_start=merges.loss_at_start,
+            curve=self.recorder.curve.summary(),
             last_merge=merges.last,
             last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
             merges=merges.count,
@@ -311,6 +321,8 @@ class WeightsMode:
             self.merger.member.problem or self.merges.waiting or self.merger.problem,
             self.merges.problem,
             self.checkpointer.problem,
+            self.recorder.curve.problem(),
+            self.recorder.problem,
             self._problem,
         ]
 
@@ -340,6 +352,7 @@ class WeightsMode:
             if ref is not None:
                 self._node.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
+        await self.recorder.restore()
         if await self.checkpointer.resume():
             self.schedule.resume(self.trainer.step)
             log.info("resumed", step=self.trainer.step)
@@ -357,6 +370,7 @@ class WeightsMode:
         nursery.start_soon(self._exchange)
         nursery.start_soon(self.merges.run)
         nursery.start_soon(self.checkpointer.run)
+        nursery.start_soon(self.recorder.run)
 
     async def wait_settled(self) -> None:
         """Wait until no merge is in progress.
@@ -390,16 +404,35 @@ class WeightsMode:
             self._rate_scaling.merged(weights, self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
+        await self._add_to_curve()
         if isinstance(self.schedule.plan(), Train):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
+
+    async def _add_to_curve(self) -> None:
+        """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
+        report, host = self.merges.last, self.merge_host
+        if report is None or host.state is None or host.head.hex() != report.record:
+            return  # A later merge has already replaced its weights.
+        step = min(self.trainer.step, self._node.spec.train.steps)
+        merge = AdoptedMerge(report, host.state, step, self.merges.tokens)
+        committed = self.merger.chain.get(host.head)
+        if committed is not None and self._is_final(committed.record.point):
+            await self.recorder.finish(merge)
+        else:
+            self.recorder.offer(merge)
+
+    def _is_final(self, point: int) -> bool:
+        points = self.schedule.merge_points
+        return point >= len(points) and points[-1:] == (1.0,)
 
     # --- training and exchanging ------------------------------------------------------------------------------
 
     async def _train(self) -> None:
         if self._is_pretrained():
             await self.merges.measure_start()
+        await self.recorder.begin(lambda: self.trainer.step == 0 and self.merger.head_record is None)
         await self._node.wait_for_release()
         slice_steps = 1
         # No step may follow the last checkpoint.
@@ -429,6 +462,7 @@ class WeightsMode:
         report = await self.live.train(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
         self._node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+        self.recorder.trained(elapsed_s)
         due = self.schedule.trained(self.trainer.step)
         if due is not None:
             self._exchanges_in.send_nowait(due)

@@ -93,3 +93,17 @@ def test_merged_model_is_judged_by_held_out_loss(
     problem = merged_problem(spec, merged, at_start)
     assert expected in problem
     assert bool(problem) == bool(expected)
+
+
+def test_displayed_loss_keeps_up_in_a_short_run() -> None:
+    losses = [0.02 + 3.5 * math.exp(-step / 2.5) for step in range(20)]
+    assert monitored(TUNED, losses).loss == pytest.approx(0.02, abs=0.02)
+
+
+def test_first_loss_after_a_restart_weighs_no_more_than_the_next() -> None:
+    assert monitored(SPEC, [3.0], before=500).loss == 3.0
+    assert monitored(SPEC, [3.0, 1.0], before=500).loss == pytest.approx(2.0, abs=0.03)
+
+
+def test_displayed_loss_is_smooth_late_in_a_run() -> None:
+    assert monitored(SPEC, [1.0, 3.0] * 200).loss == pytest.approx(2.0, abs=0.05)

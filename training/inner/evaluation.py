@@ -2,13 +2,31 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Iterator
+from functools import partial
+
 import torch
+from blake3 import blake3
+from msgspec import UNSET
 from torch import Tensor
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.execution import micro_batches
+from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.tasks import Task
+from gossamer.training.spec.sections import TrainSpec
+
+SAMPLE_SHARE = 1 / 160
+"""The size of the held-out sample relative to what a member trains on. A forward pass costs about 40% of a training
+step, so evaluating the sample ten times takes 2.5% of the run.
+"""
+SAMPLE_TARGETS_MAX = 1 << 15
+SAMPLE_SOURCE_BYTES = 4 << 20
+"""The sample is drawn from at most this much of the held-out data."""
+SAMPLE_PIECES_MIN = 8
+"""If the sample has enough rows, they come from at least this many places in the held-out data."""
 
 
 @torch.inference_mode()
@@ -32,3 +50,42 @@ def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
         correct += int((logits.argmax(-1) == targets).sum())
         count += int((targets != IGNORE_INDEX).sum())
     return correct / count
+
+
+def held_out_sample(
+    task: Task, train: TrainSpec, named: Callable[[Tensor | None], dict[str, Tensor]]
+) -> HeldOutSample:
+    """Choose evenly spaced rows of the held-out data. The choice depends only on that data and on ``train``.
+
+    ``named`` turns flat weights, or None for the live weights, into the model's tensors.
+    """
+    trained_rows = train.steps * train.batch * (1 if train.accumulate is UNSET else train.accumulate)
+    rows_max = SAMPLE_TARGETS_MAX * train.batch // task.batch_tokens
+    rows = max(1, min(round(SAMPLE_SHARE * trained_rows), rows_max))
+    piece_rows = max(1, min(train.batch, rows // SAMPLE_PIECES_MIN))
+    candidates = list(_pieces(task, piece_rows))
+    count = min(len(candidates), rows // piece_rows)
+    chosen = [candidates[(2 * index + 1) * len(candidates) // (2 * count)] for index in range(count)]
+    targets = torch.cat([targets[targets != IGNORE_INDEX] for _, targets in chosen]).cpu()
+
+    def evaluate(batch: Batch, values: Tensor | None) -> Tensor:
+        return _target_losses(task, named(values), batch)
+
+    return HeldOutSample(
+        digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
+        size=len(targets),
+        pieces=[partial(evaluate, batch) for batch in chosen],
+    )
+
+
+def _pieces(task: Task, rows: int) -> Iterator[Batch]:
+    for batch in task.held_out(SAMPLE_SOURCE_BYTES):
+        yield from (piece for piece in micro_batches(batch, rows) if (piece[1] != IGNORE_INDEX).any())
+
+
+@torch.inference_mode()
+def _target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+    inputs, targets = batch[0], batch[1].flatten()
+    logits = functional_call(task.model, weights, (inputs,)).flatten(0, -2).float()
+    losses = F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
+    return losses[targets != IGNORE_INDEX].cpu()

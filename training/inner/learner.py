@@ -8,7 +8,7 @@ thread-safe: the node calls one method at a time. The exceptions are ``read`` an
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
 from typing import Protocol
 
@@ -30,6 +30,18 @@ class SliceReport:
     steps: int
     tokens: int
     loss: float
+
+
+@dataclass(frozen=True, slots=True)
+class HeldOutSample:
+    """A fixed part of the held-out data, in pieces that each cost less than an inner step."""
+
+    digest: bytes
+    """Losses on samples with the same digest are comparable."""
+    size: int
+    """The number of targets."""
+    pieces: Sequence[Callable[[Tensor | None], Tensor]]
+    """Each takes flat weights, or None for the live weights, and returns the loss of each of its targets."""
 
 
 class Learner(Protocol):
@@ -87,6 +99,9 @@ class Learner(Protocol):
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of the live weights, or of ``values``, on at most about ``bytes_max`` of data."""
+
+    def held_out_sample(self) -> HeldOutSample:
+        """Return the sample for the held-out curve. It is the same on every call and after a restart."""
 
     def save(self) -> bytes:
         """Return a checkpoint with everything needed to resume."""

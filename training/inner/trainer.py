@@ -30,10 +30,10 @@ from torch.nn import functional as F
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
-from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
+from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
 from gossamer.training.inner.lazy_copy import PendingCopies
-from gossamer.training.inner.learner import SliceReport, Snapshot, check_values
+from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.optimizers import build_optimizer, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
@@ -253,6 +253,9 @@ class Trainer:
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
         return held_out_loss(self.task, self._weights(values), bytes_max)
+
+    def held_out_sample(self) -> HeldOutSample:
+        return held_out_sample(self.task, self.spec.train, self._weights)
 
     def accuracy(self, values: Tensor | None = None) -> float:
         return held_out_accuracy(self.task, self._weights(values))

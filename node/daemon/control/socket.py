@@ -84,7 +84,7 @@ class PreviewMerge(Params, frozen=True):
 class Evaluate(Params, frozen=True):
     """``evaluate`` -> {loss, unit, held_out_bytes, held_out_digest}: held-out loss in nats per unit."""
 
-    which: Literal["anchor", "live"] = "live"
+    which: Literal["anchor", "live", "best"] = "live"
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
 
 
@@ -94,7 +94,7 @@ class Sample(Params, frozen=True):
     prompt: str = ""
     count: Annotated[int, Meta(ge=1, le=65536)] = 400
     temperature: Annotated[float, Meta(ge=0, le=10)] = 0.8
-    which: Literal["anchor", "live"] = "live"
+    which: Literal["anchor", "live", "best"] = "live"
 
 
 EXPIRES_S_MAX = 100 * 365 * 86400

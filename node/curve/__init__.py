@@ -1,0 +1,1 @@
+"""The held-out curve of a run and its best merge: what they consist of, and how they are stored."""

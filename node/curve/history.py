@@ -1,0 +1,124 @@
+"""The held-out curve of a run, and the test of whether its loss is rising. No I/O.
+
+Every point is measured on the same sample, so two points are compared block by block (a paired t-test). A rise
+that comes from a few tokens, or that is small or brief, is treated as noise.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+
+import msgspec
+from msgspec.structs import replace
+
+from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
+
+POINTS_MAX = 200
+RISE_MIN, RISE_SHARE_MIN = 0.02, 0.01
+"""A loss counts as higher only if the difference exceeds both this many nats and this fraction of the minimum."""
+STANDARD_ERRORS = 2.0
+RISING_POINTS, RISING_STEPS_SHARE = 3, 0.25
+"""During a run, a rise must last for this many points, and for this fraction of the steps before the minimum."""
+
+
+class Measurement(msgspec.Struct, frozen=True):
+    point: CurvePoint
+    blocks: list[float]
+    """The mean loss of each of a few equal parts of the sample."""
+
+    def is_worse_than(self, other: Measurement) -> bool:
+        """Return whether this loss is higher than that of ``other`` by more than noise explains."""
+        differences = [own - theirs for own, theirs in zip(self.blocks, other.blocks, strict=True)]
+        error = statistics.stdev(differences) / math.sqrt(len(differences)) if len(differences) > 1 else 0.0
+        margin = max(RISE_MIN, RISE_SHARE_MIN * other.point.loss, STANDARD_ERRORS * error)
+        return self.point.loss - other.point.loss > margin
+
+
+class BestMerge(msgspec.Struct, frozen=True):
+    """The merge whose weights are kept on disk."""
+
+    point: CurvePoint
+    report: MergeReport
+    tokens: int
+    """Tokens of all members in this merge and those before it."""
+
+
+class Curve(msgspec.Struct, frozen=True, kw_only=True):
+    sample: str = ""
+    """The digest of the sample, hex."""
+    sample_size: int = 0
+    points: list[CurvePoint] = []
+    lowest: Measurement | None = None
+    """The merge with the lowest loss. It differs from ``best`` only if its weights could not be written."""
+    best: BestMerge | None = None
+    worse_points: int = 0
+    """How many of the latest points in a row are clearly worse than ``lowest``."""
+    is_complete: bool = False
+    """True if the last point is the run's final merge."""
+
+    def with_point(self, measurement: Measurement, *, is_final: bool = False) -> Curve:
+        """Return the curve with a new last point. It replaces points of an abandoned branch of the merge chain."""
+        point, lowest = measurement.point, self.lowest
+        earlier = [other for other in self.points if other.height < point.height]
+        if point.height and (lowest is None or point.loss < lowest.point.loss):
+            lowest = measurement
+        is_worse = lowest is not None and measurement.is_worse_than(lowest)
+        return replace(
+            self,
+            points=_thinned([*earlier, point], keep=None if lowest is None else lowest.point),
+            lowest=lowest,
+            worse_points=self.worse_points + 1 if is_worse else 0,
+            is_complete=is_final,
+        )
+
+    @property
+    def last_step(self) -> int:
+        return self.points[-1].step if self.points else 0
+
+    @property
+    def steps_since_lowest(self) -> int:
+        return 0 if self.lowest is None else self.last_step - self.lowest.point.step
+
+    @property
+    def is_rising(self) -> bool:
+        if self.lowest is None or not self.worse_points:
+            return False
+        has_lasted = self.steps_since_lowest >= RISING_STEPS_SHARE * self.lowest.point.step
+        return self.is_complete or (self.worse_points >= RISING_POINTS and has_lasted)
+
+    def better_merge(self) -> dict[str, CurvePoint] | None:
+        """Return ``{best, latest}`` if the merge on disk is clearly better than the latest measured one."""
+        if self.best is None or not self.worse_points or self.best.point.loss >= self.points[-1].loss:
+            return None
+        return {"best": self.best.point, "latest": self.points[-1]}
+
+    def problem(self) -> str:
+        if self.lowest is None or not self.is_rising:
+            return ""
+        lowest, last = self.lowest.point, self.points[-1]
+        export = "export the best merge: gossamer export --which best --out best    " if self.best else ""
+        return (
+            f"the held-out loss has risen from {lowest.loss:.4f} at step {lowest.step:,} to {last.loss:.4f} at step"
+            f" {last.step:,}: the model is overfitting, or the learning rate is too high; {export}"
+            "in the next run, use more data or fewer steps"
+        )
+
+    def summary(self) -> HeldOutCurve | None:
+        if not self.points:
+            return None
+        return HeldOutCurve(
+            points=self.points,
+            best=None if self.best is None else self.best.point,
+            sample_size=self.sample_size,
+            rising=self.is_rising,
+        )
+
+
+def _thinned(points: list[CurvePoint], *, keep: CurvePoint | None) -> list[CurvePoint]:
+    """If there are too many points, drop the one whose neighbours are closest, but never the ends or ``keep``."""
+    if len(points) <= POINTS_MAX:
+        return points
+    inner = (index for index in range(1, len(points) - 1) if points[index] != keep)
+    dropped = min(inner, key=lambda index: points[index + 1].step - points[index - 1].step)
+    return points[:dropped] + points[dropped + 1 :]

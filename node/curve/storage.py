@@ -1,0 +1,93 @@
+"""Stores the held-out curve and the weights of the best merge in the run's folder.
+
+``curve.json`` names the best merge by the hash of its weights, which are in ``best/<hash>.safetensors``. New weights
+are durable before ``curve.json`` refers to them, and the old ones are deleted last, so a crash at any point leaves
+a best merge that matches the curve.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable
+
+import structlog
+from torch import Tensor
+
+from gossamer.common.buffers import Data
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.disk import Disk
+from gossamer.node.curve.history import BestMerge, Curve
+from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.serialization import read_safetensors, safetensors_parts
+
+PATH = "curve.json"
+FOLDER = "best"
+USE_LAST_MERGE = "use the last merge: --which anchor"
+
+log = structlog.get_logger()
+
+
+async def read_curve(disk: Disk) -> Curve:
+    """Return the stored curve, or an empty one if it is missing or damaged."""
+    try:
+        return decode_with_hash(await disk.read(PATH), Curve)
+    except FileNotFoundError:
+        return Curve()
+    except (OSError, ValueError) as error:
+        log.warning("held-out curve damaged, ignoring it", path=PATH, error=str(error))
+        return Curve()
+
+
+async def write_curve(disk: Disk, curve: Curve) -> None:
+    """Write ``curve`` durably, then delete the weights that it does not refer to. Raises OSError."""
+    await disk.write_atomic(PATH, encode_with_hash(curve))
+    kept = None if curve.best is None else f"{FOLDER}/{_name_of(curve.best)}"
+    if unused := [path for path, _ in await disk.list(FOLDER) if path != kept]:
+        await disk.delete(*unused)
+
+
+async def write_best(
+    disk: Disk, best: BestMerge, weights: Tensor, run: Callable[[Callable[[], Data]], Awaitable[Data]]
+) -> None:
+    """Write the flat ``weights`` of ``best`` in parts, each of which ``run`` produces. Raises OSError."""
+    parts = safetensors_parts({"weights": weights}, {"record": best.report.record})
+    await disk.write_parts(FOLDER, lambda: run(lambda: next(parts, b"")), lambda: _name_of(best))
+
+
+def best_of(curve: Curve) -> BestMerge:
+    """Return the best merge of ``curve``. Raises GossamerError if there is none."""
+    if curve.best is None:
+        raise GossamerError(
+            "this node has kept no best merge",
+            why='it has not measured a merge yet, its disk was full, or its measure setting lacks "curve"',
+            fix=USE_LAST_MERGE,
+        )
+    return curve.best
+
+
+async def read_best(
+    disk: Disk, best: BestMerge, run: Callable[[Callable[[], Tensor]], Awaitable[Tensor]]
+) -> Tensor:
+    """Return the flat weights of ``best``, which ``run`` decodes and verifies. Raises GossamerError."""
+    path = f"{FOLDER}/{_name_of(best)}"
+    try:
+        data = await disk.read(path)
+        return await run(lambda: _decode_weights(data, best))
+    except (OSError, ValueError) as error:
+        reason = error.strerror if isinstance(error, OSError) else error
+        raise GossamerError(
+            f"cannot read the best merge (number {best.point.height})",
+            why=f"{path} in the run's folder: {reason}",
+            fix=USE_LAST_MERGE,
+        ) from error
+
+
+def _decode_weights(data: bytes, best: BestMerge) -> Tensor:
+    weights = read_safetensors(data)[0].get("weights")
+    if weights is None or weights_hash(weights).hex() != best.report.weights_hash:
+        raise ValueError("the weights do not match their hash")
+    return weights
+
+
+def _name_of(best: BestMerge) -> str:
+    return f"{best.report.weights_hash}.safetensors"

@@ -1,0 +1,233 @@
+"""Measures merges on a fixed held-out sample while the node trains, and keeps the best one on disk.
+
+A merge is measured only if the time budget allows, so most merges of a fast swarm cost nothing. The sample is
+evaluated in pieces of at most one batch, which take turns with inner steps and merges on the training worker.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+
+import structlog
+import torch
+import trio
+from msgspec.structs import replace
+from torch import Tensor
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.curve.history import BestMerge, Curve, Measurement
+from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
+from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.runtime import Runtime
+from gossamer.node.status import CurvePoint, MergeReport
+from gossamer.node.weights.live import LiveWeights
+from gossamer.training.inner.learner import HeldOutSample
+from gossamer.training.outer.state import ModelOuterState
+
+log = structlog.get_logger()
+
+TIME_SHARE = 0.025
+"""The share of training time to spend on measurements. It leaves room below 3% for one that is slower than expected."""
+GAP_SHARE = 0.02
+"""Points are at least this fraction of the steps so far apart, so that a long run writes the best merge rarely."""
+BLOCKS = 16
+LOSS_MAX = 1000.0
+"""The loss of a single target is capped at this value, which also stands in for one that is not a number."""
+PIECE_STEPS = 1 / 3
+"""The simulator's cost of one piece, in inner steps: a forward pass without the backward pass."""
+
+
+class TimeBudget:
+    """Allows a measurement once enough training time has accumulated to pay for it."""
+
+    def __init__(self) -> None:
+        self.training_s = self.spent_s = 0.0
+        self._fastest_s: float | None = None
+
+    def allows_measurement(self) -> bool:
+        # One slow measurement, such as the first, is paid for but does not predict the next.
+        return self.spent_s + (self._fastest_s or 0.0) <= TIME_SHARE * self.training_s
+
+    def expect(self, seconds: float) -> None:
+        self._fastest_s = min(seconds, self._fastest_s or math.inf)
+
+    def spend(self, seconds: float) -> None:
+        self.expect(seconds)
+        self.spent_s += seconds
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptedMerge:
+    report: MergeReport
+    state: ModelOuterState
+    step: int
+    tokens: int
+    """Tokens of all members in this merge and those before it."""
+
+
+class CurveRecorder:
+    """Maintains ``curve``. If the ``measure`` setting lacks ``curve``, it only serves what is already stored."""
+
+    def __init__(self, live: LiveWeights, runtime: Runtime) -> None:
+        self._live = live
+        self._disk = runtime.disk
+        self._compute = runtime.compute
+        self._is_enabled = "curve" in live.measures
+        self._sample: HeldOutSample | None = None
+        self._lock = trio.Lock()
+        """Held while measuring or using the files."""
+        self._merges_in, self._merges_out = trio.open_memory_channel[AdoptedMerge](0)
+        self._slice_ended_s = -math.inf
+        self.budget = TimeBudget()
+        self.curve = Curve()
+        self.problem = ""
+        """Why the last write failed; empty if it succeeded."""
+
+    async def restore(self) -> None:
+        self.curve = await read_curve(self._disk)
+
+    async def begin(self, is_untrained: Callable[[], bool]) -> None:
+        """Choose the sample and measure the initial model, if the live weights still are that. Call before training."""
+        if not self._is_enabled:
+            return
+        async with self._lock:
+            await self._prepare()
+            if "start" in self._live.measures and is_untrained() and not self.curve.points:
+                measurement, seconds = await self._measure(None, step=0, height=0)
+                self.budget.expect(seconds)
+                if is_untrained():  # A merge may have arrived in the meantime.
+                    await self._save(self.curve.with_point(measurement))
+
+    def trained(self, seconds: float) -> None:
+        """Record that a slice of inner steps has just ended."""
+        self.budget.training_s += seconds
+        self._slice_ended_s = trio.current_time()
+
+    def offer(self, merge: AdoptedMerge) -> None:
+        """Start measuring ``merge`` in the background if a point is due."""
+        is_due = merge.step >= (1 + GAP_SHARE) * self.curve.last_step and self.budget.allows_measurement()
+        if self._is_enabled and is_due and self._merges_in.statistics().tasks_waiting_receive:
+            self._merges_in.send_nowait(merge)
+
+    async def run(self) -> None:
+        while True:
+            await self._add(await self._merges_out.receive(), is_final=False)
+
+    async def finish(self, merge: AdoptedMerge) -> None:
+        """Measure the final merge. If an earlier one is better, also measure that on all of the held-out data."""
+        if not self._is_enabled:
+            return
+        await self._add(merge, is_final=True)
+        if self.curve.better_merge() and "merged" in self._live.measures:
+            try:
+                best, weights = await self.best_weights()
+            except GossamerError as error:
+                self._report_problem(f"{error.what}: {error.why}")
+            else:
+                await self.record_loss(best.report.weights_hash, await self._live.held_out_loss(weights))
+
+    async def best_weights(self) -> tuple[BestMerge, Tensor]:
+        """Return the best merge and its flat weights. Raises GossamerError."""
+        async with self._lock:
+            best = best_of(self.curve)
+            return best, await read_best(self._disk, best, self._live.in_background)
+
+    async def record_loss(self, weights_hash: str, loss: float) -> None:
+        """Store a loss on all of the held-out data, if it belongs to the weights of the best merge."""
+        async with self._lock:
+            best = self.curve.best
+            if best is not None and best.report.weights_hash == weights_hash and math.isfinite(loss):
+                measured = replace(best, report=replace(best.report, loss_merged=loss))
+                await self._save(replace(self.curve, best=measured))
+
+    async def _add(self, merge: AdoptedMerge, *, is_final: bool) -> None:
+        report, step, tokens = merge.report, merge.step, merge.tokens
+        async with self._lock:
+            await self._prepare()
+            weights = await self._live.in_background(partial(_flat_weights, merge.state))
+            del merge  # The next merge replaces the outer state, which is twice the size of the weights.
+            # After a restart, the step may be lower than at the last point.
+            step = max(step, self.curve.last_step)
+            measurement, seconds = await self._measure(weights, step=step, height=report.height)
+            if not is_final:
+                self.budget.spend(seconds)
+            curve = self.curve.with_point(measurement, is_final=is_final)
+            if curve.is_rising and not self.curve.is_rising:
+                log.warning("problem", text=curve.problem())
+            if curve.best is None or measurement.point.loss < curve.best.point.loss:
+                await self._save_with_best(curve, BestMerge(measurement.point, report, tokens), weights)
+            else:
+                await self._save(curve)
+
+    async def _prepare(self) -> None:
+        """Choose the sample. If the held-out data has changed, start a new curve from the best merge."""
+        if self._sample is not None:
+            return
+        sample = self._sample = await self._live.between_steps(self._live.trainer.held_out_sample)
+        old, new = self.curve, Curve(sample=sample.digest.hex(), sample_size=sample.size)
+        if old.sample == new.sample:
+            return
+        if old.points:
+            log.warning("the held-out data has changed: starting a new held-out curve")
+        if old.best is not None:
+            new = await self._carry_over(old.best, new)
+        self.curve = new
+
+    async def _carry_over(self, best: BestMerge, curve: Curve) -> Curve:
+        try:
+            weights = await read_best(self._disk, best, self._live.in_background)
+        except GossamerError as error:
+            log.warning(error.what, reason=error.why)
+            return curve
+        measurement, _ = await self._measure(weights, step=best.point.step, height=best.point.height)
+        best = BestMerge(measurement.point, replace(best.report, loss_merged=None), best.tokens)
+        return replace(curve.with_point(measurement), best=best)
+
+    async def _measure(self, weights: Tensor | None, *, step: int, height: int) -> tuple[Measurement, float]:
+        """Evaluate ``weights`` or the live weights, and also return for how long that occupied the training worker."""
+        assert self._sample is not None
+        cost_s, seconds, parts = PIECE_STEPS * self._live.costs.step_s, 0.0, []
+        for piece in self._sample.pieces:
+            asked_s = trio.current_time()
+            parts.append(await self._compute.run(partial(piece, weights), worker="train", cost_s=cost_s))
+            # Waiting for the running slice of inner steps costs no training time.
+            seconds += trio.current_time() - max(asked_s, self._slice_ended_s)
+        losses = torch.cat(parts).double().nan_to_num(nan=LOSS_MAX).clamp(max=LOSS_MAX)
+        blocks = [block.mean().item() for block in losses.tensor_split(min(BLOCKS, len(losses)))]
+        return Measurement(CurvePoint(step=step, height=height, loss=losses.mean().item()), blocks), seconds
+
+    async def _save_with_best(self, curve: Curve, best: BestMerge, weights: Tensor) -> None:
+        try:
+            await write_best(self._disk, best, weights, partial(self._live.in_background, cost_s=0.0))
+        except OSError as error:
+            await self._save(curve)
+            kept = "" if curve.best is None else f"; --which best still uses merge {curve.best.point.height}"
+            self._report_problem(
+                f"the best merge so far (number {best.point.height}) was not saved: {error.strerror};"
+                f" {runtime_fix_for(error)}{kept}"
+            )
+        else:
+            await self._save(replace(curve, best=best))
+
+    async def _save(self, curve: Curve) -> None:
+        self.curve = curve
+        try:
+            await write_curve(self._disk, curve)
+        except OSError as error:
+            self._report_problem(
+                f"the held-out curve was not saved: {error.strerror}; {runtime_fix_for(error)}"
+            )
+        else:
+            if curve.lowest is None or (curve.best is not None and curve.best.point == curve.lowest.point):
+                self.problem = ""
+
+    def _report_problem(self, text: str) -> None:
+        self.problem = text
+        log.warning("problem", text=text)
+
+
+def _flat_weights(state: ModelOuterState) -> Tensor:
+    return state.global_weights

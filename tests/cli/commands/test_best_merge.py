@@ -1,0 +1,75 @@
+"""A run that overfits: ``status`` and ``export`` say so, and ``--which best`` uses the better merge."""
+
+import json
+import random
+from functools import partial
+
+import pytest
+import trio
+
+from gossamer.cli.commands.node import prepare_home
+from gossamer.node.daemon.control.socket import NoDaemon, ask
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.status import NodeStatus
+from gossamer.node.weights.held_out_curve import TimeBudget
+from gossamer.training.inner.tasks import TextTask
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.node.daemon.test_daemon import daemon_main
+
+SPEC = parse_run_spec("""
+name = "overfits"
+model = { layers = 1, width = 32, heads = 1, context = 32 }
+data = { source = "text", held_out_bytes = 4096 }
+train = { steps = 200, batch = 2 }
+optimizer = { kind = "adamw", learning_rate = 0.02, warmup_steps = 5, weight_decay = 0.0 }
+exchange.every_steps = 20
+schedule.preset = "every"
+""")
+
+
+async def wait_finished(home):
+    with trio.fail_after(200):
+        while True:
+            await trio.sleep(0.1)
+            try:
+                status = await ask(home.control_socket, "status", result_type=NodeStatus)
+            except NoDaemon:
+                continue
+            if status.phase == "finished":
+                return status
+
+
+@pytest.mark.heavy
+async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypatch):
+    def run(*arguments):
+        return trio.to_thread.run_sync(partial(gossamer, *arguments))
+
+    async def answer(*arguments):
+        return json.loads((await run(*arguments, "--json")).out.splitlines()[-1])
+
+    async def check_exports():
+        last = await run("export", "--out", "m.safetensors")
+        assert f"gossamer export --which best --out {tmp_path / 'm.safetensors'}" in last.err
+        best = await answer("export", "--which", "best", "--out", "m.safetensors")
+        assert (best["merge"], best["better"]) == (status.curve.best.height, None)
+        assert best["weights_hash"] != status.last_merge.weights_hash
+        return best["weights_hash"]
+
+    batch = TextTask.batch
+    monkeypatch.setattr(TextTask, "batch", lambda task, number: batch(task, number % 4))
+    monkeypatch.setattr(TimeBudget, "allows_measurement", lambda _: True)
+    prepare_home(home)
+    text = tmp_path / "text.txt"
+    text.write_text("".join(random.Random(0).choices("abcdefgh \n", k=100_000)))
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), threads=1, data_path=text, dashboard_port=0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(daemon_main(home, config, SPEC))
+        status = await wait_finished(home)
+        shown = (await run("status")).out
+        assert "the held-out loss has risen" in " ".join(shown.split())
+        best_loss = (await answer("eval", "--which", "best"))["loss"]
+        assert best_loss < status.last_merge.loss_merged
+        assert (await answer("sample", "--which", "best", "--count", "8"))["text"]
+        running = await check_exports()
+        await ask(home.control_socket, "stop")
+    assert await check_exports() == running

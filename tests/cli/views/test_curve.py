@@ -1,0 +1,30 @@
+"""The held-out curve in the status screen."""
+
+import pytest
+
+from gossamer.cli.views.curve import CELLS_MAX, sparkline
+from gossamer.cli.views.status import status_lines
+from gossamer.node.status import CurvePoint, HeldOutCurve
+from tests.cli.fake_node import status_of
+
+POINTS = [CurvePoint(step=600 * n, height=n, loss=loss) for n, loss in enumerate([4.5, 1.0, 2.0])]
+
+
+@pytest.mark.parametrize(
+    ("count", "best", "expected"),
+    [
+        (1, None, "held-out loss 4.5000 before training"),
+        (2, POINTS[1], "█▁  held-out loss 1.0000 at step 600, the best so far"),
+        (3, POINTS[1], "█▁▃  held-out loss 2.0000 at step 1,200, best 1.0000 at step 600"),
+    ],
+)
+def test_curve_line_labels_every_loss(count, best, expected):
+    curve = HeldOutCurve(points=POINTS[:count], best=best, sample_size=2048, rising=False)
+    lines = dict(status_lines(status_of(0, curve=curve, unit="token")))
+    assert lines["curve"] == f"{expected}  (sample of 2,048 tokens)"
+
+
+def test_sparkline_of_a_long_or_flat_series():
+    line = sparkline([9.0, *[1.0] * 198, 9.0])
+    assert line == "█" + "▁" * (CELLS_MAX - 2) + "█"
+    assert sparkline([2.0, 2.0]) == "▁▁"

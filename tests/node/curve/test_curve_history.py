@@ -1,0 +1,79 @@
+"""A rising held-out loss is told apart from noise, and the curve stays bounded."""
+
+import math
+import random
+import statistics
+from itertools import pairwise
+
+import pytest
+
+from gossamer.node.curve.history import POINTS_MAX, Curve, Measurement
+from gossamer.node.status import CurvePoint
+
+
+def measurement(height, blocks):
+    return Measurement(CurvePoint(step=10 * height, height=height, loss=statistics.fmean(blocks)), blocks)
+
+
+def curves(losses, *, noise=0.0, seed=0):
+    """Yield the curve after each merge. ``noise`` is the standard deviation of each block's loss."""
+    rng, curve = random.Random(seed), Curve()
+    for height, loss in enumerate(losses, 1):
+        blocks = [loss + rng.gauss(0, noise) for _ in range(16)]
+        curve = curve.with_point(measurement(height, blocks), is_final=height == len(losses))
+        yield curve
+
+
+@pytest.mark.parametrize("seed", range(10))
+@pytest.mark.parametrize("noise", [0.01, 0.1])
+def test_noisy_learning_curve_raises_no_alarm(seed, noise):
+    losses = [2.0 + 2.0 / math.sqrt(height) for height in range(1, 60)]
+    assert not any(curve.problem() for curve in curves(losses, noise=noise, seed=seed))
+
+
+@pytest.mark.parametrize(
+    "losses",
+    [
+        [3.0, 2.5, 4.0, 3.5, 2.4, 2.3],
+        [*(3.0 - 0.01 * height for height in range(40)), 3.0, 3.0, 3.0, 3.0, 2.5],
+        [3.0, 2.0, 2.01, 2.015, 2.01, 2.015],
+        [0.5, 0.007, 0.01, 0.02, 0.023, 0.024],
+    ],
+    ids=["spike", "late bump", "plateau", "near zero"],
+)
+def test_brief_or_small_rise_raises_no_alarm(losses):
+    assert not any(curve.is_rising for curve in curves(losses))
+
+
+def test_rise_in_one_part_of_the_sample_is_noise():
+    assert not measurement(2, [6.0] + [2.0] * 15).is_worse_than(measurement(1, [2.0] * 16))
+    assert measurement(2, [2.25] * 16).is_worse_than(measurement(1, [2.0] * 16))
+
+
+def test_lasting_rise_is_reported_from_its_third_point():
+    history = list(curves([3.0, 1.7, 2.0, 2.6, 3.3, 4.4]))
+    assert [curve.is_rising for curve in history] == [False] * 4 + [True] * 2
+    assert "from 1.7000 at step 20 to 4.4000 at step 60" in history[-1].problem()
+
+
+def test_worse_final_merge_is_reported_at_once():
+    assert [curve.is_rising for curve in curves([3.0, 1.7, 2.0])] == [False, False, True]
+
+
+def test_initial_model_is_never_the_lowest_merge():
+    curve = Curve().with_point(measurement(0, [1.0])).with_point(measurement(1, [2.0]))
+    assert curve.lowest.point.height == 1
+
+
+def test_points_of_an_abandoned_branch_are_replaced():
+    *_, curve = curves([3.0, 2.9, 2.8, 2.7])
+    points = curve.with_point(measurement(3, [2.5] * 16)).points
+    assert [(point.height, point.loss) for point in points] == [(1, 3.0), (2, 2.9), (3, 2.5)]
+
+
+def test_long_curve_is_thinned_evenly_and_keeps_its_ends_and_minimum():
+    *_, curve = curves([1.0 + abs(height - 333) / 1000 for height in range(1, 1001)])
+    heights = [point.height for point in curve.points]
+    assert len(heights) == POINTS_MAX
+    assert {1, 333, 1000} <= set(heights)
+    assert max(later - earlier for earlier, later in pairwise(heights)) <= 12

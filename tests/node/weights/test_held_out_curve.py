@@ -1,0 +1,204 @@
+"""Nodes in virtual time measure a held-out curve within their budget and keep the best merge."""
+
+import contextlib
+import errno
+
+import pytest
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.netsim.learners.quadratic import Quadratic
+from gossamer.node.curve.storage import FOLDER, PATH, read_best, read_curve
+from gossamer.training.inner.learner import HeldOutSample
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.small_world import open_small_world
+from tests.netsim.swarms.test_private_swarm import status_of
+from tests.netsim.world.test_world import finished, until
+
+SPEC_TEXT = """
+name = "curve"
+init = "shared"
+[model]
+layers = 1
+width = 16
+heads = 2
+context = 16
+[exchange]
+every_steps = 40
+[schedule]
+preset = "every"
+[train]
+steps = 800
+"""
+SPEC = parse_run_spec(SPEC_TEXT)
+BEST_STEP = 200
+
+
+def use_sample(monkeypatch, loss_at, *, pieces=1, digest=b"sample"):
+    """Make each learner's loss on its sample ``loss_at(learner)``."""
+
+    def sample(learner):
+        return HeldOutSample(digest, pieces, [lambda _: torch.tensor([loss_at(learner)])] * pieces)
+
+    monkeypatch.setattr(Quadratic, "held_out_sample", sample)
+
+
+def overfitting(learner):
+    return 1.0 + abs(learner.step - BEST_STEP) / 100
+
+
+@contextlib.asynccontextmanager
+async def measuring_world(spec=SPEC, *, machines=1):
+    async with open_small_world(spec, machines=machines, seed=1) as world:
+        world.measures = ("start", "merged", "curve")
+        yield world
+
+
+async def finish(world):
+    nodes = await world.start_all()
+    await until(lambda: finished(nodes), seconds=120)
+    return nodes
+
+
+async def test_curve_runs_from_the_initial_model_to_the_final_merge(autojump_clock):
+    async with measuring_world(machines=2) as world:
+        for node in await finish(world):
+            status = status_of(node)
+            first, *_, last = status.curve.points
+            assert (first.step, first.height) == (0, 0)
+            assert (last.step, last.height) == (800, status.last_merge.height)
+            assert last.loss == pytest.approx(status.last_merge.loss_merged)
+            assert len(status.curve.points) > 10
+            assert status.problems == []
+
+
+async def test_measurements_take_at_most_three_percent_of_training_time(autojump_clock, monkeypatch):
+    calls = []
+    use_sample(monkeypatch, lambda learner: calls.append(learner.step) or 1.0, pieces=12)
+    async with measuring_world() as world:
+        (node,) = await finish(world)
+        during_training = [step for step in calls if step < SPEC.train.steps]
+        assert 0.02 < len(during_training) / 3 / SPEC.train.steps <= 0.03  # A piece costs a third of a step.
+        assert len(set(during_training[12:24])) == 12  # Steps continue between the pieces.
+        assert 5 <= len(status_of(node).curve.points) < node.mode.merges.count
+
+
+async def test_nothing_is_measured_or_stored_unless_the_setting_says_so(autojump_clock):
+    async with open_small_world(SPEC, machines=1, seed=1) as world:
+        (node,) = await finish(world)
+        assert status_of(node).curve is None
+        assert not world.machines[0].disk.files_in(FOLDER)
+        with pytest.raises(GossamerError, match="no best merge"):
+            await node.mode.weights("best")
+
+
+async def test_best_merge_and_curve_survive_a_power_cut(autojump_clock, monkeypatch):
+    use_sample(monkeypatch, overfitting)
+    async with measuring_world() as world:
+        node = await world.start(0)
+        await until(lambda: node.step > 500, seconds=60)
+        before, weights = status_of(node).curve, await node.mode.weights("best")
+        assert before.rising
+        assert abs(before.best.step - BEST_STEP) <= 20
+        world.power_cut(0)
+        await trio.sleep(1)
+        (node,) = await finish(world)
+        status = status_of(node)
+        assert status.curve.points[: len(before.points) - 1] == before.points[:-1]
+        assert status.curve.best == before.best
+        assert any("export --which best" in problem for problem in status.problems)
+        assert (
+            (await node.mode.weights("best")).hash == weights.hash != (await node.mode.weights("anchor")).hash
+        )
+        merge = node.mode.provenance("best").merge
+        assert (merge.height, merge.weights_hash) == (before.best.height, weights.hash.hex())
+        assert merge.loss_merged is not None
+        assert len(world.machines[0].disk.files_in(FOLDER)) == 1
+
+
+async def test_crash_between_any_two_writes_leaves_a_readable_best_merge(autojump_clock):
+    async def inline(work):
+        return work()
+
+    async with measuring_world() as world:
+        disk, checked = world.machines[0].disk, set()
+
+        def checking(write):
+            async def write_and_check(*arguments, **options):
+                await write(*arguments, **options)
+                if str(arguments[0]).startswith((FOLDER, PATH)) and (best := (await read_curve(disk)).best):
+                    await read_best(disk, best, inline)
+                    checked.add(best.point.height)
+
+            return write_and_check
+
+        disk.write_atomic, disk.write_parts, disk.delete = map(
+            checking, (disk.write_atomic, disk.write_parts, disk.delete)
+        )
+        await finish(world)
+        assert len(checked) > 3
+
+
+async def test_full_disk_keeps_the_previous_best_merge_and_says_so(autojump_clock, monkeypatch):
+    use_sample(monkeypatch, lambda learner: 10 - learner.step / 100)
+    async with measuring_world() as world:
+        node, disk = await world.start(0), world.machines[0].disk
+        await until(lambda: node.step > 100, seconds=60)
+        kept, write_parts = status_of(node).curve.best, disk.write_parts
+
+        async def full(folder, *arguments):
+            if folder == FOLDER:
+                raise OSError(errno.ENOSPC, "No space left on device")
+            await write_parts(folder, *arguments)
+
+        disk.write_parts = full
+        await until(lambda: node.step > 300, seconds=60)
+        (problem,) = node.problems()
+        assert (
+            f"No space left on device; free disk space; --which best still uses merge {kept.height}"
+            in problem
+        )
+        await node.mode.weights("best")
+        disk.write_parts = write_parts
+        await until(lambda: finished([node]), seconds=60)
+        assert node.problems() == []
+        assert status_of(node).curve.best.step == 800
+
+
+async def test_damaged_files_are_reported_and_do_not_stop_the_node(autojump_clock):
+    async with measuring_world() as world:
+        (node,) = await finish(world)
+        disk = world.machines[0].disk
+        ((path, size),) = await disk.list(FOLDER)
+        disk.flip_bit(path, size - 1)
+        with pytest.raises(GossamerError, match="cannot read the best merge"):
+            await node.mode.weights("best")
+        await world.leave(0)
+        disk.flip_bit(PATH, 120)
+        (node,) = await finish(world)
+        assert status_of(node).curve is None
+
+
+async def test_new_held_out_data_starts_a_new_curve_from_the_best_merge(autojump_clock, monkeypatch):
+    use_sample(monkeypatch, overfitting)
+    async with measuring_world() as world:
+        node = await world.start(0)
+        await until(lambda: node.step > 400, seconds=60)
+        best = status_of(node).curve.best
+        await world.leave(0)
+        use_sample(monkeypatch, lambda _: 7.0, digest=b"other")
+        (node,) = await finish(world)
+        curve = status_of(node).curve
+        assert {point.loss for point in curve.points} == {7.0}
+        assert curve.points[0].height == curve.best.height == best.height
+        assert not curve.rising
+
+
+async def test_loss_that_is_not_a_number_counts_as_worse(autojump_clock, monkeypatch):
+    use_sample(monkeypatch, lambda learner: 2.0 if learner.step < 300 else float("nan"))
+    async with measuring_world() as world:
+        (node,) = await finish(world)
+        curve = (await read_curve(world.machines[0].disk)).summary()
+        assert curve == status_of(node).curve
+        assert (curve.rising, curve.best.loss) == (True, 2.0)

@@ -1,0 +1,45 @@
+"""The sample of the held-out curve is fixed, sized to the run, and evaluated like all held-out data."""
+
+import pytest
+import torch
+
+from gossamer.training.inner.evaluation import SAMPLE_TARGETS_MAX
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.netsim.world.test_world import small_corpus
+
+CONTEXT, BATCH = 16, 4
+CORPUS = small_corpus()
+
+
+def trainer_of(steps, *, peer="a", held_out_bytes=4096):
+    spec = parse_run_spec(f"""
+name = "sample"
+model = {{ layers = 1, width = 8, heads = 1, context = {CONTEXT} }}
+data.held_out_bytes = {held_out_bytes}
+train = {{ steps = {steps}, batch = {BATCH} }}
+""")
+    return Trainer(spec, CORPUS, run=run_id(spec), peer=peer, part=None, device="cpu")
+
+
+@pytest.mark.parametrize(("steps", "rows"), [(1, 1), (200, 5), (3200, 80)])
+def test_sample_grows_with_the_run_in_pieces_of_at_most_a_batch(steps, rows):
+    sample = trainer_of(steps).held_out_sample()
+    sizes = [len(piece(None)) for piece in sample.pieces]
+    assert sum(sizes) == sample.size == rows * CONTEXT
+    assert max(sizes) <= BATCH * CONTEXT
+
+
+def test_members_with_the_same_data_choose_the_same_sample():
+    digest = trainer_of(200).held_out_sample().digest
+    assert trainer_of(200, peer="b").held_out_sample().digest == digest
+    assert trainer_of(400).held_out_sample().digest != digest
+
+
+def test_long_run_on_little_data_evaluates_all_of_it_and_leaves_the_weights_alone():
+    trainer = trainer_of(10**6)
+    live, sample = trainer.read(), trainer.held_out_sample()
+    losses = torch.cat([piece(3 * live) for piece in sample.pieces])
+    assert len(losses) <= SAMPLE_TARGETS_MAX
+    assert losses.mean().item() == pytest.approx(trainer.evaluate(3 * live), rel=1e-4)
+    assert torch.equal(trainer.read(), live)
