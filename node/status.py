@@ -206,6 +206,21 @@ class WaitStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Names and short peer ids of the ready members. This node comes first once it is ready."""
 
 
+class DataReading(msgspec.Struct, frozen=True, kw_only=True):
+    """The size of this node's training data, and how much of it has been read."""
+
+    sequences: int
+    """Sequences, or labelled examples, in one epoch."""
+    tokens: int
+    """The same in ``NodeStatus.unit``, including prompts."""
+    epochs: float
+    """Epochs read so far by all members that hold this data."""
+    members: int
+    """Members that hold this data, including this one."""
+    step_share: float
+    """The share of its steps that this node trains on. Below 1 if it has far less data than the others."""
+
+
 class MergePreview(msgspec.Struct, frozen=True, kw_only=True):
     """The preview of a global merge. All losses are measured on the same held-out data."""
 
@@ -256,6 +271,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How many parameters are trained, merged and sent; None means all."""
     data: str = ""
     """One-line summary of the training data and of anything that was skipped; may be empty."""
+    reading: DataReading | None = None
+    """None unless the run sets ``train.sampling``."""
     held_out_bytes: int | None = None
     held_out_digest: str | None = None
     """Digest of the held-out data, hex. Losses of nodes with the same digest are comparable."""

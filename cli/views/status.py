@@ -15,6 +15,7 @@ from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import (
     WAIT_ADVICE,
+    DataReading,
     JoiningPeer,
     LogStatus,
     MixReport,
@@ -264,10 +265,22 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         *_waiting_lines(status),
         ("train", f"loss {loss(status.loss)} on training data  {speed}  {status.device}  {size}"),
         *([("data", escape(one_line(status.data)))] if status.data else []),
+        *([("read", _reading_text(status.reading, status.unit))] if status.reading else []),
         *_exchange_lines(status),
         *_network_lines(status),
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
     ]
+
+
+def _reading_text(reading: DataReading, unit: str) -> str:
+    text = f"{reading.epochs:,.2f} epochs of {pluralize(reading.tokens, unit)}"
+    if reading.members > 1:
+        text += f", divided among {reading.members:,} members"
+    if reading.step_share < 1:
+        text += (
+            f"  trains on {100 * reading.step_share:.2g}% of its steps, so as not to memorize so little data"
+        )
+    return text
 
 
 def _run_text(status: NodeStatus) -> str:

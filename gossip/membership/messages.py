@@ -66,6 +66,18 @@ class MergePace(GossipMessage, frozen=True):
     """Steps to add to ``step`` for the member's progress, because it joined late or is slower than the others."""
 
 
+class DataClaim(GossipMessage, frozen=True):
+    """What a member reports about its training data, so that members with the same data can divide it."""
+
+    digest: Hash
+    """A hash of the data, keyed with the run id."""
+    sequences: Annotated[int, Meta(ge=1, le=2**40)]
+    read: Count
+    """The number of sequences that this member has read."""
+    positions: Annotated[list[Count], Meta(max_length=128)]
+    """For each stripe of the data, the number of sequences that its holders are known to have read from it."""
+
+
 class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Body of kind ``heartbeat``: a member's liveness, addresses and training progress."""
 
@@ -92,6 +104,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """The digest of the version vector for those probes. Empty in gossip mode."""
     state: Digest
     """The state hash at that version vector. Empty if it was not computed."""
+    data: DataClaim | UnsetType = UNSET
+    """Present only in runs that set ``train.sampling``, which releases without this field cannot join."""
     pace: MergePace | UnsetType = UNSET
     """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
 

@@ -99,6 +99,7 @@ class Quadratic:
         self.rate_factor = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
+        self.reader = None
         self._run = run
         self._slices = [self.layout.fragment_slice(fragment) for fragment in range(self.layout.fragments)]
         author = peer if spec.init == "per-peer" else ""
@@ -135,6 +136,9 @@ class Quadratic:
         self.step += steps
         self.tokens += tokens
         return SliceReport(steps, tokens, LOSS_MIN + loss)
+
+    def skip_steps(self, steps: int) -> None:
+        self.step += steps
 
     def _prepare(self, steps: int) -> None:
         """Cache the transition for slices of ``steps`` steps. Most slices have the same length."""

@@ -39,6 +39,7 @@ from gossamer.node.status import (
     PeerStatus,
 )
 from gossamer.node.weights.checkpointer import Checkpointer
+from gossamer.node.weights.data_sharing import DataSharing
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.held_out_curve import AdoptedMerge, CurveRecorder
 from gossamer.node.weights.live import LiveWeights
@@ -103,6 +104,7 @@ class WeightsMode:
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
         self.live = LiveWeights(trainer, runtime.compute, runtime.costs, node.options.measures)
         self.recorder = CurveRecorder(self.live, runtime)
+        self._sharing = DataSharing(self._contact, trainer.reader, spec.train) if trainer.reader else None
         self._download_limiter = rate_limiter_for(node.options.download_bytes_per_s_max)
         self._exchanges_in, self._exchanges_out = trio.open_memory_channel[Exchange](1)
         schedule = Schedule.of(spec)
@@ -298,6 +300,8 @@ class WeightsMode:
             merges=merges.count,
             pace=self.pace.status(),
             arrival=merges.arrival,
+            reading=self._sharing.status() if self._sharing else None,
+            tokens_per_s=common.tokens_per_s * (self._sharing.step_share if self._sharing else 1.0),
             peers=list(map(self._peer_status, members, common.peers)),
         )
 
@@ -459,10 +463,8 @@ class WeightsMode:
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
         self.trainer.rate_factor = self._rate_scaling.factor(self.trainer.step)
-        report = await self.live.train(min(steps, steps_max), steps_max)
+        taken = await self._take_steps(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
-        self.recorder.trained(elapsed_s)
         due = self.schedule.trained(self.trainer.step)
         if due is not None:
             self._exchanges_in.send_nowait(due)
@@ -472,7 +474,26 @@ class WeightsMode:
         elif is_first:
             # Until a heartbeat reports a speed, the others consider this node stalled and no merge becomes due.
             self._node.publish_heartbeat()
-        return max(1, round(SLICE_S * report.steps / elapsed_s))
+        return max(1, round(SLICE_S * taken / elapsed_s))
+
+    async def _take_steps(self, steps: int, steps_max: int) -> int:
+        """Take about ``steps`` steps and return their number. A node with little data skips most of them."""
+        began_s, node = trio.current_time(), self._node
+        if self._sharing:
+            self._sharing.rebalance()
+            if node.steps_per_s and (skipped := self._sharing.skip(steps)):
+                await self.live.between_steps(partial(self.trainer.skip_steps, skipped))
+                await trio.sleep_until(began_s + skipped / node.steps_per_s)
+                node.stepped_s = trio.current_time()
+                self.recorder.trained(node.stepped_s - began_s)
+                return skipped
+            if self._sharing.step_share < 1:
+                steps = steps_max = 1
+        report = await self.live.train(steps, steps_max)
+        elapsed_s = max(trio.current_time() - began_s, 1e-6)
+        node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+        self.recorder.trained(elapsed_s)
+        return report.steps
 
     async def _exchange(self) -> None:
         async for due in self._exchanges_out:
@@ -501,6 +522,8 @@ class WeightsMode:
         return beat is not None and self.trainer.tokens < WARMING_UP_TOKENS_SHARE * beat.tokens
 
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        if self._sharing:
+            self._sharing.on_heartbeat(beat)
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
         self.merger.status_changed(author, self._voting_status(author, beat.records))
 
@@ -520,6 +543,7 @@ class WeightsMode:
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,
             records=self.merger.departures.announced,
+            data=self._sharing.claim() if self._sharing else UNSET,
         )
 
 

@@ -29,6 +29,8 @@ from gossamer.training.data.text_files import DataFile, TextFiles, find_files
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10
 UNIT_BYTES = 32 << 10
+EPOCH_SHIFT = 7919
+"""Bytes by which each epoch shifts its windows, modulo the context. A prime, so that all offsets occur."""
 
 # These are missing from some installations or differ between machines.
 _STDLIB_EXCLUDED = {"site-packages", "dist-packages", "test", "tests", "idle_test", "__pycache__"}
@@ -168,7 +170,27 @@ class TextBatches:
             )
         self._key = blake3(seed).digest()
         self._batch = batch
+        self._text = text
+        self._context = context
         self._windows = np.lib.stride_tricks.sliding_window_view(text, context + 1)
+
+    def __len__(self) -> int:
+        """Return the number of windows in one epoch, whose targets do not overlap."""
+        return (len(self._text) - 1) // self._context
+
+    @property
+    def tokens(self) -> int:
+        return len(self._text)
+
+    def digest(self) -> bytes:
+        return blake3(np.ascontiguousarray(self._text).data).digest()
+
+    def select(self, numbers: NDArray[np.int64]) -> Symbols:
+        """Return the windows with these ``numbers``. Each epoch cuts the text at different offsets."""
+        epochs, indices = np.divmod(numbers, len(self))
+        shifts = epochs % self._context * EPOCH_SHIFT % self._context
+        starts: NDArray[np.int64] = (indices * self._context + shifts) % len(self._windows)
+        return self._windows[starts]
 
     def at(self, number: int) -> Symbols:
         return self._windows[random_integers(self._key, number, self._batch) % len(self._windows)]

@@ -105,6 +105,20 @@ class LabelledBatches:
                 fix="add examples, or cut the data into fewer parts",
             )
 
+    def __len__(self) -> int:
+        return len(self._examples)
+
+    @property
+    def tokens(self) -> int:
+        return len(self)
+
+    def digest(self) -> bytes:
+        return _digest(self._examples)
+
+    def select(self, numbers: NDArray[np.int64]) -> Examples:
+        """Return the examples with these ``numbers``, which continue from one epoch to the next."""
+        return self._examples.take((numbers % len(self)).astype(np.intp))
+
     def at(self, number: int) -> Examples:
         if self._classes is None:
             rows = (random_integers(self._key, number, self._batch) % self._count).astype(np.intp)

@@ -12,6 +12,7 @@ from torch import Tensor
 from torch.func import functional_call
 
 from gossamer.training.data.corpus import DataLocation
+from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
 from gossamer.training.models.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
@@ -72,6 +73,13 @@ class LanguageTask(TunedModel):
 
     def batch(self, number: int) -> Batch:
         return self._tensors(self._batches.at(number))
+
+    @property
+    def sequences(self) -> Sequences:
+        return self._batches
+
+    def batch_of(self, numbers: Integers) -> Batch:
+        return self._tensors(self._batches.select(numbers))
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         vocabulary = self._tokenizer.get_vocab_size()

@@ -17,6 +17,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.training.codecs.codec import all_finite
+from gossamer.training.data.sharing import SharedReader
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 from gossamer.training.spec.run_spec import RunSpec
@@ -68,6 +69,10 @@ class Learner(Protocol):
         """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
 
     @property
+    def reader(self) -> SharedReader | None:
+        """Chooses the sequences to train on, if the run divides data among its members."""
+
+    @property
     def layout(self) -> ParameterLayout: ...
 
     @property
@@ -75,6 +80,9 @@ class Learner(Protocol):
 
     def run_slice(self, steps: int) -> SliceReport:
         """Take ``steps`` inner steps. Stops early, after at least one step, if ``should_yield`` returns True."""
+
+    def skip_steps(self, steps: int) -> None:
+        """Advance ``step`` without training."""
 
     def read(self, fragment: int | None = None) -> Tensor:
         """Return a copy of the live weights, or of one fragment."""

@@ -2,7 +2,7 @@
 
 This is the only place that turns the model and data kinds of a run spec into objects. Every task is
 classification (of the next byte, the next token or an example), so all share one loss and one accuracy. Tasks
-hold no training state: a batch is a pure function of its number.
+hold no training state: a batch is a pure function of its number, or of the numbers of its sequences.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ from torch.func import functional_call
 from gossamer.common.errors import GossamerError
 from gossamer.training.data.corpus import Corpus, DataLocation, Symbols, TextBatches, held_out_windows
 from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
+from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.windows import Batch, on_device, sample_symbol
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.models.gpt import GPT
@@ -58,6 +59,13 @@ class Task(Protocol):
 
     def batch(self, number: int) -> Batch:
         """Return batch ``number``. The same number always gives the same batch."""
+
+    @property
+    def sequences(self) -> Sequences | None:
+        """The training data. None if it is sampled by class weights, and so has no epochs."""
+
+    def batch_of(self, numbers: Integers) -> Batch:
+        """Return a batch of the given sequences, each numbered ``epoch * len(sequences) + index``."""
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         """Yield the held-out data in batches: all of it, or about ``bytes_max``."""
@@ -149,6 +157,13 @@ class TextTask:
     def batch(self, number: int) -> Batch:
         return self._shifted(self._batches.at(number))
 
+    @property
+    def sequences(self) -> Sequences:
+        return self._batches
+
+    def batch_of(self, numbers: Integers) -> Batch:
+        return self._shifted(self._batches.select(numbers))
+
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         windows, rows = self._held_out, max(1, EVALUATION_TOKENS // self._context)
         if bytes_max is not None:
@@ -194,11 +209,15 @@ class LabelledTask:
         self._batches = LabelledBatches(
             data.part(part), seed=seed, batch=spec.train.batch, preference=data.preference
         )
+        self.sequences = self._batches if data.preference is None else None
         self._held_out = data.held_out
         self._rows = EVALUATION_ACTIVATIONS // max(model.widths)
 
     def batch(self, number: int) -> Batch:
         return self._tensors(self._batches.at(number))
+
+    def batch_of(self, numbers: Integers) -> Batch:
+        return self._tensors(self._batches.select(numbers))
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         count = len(self._held_out)

@@ -23,11 +23,12 @@ import msgspec
 import structlog
 import torch
 from blake3 import blake3
-from msgspec import UNSET, Meta
+from msgspec import UNSET, Meta, UnsetType
 from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.common.errors import GossamerError
+from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
@@ -66,6 +67,9 @@ class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     layout: str
     step: Counter
     tokens: Counter
+    skipped: Counter | UnsetType = UNSET
+    reading: str | UnsetType = UNSET
+    """A ``ReadingState`` as JSON."""
 
 
 class Trainer:
@@ -105,6 +109,10 @@ class Trainer:
             generator=init_generator(spec, peer),
             device=self.device,
         )
+        self.reader: SharedReader | None = None
+        if spec.train.sampling == "disjoint" and self.task.sequences is not None:
+            self.reader = SharedReader(self.task.sequences, run=run, peer=peer)
+        self._skipped = 0
         self._model = self.task.model
         self.layout = ParameterLayout.of(self._model, spec.exchange.fragments)
         self._live = torch.zeros(self.layout.total, device=self.device)
@@ -151,6 +159,16 @@ class Trainer:
         self.tokens += tokens
         return SliceReport(taken, tokens, loss.item() / max(1, tokens))
 
+    def skip_steps(self, steps: int) -> None:
+        self.step += steps
+        self._skipped += steps
+
+    def _next_batch(self, index: int) -> Batch:
+        """Return batch ``index`` of the current step."""
+        if self.reader is None:
+            return self.task.batch(self.step * self._accumulate + index)
+        return self.task.batch_of(self.reader.take(self.spec.train.batch))
+
     def _take_step(self) -> tuple[Tensor, Tensor]:
         """Take one step on the mean loss over all accumulated batches. Return the summed loss and the target count."""
         self._gradient.zero_()
@@ -158,7 +176,7 @@ class Trainer:
         targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         divisor = targets_count
         for index in range(self._accumulate):
-            batch = self.task.batch(self.step * self._accumulate + index)
+            batch = self._next_batch(index)
             targets_count = targets_count + (batch[1] != IGNORE_INDEX).sum()
             if index == 0:
                 divisor = targets_count.clamp(min=1)
@@ -280,6 +298,8 @@ class Trainer:
             layout=self.layout.digest.hex(),
             step=self.step,
             tokens=self.tokens,
+            skipped=self._skipped or UNSET,
+            reading=msgspec.json.encode(self.reader.state()).decode() if self.reader else UNSET,
         )
         vectors = self._vectors()
         copies = {
@@ -298,7 +318,8 @@ class Trainer:
         try:
             vectors, metadata = read_safetensors(data)
             header = msgspec.convert(metadata, _CheckpointMetadata, strict=False)
-        except (ValueError, msgspec.ValidationError) as error:
+            reading = msgspec.json.decode(header.reading, type=ReadingState) if header.reading else None
+        except (ValueError, msgspec.DecodeError) as error:
             raise bad_checkpoint(str(error)) from error
         expected = (CHECKPOINT_FORMAT, self._run.hex(), self.layout.digest.hex())
         if (header.format, header.run, header.layout) != expected:
@@ -319,7 +340,10 @@ class Trainer:
         for name, vector in vectors.items():
             own[name].copy_(vector)
         self.step, self.tokens = header.step, header.tokens
-        self._optimizer.resume(self.step)
+        self._skipped = min(header.skipped or 0, self.step)
+        self._optimizer.resume(self.step - self._skipped)
+        if self.reader and reading:
+            self.reader.restore(reading)
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}
@@ -368,7 +392,7 @@ def init_generator(spec: RunSpec, peer: str) -> torch.Generator:
 
 
 def metadata_as_text(header: msgspec.Struct) -> dict[str, str]:
-    return {key: str(value) for key, value in msgspec.structs.asdict(header).items()}
+    return {key: str(value) for key, value in msgspec.structs.asdict(header).items() if value is not UNSET}
 
 
 def bad_checkpoint(reason: str) -> CheckpointError:

@@ -169,6 +169,8 @@ class RunSpec(Section, frozen=True):
             raise ValueError("one-byte mode takes its initial weights from one_byte.base: remove start")
         if self.train.accumulate is not UNSET:
             raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
+        if self.train.sampling is not UNSET:
+            raise ValueError("one-byte mode does not divide data among members: remove train.sampling")
         if isinstance(self.model, HuggingFaceSpec) and self.model.lora is not UNSET:
             raise ValueError("one-byte mode does not support adapters: remove model.lora")
         if isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):

@@ -151,6 +151,11 @@ class TrainSpec(Section, frozen=True):
     """Gradient accumulation: the number of batches per optimizer step, 1 if omitted. Raise it for a larger
     effective batch without using more memory.
     """
+    sampling: Literal["disjoint"] | UnsetType = UNSET
+    """With `disjoint`, members that hold the same data read different parts of it, and a member with far less
+    data than the others skips steps so as not to memorize it. Generated specs use it. If omitted, each member
+    samples its data independently.
+    """
 
 
 class ExchangeSpec(Section, frozen=True):

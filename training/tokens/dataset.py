@@ -28,6 +28,9 @@ from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated
 FORMAT = b"2"
 """Cache version. Bump it when the same data would yield different tokens."""
 
+DIGEST_TOKENS = 1 << 20
+"""About this many tokens enter the digest of a data set, so that a large one need not be read at every start."""
+
 
 class PackedSequences(NamedTuple):
     """Sequences of concatenated documents, padded at the end. Every array has shape (rows, context)."""
@@ -54,6 +57,25 @@ class PackedBatches:
 
     def __len__(self) -> int:
         return len(self._rows)
+
+    @property
+    def tokens(self) -> int:
+        return int(self._rows.lengths.sum())
+
+    def digest(self) -> bytes:
+        """Hash the length of every span and the content of evenly spaced sequences.
+
+        Documents are in the order of their hashes, so neither file names nor the order of records matter.
+        """
+        sample = self._packed(np.arange(0, len(self), 1 + len(self) * self._context // DIGEST_TOKENS))
+        digest = blake3()
+        for array in (self._rows.lengths, sample.tokens, sample.targets):
+            digest.update(array.astype("<i8").tobytes())
+        return digest.digest()
+
+    def select(self, numbers: Integers) -> PackedSequences:
+        """Return the sequences with these ``numbers``, which continue from one epoch to the next."""
+        return self._packed(numbers % len(self))
 
     def at(self, number: int) -> PackedSequences:
         indices = np.arange(number * self._batch, (number + 1) * self._batch)

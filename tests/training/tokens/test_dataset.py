@@ -310,3 +310,19 @@ def test_tokenizer_batch_size_does_not_change_the_result(
     expected = batches(prepare(texts)).at(2).tokens
     monkeypatch.setattr(gossamer.training.tokens.cache_builder, "BYTES_AT_ONCE", 1)
     assert np.array_equal(batches(prepare(texts)).at(2).tokens, expected)
+
+
+def test_digest_and_numbering_depend_only_on_the_content(tmp_path: Path) -> None:
+    records = [json.dumps({"text": f"record {number} " * (1 + number % 7)}) + "\n" for number in range(200)]
+    edited = [record.replace("record", "Record") for record in records]
+    for name, lines in {"a": records, "reversed": records[::-1], "edited": edited}.items():
+        (tmp_path / f"{name}.jsonl").write_text("".join(lines))
+    first, same, other = (
+        batches(prepare(tmp_path / f"{name}.jsonl")) for name in ("a", "reversed", "edited")
+    )
+    half = batches(prepare(tmp_path / "a.jsonl"), part=(1, 2))
+    assert first.digest() == same.digest()
+    assert len({first.digest(), other.digest(), half.digest()}) == 3
+    numbers = np.arange(len(first))
+    assert documents(first.select(numbers)) == documents(same.select(numbers + len(first)))
+    assert sorted(documents(first.select(numbers))) == sorted(epoch(first))

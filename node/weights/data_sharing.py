@@ -1,0 +1,101 @@
+"""Connects a node's data reader to the heartbeats, in runs with ``train.sampling = "disjoint"``.
+
+A member with far less data than the others skips most of its steps. A skipped step takes as long as a real one and
+advances the step count, so the schedule is unaffected. It adds no tokens, and so no weight in merges.
+"""
+
+from __future__ import annotations
+
+import math
+
+import structlog
+import trio
+
+from gossamer.gossip.membership.members import Member
+from gossamer.gossip.membership.messages import DataClaim, Heartbeat
+from gossamer.node.contact import Contact
+from gossamer.node.status import DataReading
+from gossamer.training.data.sharing import Holder, SharedReader, step_share_of
+from gossamer.training.spec.sections import TrainSpec
+
+TRANSIT_S = 0.5
+"""The typical age of a heartbeat when it arrives."""
+
+log = structlog.get_logger()
+
+
+class DataSharing:
+    def __init__(self, contact: Contact, reader: SharedReader, train: TrainSpec) -> None:
+        self._contact = contact
+        self._reader = reader
+        self._steps = train.steps
+        self._batch = train.batch * (train.accumulate or 1)
+        self.step_share = 1.0
+        """The share of its steps that this node trains on."""
+        self._credit = 0.5
+        """Each step adds ``step_share``, and each step that is trained on costs 1."""
+
+    def claim(self) -> DataClaim:
+        state = self._reader.state()
+        return DataClaim(
+            digest=state.digest, sequences=self._reader.count, read=state.read, positions=state.positions
+        )
+
+    def on_heartbeat(self, beat: Heartbeat) -> None:
+        if claim := self._same_data(beat):
+            self._reader.observe(claim.positions)
+
+    def rebalance(self) -> None:
+        """Divide the data among the current members and update ``step_share``. Call this before each slice."""
+        members = self._present()
+        # The others know only the published speed, and all must arrive at the same division.
+        own = self._contact.registers.body_of(self._contact.local, "heartbeat", Heartbeat)
+        holders = [
+            Holder(member.peer, member.heartbeat.steps_per_s * self._batch, member.unheard_s + TRANSIT_S)
+            for member in members
+            if self._same_data(member.heartbeat) and not member.overdue
+        ]
+        self._reader.divide(own.steps_per_s * self._batch if own else 0.0, holders)
+        others = [(claim.digest, claim.sequences) for member in members if (claim := member.heartbeat.data)]
+        data = self._reader.digest, self._reader.count
+        self._set_step_share(step_share_of(data, others, steps=self._steps, batch=self._batch))
+
+    def _set_step_share(self, step_share: float) -> None:
+        if step_share < 1.0 == self.step_share:
+            log.info(
+                "this node has far less data than the others, and skips steps so as not to memorize it",
+                sequences=self._reader.count,
+                trains_on=f"{100 * step_share:.2g}% of its steps",
+            )
+        elif self.step_share < 1.0 == step_share:
+            log.info("this node trains on all of its steps again")
+        self.step_share = step_share
+
+    def skip(self, steps: int) -> int:
+        """Return how many of the next ``steps`` steps to skip. If 0, the caller must train on the next one."""
+        skipped = min(steps, max(0, math.ceil((1 - self._credit) / self.step_share) - 1))
+        self._credit += self.step_share * skipped if skipped else self.step_share - 1
+        return skipped
+
+    def status(self) -> DataReading:
+        reader, members = self._reader, self._contact.members.members(trio.current_time())
+        read = reader.read + sum(claim.read for each in members if (claim := self._same_data(each.heartbeat)))
+        return DataReading(
+            sequences=reader.count,
+            tokens=reader.tokens,
+            # The positions miss sequences that two members read, and the sum misses forgotten members.
+            epochs=max(read, int(reader.positions.sum())) / reader.count,
+            members=1 + sum(self._same_data(member.heartbeat) is not None for member in self._present()),
+            step_share=self.step_share,
+        )
+
+    def _present(self) -> list[Member]:
+        """Return the other members. Suspect ones count, because every member is suspect until its second heartbeat."""
+        return [
+            member
+            for member in self._contact.members.members(trio.current_time())
+            if member.state in ("alive", "suspect") and not self._contact.reputation.is_blocked(member.peer)
+        ]
+
+    def _same_data(self, beat: Heartbeat) -> DataClaim | None:
+        return beat.data if beat.data and beat.data.digest == self._reader.digest else None

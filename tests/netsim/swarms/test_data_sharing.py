@@ -1,0 +1,182 @@
+"""Real nodes divide the data that they have in common, and one with little data does not memorize it."""
+
+import random
+
+import numpy as np
+import pytest
+import torch
+import trio
+
+from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
+from gossamer.netsim.world.network import HOME_LINK, open_sim_network
+from gossamer.netsim.world.world import World
+from gossamer.node.costs import Costs
+from gossamer.node.status import EMPTY_STATUS
+from gossamer.training.data.labelled import Examples, LabelledData
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+
+STEPS, BATCH, INPUTS, CLASSES = 200, 4, 16, 4
+SPEC = f"""
+name = "sharing"
+init = "shared"
+[model]
+kind = "mlp"
+inputs = {INPUTS}
+hidden = [64]
+classes = {CLASSES}
+[data]
+source = "npz"
+[optimizer]
+learning_rate = 0.01
+[train]
+steps = {STEPS}
+batch = {BATCH}
+sampling = "disjoint"
+[exchange]
+every_steps = 20
+[schedule]
+preset = "every"
+[outer]
+kind = "nesterov"
+rate = 1.0
+momentum = 0.3
+"""
+
+
+def examples(count, seed):
+    """Return points whose labels are so noisy that only memorizing them gives a low loss."""
+    rng = np.random.default_rng(seed)
+    x = rng.standard_normal((count, INPUTS)).astype(np.float32)
+    return Examples(x, (x[:, :CLASSES] + rng.standard_normal((count, CLASSES))).argmax(1))
+
+
+def data_of(count, seed=1):
+    return LabelledData.of(examples(count, seed), examples(2000, 0))
+
+
+class Swarm:
+    """One machine for each of ``data``. ``seen`` lists the examples that they train on, in order."""
+
+    def __init__(self, data, speeds=None, spec=SPEC):
+        self.spec, self.data, self.seen = parse_run_spec(spec), data, []
+        self.speeds = speeds or [1] * len(data)
+
+    def _trainer(self, machine):
+        data = self.data[machine.number]
+        trainer = Trainer(self.spec, data, run=run_id(self.spec), peer=machine.peer, part=None, device="cpu")
+        batch_of = trainer.task.batch_of
+
+        def record(numbers):
+            self.seen += (numbers % len(data.train)).tolist()
+            return batch_of(numbers)
+
+        trainer.task.batch_of = record
+        return trainer
+
+    def run(self, script, seed=0):
+        async def main():
+            async with (
+                open_sim_network(random.Random(seed), link=HOME_LINK) as network,
+                trio.open_nursery() as nursery,
+            ):
+                world = World(network, nursery, spec=self.spec, seed=seed, learners=self._trainer)
+                for speed in self.speeds:
+                    world.add_machine(costs=Costs(step_s=0.1 / speed))
+                with trio.fail_after(600):
+                    result = await script(world)
+                nursery.cancel_scope.cancel()
+            return result
+
+        torch.set_num_threads(1)
+        with deterministic_scheduling(seed):
+            return trio.run(main, clock=SimClock())
+
+    def coverage(self, epochs):
+        """Return the share of distinct examples among the first ``epochs`` of reads, for at most one epoch."""
+        count = round(epochs * len(self.data[0].train))
+        assert len(self.seen) >= count
+        return len(set(self.seen[:count])) / count
+
+    async def wait_for(self, epochs):
+        while len(self.seen) < epochs * len(self.data[0].train):
+            await trio.sleep(0.1)
+
+
+def reading_of(node):
+    return node.mode.status(EMPTY_STATUS, []).reading
+
+
+@pytest.mark.parametrize("speeds", [(1, 1, 1, 1), (1, 1, 0.5, 0.1)])
+def test_members_that_start_together_read_disjoint_parts(speeds):
+    swarm = Swarm([data_of(round(0.9 * STEPS * BATCH * sum(speeds)))] * 4, speeds)
+
+    async def script(world):
+        nodes = await world.start_all()
+        await swarm.wait_for(1)
+        await trio.sleep(4)  # Heartbeats report what was read.
+        return [reading_of(node) for node in nodes]
+
+    readings = swarm.run(script)
+    assert min(swarm.coverage(epochs) for epochs in (0.1, 0.5, 1)) >= 0.95
+    for reading in readings:
+        assert (reading.members, reading.sequences, reading.step_share) == (4, len(swarm.data[0].train), 1)
+        assert 1 <= reading.epochs <= len(swarm.seen) / reading.sequences
+
+
+def test_a_join_a_departure_and_a_restart_do_not_start_over():
+    swarm = Swarm([data_of(1400)] * 3)
+
+    async def script(world):
+        await world.start(0)
+        await world.start(1, bootstrap=0)
+        await swarm.wait_for(0.25)
+        await world.start(2, bootstrap=0)
+        await swarm.wait_for(0.5)
+        await world.leave(1)
+        await world.leave(2)
+        await world.leave(0)
+        await world.start(0)
+        await world.start(2, bootstrap=0)
+        await swarm.wait_for(1)
+
+    swarm.run(script)
+    assert swarm.coverage(1) >= 0.95
+
+
+async def finish(world):
+    nodes = await world.start_all()
+    for node in nodes:
+        await node.mode.wait_finished()
+    return nodes, nodes[0].mode.merge_host.global_weights, trio.current_time(), list(map(reading_of, nodes))
+
+
+def loss_on(examples, spec, weights):
+    data = LabelledData(examples, examples, b"")
+    return Trainer(spec, data, run=b"", peer="", part=None, device="cpu").evaluate(weights)
+
+
+@pytest.mark.heavy
+def test_a_member_with_little_data_neither_memorizes_it_nor_delays_the_others():
+    large, small = data_of(20_000), data_of(20, seed=2)
+    swarm = Swarm([large, small])
+    nodes, weights, time_s, readings = swarm.run(finish)
+    independent = Swarm([large, small], spec=SPEC.replace('sampling = "disjoint"', ""))
+    _, independent_weights, independent_time_s, _ = independent.run(finish)
+
+    assert loss_on(small.train, swarm.spec, independent_weights) < 0.3
+    assert loss_on(small.train, swarm.spec, weights) > 0.6
+    assert loss_on(large.held_out, swarm.spec, weights) < loss_on(
+        large.held_out, swarm.spec, independent_weights
+    )
+    assert 3.5 <= readings[1].epochs <= 6
+    assert time_s <= independent_time_s + 1
+    for node in nodes:
+        assert node.step >= STEPS
+        assert node.mode.merges.last.contributed
+
+
+def test_members_that_all_have_little_data_take_all_their_steps():
+    swarm = Swarm([data_of(20), data_of(30, seed=2)], spec=SPEC.replace(f"steps = {STEPS}", "steps = 60"))
+    nodes, *_ = swarm.run(finish)
+    assert [node.tokens for node in nodes] == [node.step * BATCH for node in nodes]

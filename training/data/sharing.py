@@ -1,0 +1,192 @@
+"""Decides which sequences a member reads, so that members with the same data read disjoint parts of it. No I/O.
+
+The sequences are dealt into at most ``STRIPES_MAX`` stripes. All members shuffle a stripe in the same way for each
+epoch, so one number per stripe, its *position*, says what has been read. Members publish their positions and keep
+the element-wise maximum. Each owns a range of stripes in proportion to its speed. When ownership changes, the new
+owner continues from the stripe's position.
+
+A member visits its stripes in a low-discrepancy order with a starting point of its own. Members that have not found
+each other yet therefore rarely collide, and any range of stripes has about the same share left to read.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Annotated, Protocol
+
+import msgspec
+import numpy as np
+from blake3 import blake3
+from msgspec import Meta
+from numpy.typing import NDArray
+
+from gossamer.training.data.corpus import random_integers
+
+Integers = NDArray[np.int64]
+
+STRIPES_MAX = 128
+POSITION_MAX = 2**53
+LEAD_EPOCHS_MAX = 4
+"""A peer's report can put a stripe at most this many epochs ahead of the least-read one."""
+UNREPORTED_EPOCHS_MAX = 1
+"""Limit on how much the others are assumed to have read since their last reports."""
+
+EPOCHS_ALLOWED = 4.0
+"""Every member may read its data this often in a run. Up to about four epochs, repeated data is nearly as useful as
+new data (Muennighoff et al., arXiv 2305.16264).
+"""
+EPOCHS_RATIO_MAX = 2.0
+"""Beyond that, a member may read its data this many times as often as the swarm reads all of its data."""
+
+GOLDEN_RATIO = (5**0.5 - 1) / 2
+
+Position = Annotated[int, Meta(ge=0, le=POSITION_MAX)]
+
+
+class Sequences(Protocol):
+    """A node's training data as numbered sequences (or labelled examples)."""
+
+    def __len__(self) -> int: ...
+
+    @property
+    def tokens(self) -> int:
+        """The tokens, bytes or examples in one epoch."""
+
+    def digest(self) -> bytes:
+        """Return a hash that is equal on two nodes if they have the same sequences in the same order."""
+
+
+class ReadingState(msgspec.Struct, frozen=True):
+    """What a checkpoint stores about a reader."""
+
+    digest: bytes
+    positions: Annotated[list[Position], Meta(max_length=STRIPES_MAX)]
+    read: Position
+
+
+@dataclass(frozen=True, slots=True)
+class Holder:
+    """A member that holds the same data."""
+
+    peer: str
+    sequences_per_s: float
+    """0 if the member is not training."""
+    silent_s: float = 0.0
+    """The age of its last report."""
+
+
+class SharedReader:
+    """One member's reader of ``sequences``.
+
+    ``take`` and ``restore`` run on the training worker, and the other methods on any thread. Each array has one
+    writer, which replaces it instead of changing it.
+    """
+
+    def __init__(self, sequences: Sequences, *, run: bytes, peer: str) -> None:
+        self.count = len(sequences)
+        self.tokens = sequences.tokens
+        self.digest = blake3(sequences.digest(), key=blake3(run).digest()).digest()
+        """Identifies the data within this run only."""
+        self.read = 0
+        """The number of sequences that this member has read."""
+        self._peer = peer
+        self._own_key = blake3(self.digest + peer.encode()).digest()
+        self._stripes = np.arange(min(STRIPES_MAX, self.count))
+        self._sizes = (self.count - self._stripes - 1) // len(self._stripes) + 1
+        self._own_positions = self._reported = np.zeros_like(self._stripes)
+        self._owned = self._stripes
+        self._unreported = 0.0
+        self._shuffled: tuple[int, Integers] = (-1, self._stripes)
+
+    @property
+    def positions(self) -> Integers:
+        """For each stripe, the number of sequences that the group has read from it, over all epochs."""
+        return np.maximum(self._own_positions, self._reported)
+
+    def observe(self, positions: Sequence[int]) -> None:
+        """Merge the positions that another holder reports. A report of the wrong length is ignored."""
+        if len(positions) == len(self._stripes):
+            merged = np.maximum(self.positions, positions)
+            epoch = (merged // self._sizes).min()
+            self._reported = np.minimum(merged, (epoch + LEAD_EPOCHS_MAX) * self._sizes)
+
+    def divide(self, sequences_per_s: float, others: Sequence[Holder]) -> None:
+        """Choose this member's stripes, given the speed that it last published."""
+        unreported = sum(other.sequences_per_s * other.silent_s for other in others)
+        self._unreported = min(unreported, UNREPORTED_EPOCHS_MAX * self.count)
+        if not sequences_per_s:
+            self._owned = self._stripes
+            return
+        before = sum(other.sequences_per_s for other in others if other.peer < self._peer)
+        total = sequences_per_s + sum(other.sequences_per_s for other in others)
+        middles = (np.cumsum(self._sizes) - self._sizes / 2) / self.count
+        first, last = np.searchsorted(middles, [before / total, (before + sequences_per_s) / total])
+        self._owned = self._stripes[first:last]
+
+    def take(self, count: int) -> Integers:
+        """Return the next ``count`` sequences, each as ``epoch * self.count + index``."""
+        owned = self._owned
+        numbers = self._take_from(owned, count) if len(owned) else self._take_at_random(count)
+        self.read += count
+        return numbers
+
+    def _take_at_random(self, count: int) -> Integers:
+        """Sample without a stripe, as a member must that has a tiny share of the group's speed."""
+        return (random_integers(self._own_key, self.read, count) % self.count).astype(np.int64)
+
+    def _take_from(self, owned: Integers, count: int) -> Integers:
+        positions, parts = self.positions, []
+        while count:
+            stripe = self._next_stripe(positions, owned)
+            epoch, offset = divmod(int(positions[stripe]), int(self._sizes[stripe]))
+            indices = self._shuffle(stripe, epoch)[offset : offset + count]
+            parts.append(epoch * self.count + indices)
+            positions[stripe] += len(indices)
+            count -= len(indices)
+        self._own_positions = positions
+        return np.concatenate(parts)
+
+    def _next_stripe(self, positions: Integers, owned: Integers) -> int:
+        """Return this member's least-read stripe, or the least-read of all if the others have fallen behind.
+
+        Their reports are late, so they count as behind only if most of their backlog must really be unread.
+        """
+        epochs = positions // self._sizes
+        backlog = np.maximum(epochs[owned].min() * self._sizes - positions, 0).sum(dtype=np.float64)
+        stripes = self._stripes if backlog > 2 * self._unreported else owned
+        epoch = int(epochs[stripes].min())
+        stripes = stripes[epochs[stripes] == epoch]
+        start = int(random_integers(self._own_key, epoch, 1)[0]) / 2**64
+        return int(stripes[np.argmin((stripes * GOLDEN_RATIO + start) % 1)])
+
+    def _shuffle(self, stripe: int, epoch: int) -> Integers:
+        number = epoch * len(self._stripes) + stripe
+        if self._shuffled[0] != number:
+            order = np.argsort(random_integers(self.digest, number, int(self._sizes[stripe])), kind="stable")
+            self._shuffled = number, stripe + order * len(self._stripes)
+        return self._shuffled[1]
+
+    def state(self) -> ReadingState:
+        return ReadingState(self.digest, np.minimum(self.positions, POSITION_MAX).tolist(), self.read)
+
+    def restore(self, state: ReadingState) -> None:
+        """Continue from ``state``, unless it belongs to other data."""
+        if state.digest == self.digest and len(state.positions) == len(self._stripes):
+            self._own_positions, self.read = np.array(state.positions, np.int64), state.read
+
+
+def step_share_of(
+    own: tuple[bytes, int], others: Sequence[tuple[bytes, int]], *, steps: int, batch: int
+) -> float:
+    """Return the share of its ``steps`` that a member should train on, so that it does not memorize a small data set.
+
+    ``own`` and ``others`` give each member's data digest and number of sequences. ``batch`` is the number of
+    sequences per step. Whatever the others claim, the result allows ``EPOCHS_ALLOWED`` epochs.
+    """
+    digest, count = own
+    per_holder = count / (1 + sum(other == digest for other, _ in others))
+    per_member = sum(dict([*others, own]).values()) / (1 + len(others))
+    # Copies of a sequence within one step do not change the gradient, so a step counts as one epoch at most.
+    epochs = steps * min(1.0, batch / per_holder)
+    return min(1.0, max(EPOCHS_ALLOWED / epochs, EPOCHS_RATIO_MAX * per_holder / per_member))
