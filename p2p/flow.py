@@ -103,6 +103,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._credit = self._credit_peak = credit
         self._credit_step = credit // GRANTS_PER_WINDOW
         """The most bytes that the peer may have read without returning credit."""
+        self._bytes_sent = 0
         self._frame_bytes = FRAME_PAYLOAD_BYTES
         self._sending = False
         self._eof_sent = False
@@ -119,6 +120,8 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
         self.agreed = True
         """False while this side has proposed a protocol that the peer has not accepted yet."""
+        self.agreed_s = 0.0
+        """When the peer accepted the protocol that this side proposed, on trio's clock."""
         self._parse_answer: Callable[[bytes], bytes | None] | None = None
         self._negotiated = trio.lowlevel.ParkingLot()
 
@@ -151,7 +154,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
             self._check_open()
 
     def agree(self) -> None:
-        self.agreed = True
+        self.agreed, self.agreed_s = True, trio.current_time()
         self._negotiated.unpark_all()
 
     def refuse(self, reason: str) -> None:
@@ -220,6 +223,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
 
     def _send_frame(self, payload: memoryview) -> None:
         self._credit -= len(payload)
+        self._bytes_sent += len(payload)
         self._sink.send_data(self, payload)
 
     async def wait_send_all_might_not_block(self) -> None:
@@ -235,6 +239,12 @@ class FlowStream(trio.abc.HalfCloseableStream):
             while self._credit_peak - self._credit > self._credit_step:
                 await self._writable.park()
                 self._check_open()
+
+    @property
+    def bytes_delivered(self) -> int:
+        """The bytes that the peer has read, to within one step of returned credit."""
+        unconfirmed = self._credit_peak - self._credit
+        return self._bytes_sent - (unconfirmed if unconfirmed > self._credit_step else 0)
 
     async def send_eof(self) -> None:
         with _Exclusive(self, "_sending"):

@@ -15,6 +15,9 @@ BLOB_PROTOCOL = ProtocolName("/gossamer/shard/1")
 RANGE_PROTOCOL = ProtocolName("/gossamer/shard-part/1")
 """Range requests, for relayed connections with a data limit. Nodes that do not support it send whole chunks."""
 
+PUSH_PROTOCOL = ProtocolName("/gossamer/blob-push/1")
+"""Small blobs sent without a request. It is served only in runs with the adaptive schedule."""
+
 REQUEST_BYTES_MAX = 1024
 MANIFEST_BYTES_MAX = 64 << 10
 RANGE_BYTES_MAX = 64 << 10
@@ -22,6 +25,10 @@ RANGE_BYTES_MAX = 64 << 10
 CHUNK_BYTES = 1 << 20
 """Part of the format, not a tunable limit: another chunk size would change the roots of blobs."""
 COALESCED_CHUNKS_MAX = 4
+
+PUSH_BLOBS_MAX = 64
+PUSH_BYTES_MAX = CHUNK_BYTES
+PUSH_HEADER_BYTES_MAX = 8 << 10
 
 
 # --- blobs: fetched by content address, in chunks ------------------------------------------------------------
@@ -66,6 +73,12 @@ class ChunksFollow(GossipMessage, frozen=True):
     """A single reply to ``count`` requests for consecutive chunks. Their raw bytes follow on the stream."""
 
     count: Annotated[int, Meta(ge=2, le=COALESCED_CHUNKS_MAX)]
+
+
+class BlobsFollow(GossipMessage, frozen=True):
+    """A push: the raw bytes of these blobs, at most 1 MiB in all, follow on the stream. Answered by Noted."""
+
+    blobs: Annotated[list[BlobRef], Meta(min_length=1, max_length=PUSH_BLOBS_MAX)]
 
 
 class NotHeld(GossipMessage, frozen=True):

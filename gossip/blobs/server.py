@@ -31,6 +31,7 @@ from gossamer.gossip.blobs.messages import (
     WantRange,
 )
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.blobs.uplink import UplinkEstimator, Upload
 from gossamer.gossip.blobs.upload_slots import UploadScheduler, UploadSlot
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
@@ -43,6 +44,8 @@ UNQUEUED_BYTES_MAX = 64 << 10
 KEEP_ALIVE_S = 3.0
 """The interval between keep-alive bytes. It must be well below ``chunk_stall_s``."""
 STREAM_IDLE_S = 60.0
+MEASURED_BYTES_MIN = 64 << 10
+"""A smaller download says little about the uplink, because its round-trip time is unknown."""
 
 
 class BlobServer:
@@ -63,6 +66,7 @@ class BlobServer:
         self._reader_done = ChangeNotifier()
         self._limiter = limiter
         self._limits = limits
+        self.uplink = UplinkEstimator()
         self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
 
@@ -72,6 +76,10 @@ class BlobServer:
             self._transport.serve(BLOB_PROTOCOL, self._answer_stream)
             self._transport.serve(RANGE_PROTOCOL, self._answer_range)
         self._serving = True
+
+    def uplink_bytes_per_s(self) -> float | None:
+        """Return the upload bandwidth that recent uploads have shown, or None if there were none."""
+        return self.uplink.bytes_per_s()
 
     async def wait_idle(self) -> None:
         while self._readers:
@@ -90,6 +98,7 @@ class BlobServer:
     async def _answer_requests(self, peer: PeerId, stream: FlowStream) -> None:
         host = self._transport.host_of(peer)
         is_local = host is not None and not is_public_host(host)
+        began_s = trio.current_time()
         with UploadSlot(self._lan_slots if is_local else self._internet_slots, peer) as slot:
             while (request := await self._next_request(peer, stream, WantManifest | WantChunk)) is not None:
                 try:
@@ -99,6 +108,9 @@ class BlobServer:
                         await self._send_chunk(slot, stream, request)
                 except BlobMissing:
                     await send_message(stream, NotHeld())
+        # A reader ends the stream as soon as it has its chunks.
+        if (size := stream.bytes_delivered) > MEASURED_BYTES_MIN:
+            self.uplink.add(Upload(peer, size, began_s, trio.current_time()))
 
     async def _answer_range(self, peer: PeerId, stream: FlowStream) -> None:
         """Answer one range request. Ranges are small, so they need no upload slot."""
@@ -112,7 +124,7 @@ class BlobServer:
                 chunk = await self._chunk_for(stream, request)
                 if part := chunk[request.offset : request.offset + request.size]:
                     await send_message(stream, ChunkFollows(size=len(part)))
-                    await self._send(stream, part)
+                    await self.send(stream, part)
         except BlobMissing:
             await send_message(stream, NotHeld())
 
@@ -137,7 +149,7 @@ class BlobServer:
         chunk = await self._chunk_for(stream, request)
         if len(chunk) <= UNQUEUED_BYTES_MAX and not slot.granted:
             await send_message(stream, ChunkFollows(size=len(chunk)))
-            return await self._send(stream, chunk)
+            return await self.send(stream, chunk)
         sent = 0
         if not slot.granted:
             slot.scheduler.request(slot)
@@ -155,7 +167,7 @@ class BlobServer:
                 raise StreamBroken(f"an announced chunk is no longer available: {error.what}") from error
         timeout_s = self._limits.chunk_timeout_s
         with trio.move_on_after(timeout_s):
-            await self._send(stream, memoryview(chunk)[sent:])
+            await self.send(stream, memoryview(chunk)[sent:])
             slot.chunks_sent += count
             if slot.can_continue and stream.unread:
                 return None  # The next request is already waiting, so keep the slot.
@@ -187,11 +199,12 @@ class BlobServer:
         while not await slot.wait_granted(KEEP_ALIVE_S):
             if sent == len(keep_alive) or trio.current_time() > latest_s:
                 raise StreamBroken("no upload slot became free in time")
-            await self._send(stream, keep_alive[sent : sent + 1])
+            await self.send(stream, keep_alive[sent : sent + 1])
             sent += 1
         return sent
 
-    async def _send(self, stream: FlowStream, data: bytes | memoryview) -> None:
+    async def send(self, stream: FlowStream, data: bytes | memoryview) -> None:
+        """Send raw bytes within the upload limit. Raises StreamBroken."""
         # Under a rate limit, send small parts so that the reader does not detect a stall.
         step = len(data)
         if self._limiter is not None:

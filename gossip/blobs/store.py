@@ -333,7 +333,7 @@ class BlobStore:
                     raise
                 if not await self._evict_oldest():
                     raise StoreFull(
-                        f"the disk is full: a shard of {len(data)} bytes was not stored",
+                        f"the disk is full: a blob of {len(data)} bytes was not stored",
                         why="the node cannot serve or merge data that it cannot store",
                         fix="free disk space; the node resumes automatically",
                     ) from error

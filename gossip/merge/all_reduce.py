@@ -22,6 +22,7 @@ from gossamer.gossip.merge.messages import (
     PartitionResult,
     SignedContribution,
 )
+from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import RecordRefused, capped_weights, owners
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
@@ -31,7 +32,7 @@ class AllReduce:
     """One node's share of the all-reduce.
 
     ``members(parent)`` returns the established members in the round after ``parent``. If it returns any, all
-    other contributors are newcomers and get a reduced weight.
+    other contributors are newcomers and get a reduced weight. With ``push``, small blobs are sent without a request.
     """
 
     def __init__(
@@ -42,7 +43,9 @@ class AllReduce:
         replicas: int,
         limits: Limits,
         members: Callable[[bytes], Collection[str]],
+        push: MergePush | None = None,
     ) -> None:
+        self._push = push
         self._local = local
         self._host = host
         self._replicas = replicas
@@ -57,6 +60,11 @@ class AllReduce:
 
     def clear_sums(self) -> None:
         self._sums.clear()
+
+    def offered(self, parent: bytes, own: SignedContribution) -> None:
+        """Start sending the inputs of this node's contribution, if they are small."""
+        if self._push is not None:
+            self._push.push_inputs(parent, own)
 
     async def sum_owned(self, plan: MergePlan) -> MergeResults:
         """Sum the partitions that this node owns under ``plan``. The caller has validated the plan."""
@@ -76,6 +84,8 @@ class AllReduce:
                 for partition in owned:
                     nursery.start_soon(sum_one, partition)
         results.sort(key=lambda result: result.partition)
+        if self._push is not None:
+            self._push.push_sums(plan, results)
         return MergeResults(results=results, missing=sorted(missing))
 
     async def recompute(
@@ -169,18 +179,21 @@ class AllReduce:
         """
         result, update = record.results[partition], _update(record, partition)
         holders = [peer for peer in dict.fromkeys(holders) if peer != self._local]
+        pushed = self._push is not None and self._push.expects_sums(record.contributors)
         async with self._result_locks.setdefault(result, trio.Lock()):
             applied = None
             if update is not None and self._host.holds_global_weights(record.parent):
                 try:
-                    await self._fetch(update, holders, timeout_s, volatile=True)
+                    await self._fetch(update, holders, timeout_s, volatile=True, pushed=pushed)
                     applied = await self._host.apply_update(record.parent, partition, update)
                 except ResultRefused:
                     raise
                 except (GossamerError, OSError):
                     pass
             if applied is None:
-                await self._fetch(result, holders, timeout_s, volatile=False)
+                await self._fetch(
+                    result, holders, timeout_s, volatile=False, pushed=pushed and update is None
+                )
             elif applied != result:
                 raise ResultRefused(
                     "equivocation", f"the update of partition {partition} yields another result"
@@ -203,8 +216,9 @@ class AllReduce:
 
         async def pull(contribution: SignedContribution) -> None:
             peer = PeerId(contribution.peer)
+            pushed = self._push is not None and self._push.expects_input(parent, contribution, index)
             try:
-                await self._fetch(contribution.inputs[index], [peer], timeout_s, volatile=True)
+                await self._fetch(contribution.inputs[index], [peer], timeout_s, volatile=True, pushed=pushed)
             except GossamerError:
                 unusable.add(peer)
 
@@ -230,15 +244,20 @@ class AllReduce:
         return self._sums.get(key)
 
     async def _fetch(
-        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
+        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool, pushed: bool
     ) -> None:
-        """Fetch ``ref``. Raises GossamerError after ``timeout_s``, which includes the wait for a fetch slot."""
+        """Fetch ``ref``. Raises GossamerError after ``timeout_s``, which includes the wait for a fetch slot.
+
+        ``pushed`` is true if a holder is expected to send the blob without a request.
+        """
         with trio.move_on_after(timeout_s) as deadline:
-            async with self._fetches:
-                try:
+            try:
+                if self._push is not None:
+                    await self._push.collect(ref, holders, expected=pushed, volatile=volatile)
+                async with self._fetches:
                     await self._host.fetch(ref, holders, timeout_s, volatile=volatile)
-                except OSError as error:
-                    raise GossamerError(f"blob {ref.root.hex()[:8]} could not be stored: {error}") from error
+            except OSError as error:
+                raise GossamerError(f"blob {ref.root.hex()[:8]} could not be stored: {error}") from error
         if deadline.cancelled_caught:
             raise GossamerError(f"blob {ref.root.hex()[:8]} did not arrive within {timeout_s:.1f} s")
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from gossamer.common.errors import GossamerError
@@ -95,6 +95,24 @@ class FullParticipation:
 
     async def takes_part(self, point: int) -> bool:
         return True
+
+
+class BlobPush(Protocol):
+    """Sends small blobs without a request, and receives such pushes."""
+
+    def serve(self) -> None:
+        """Start receiving pushes."""
+
+    def fits(self, refs: Sequence[BlobRef]) -> bool:
+        """Return whether ``refs`` are few and small enough for one push."""
+
+    async def push(self, peer: PeerId, refs: Sequence[BlobRef]) -> None:
+        """Send stored blobs on a best-effort basis."""
+
+    async def collect(
+        self, ref: BlobRef, holders: Collection[PeerId], *, expected: bool, volatile: bool
+    ) -> None:
+        """Store ``ref`` if one of ``holders`` has pushed it or is pushing it. Raises GossamerError or OSError."""
 
 
 class MemberCallbacks(Protocol):

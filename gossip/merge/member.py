@@ -75,7 +75,7 @@ ADOPTED_WAIT_S = 1.0
 
 
 class MergeMember:
-    """Answers requests on MERGE_PROTOCOL, including this node's own. Refusal texts are part of the wire format."""
+    """Answers requests on MERGE_PROTOCOL, including this node's own. Refusal codes are part of the wire format."""
 
     def __init__(
         self,
@@ -235,7 +235,7 @@ class MergeMember:
                 f"this node cannot vote on merges: its promise was not written to disk ({error.strerror})"
             )
             raise CallRefused("disk", self.problem) from error
-        raise CallRefused("unknown", f"no answer to a {type(request).__name__}")
+        raise CallRefused("unknown", f"unsupported request: {type(request).__name__}")
 
     async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Nack | WrongParent:
         round_ = self._chain.current_round
@@ -272,7 +272,7 @@ class MergeMember:
         )
         own = next((c for c in self.contributions(round_.parent) if c in request.contributors), None)
         if own is None:
-            raise CallRefused("not-planned", "the plan does not contain what this owner offered")
+            raise CallRefused("not-planned", "the plan does not include this member's contribution")
         check_contributions(
             round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
         )
@@ -293,7 +293,7 @@ class MergeMember:
         )
         if request.ballot != promised:
             # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
-            raise CallRefused("not-promised", "nothing was promised to this ballot here")
+            raise CallRefused("not-promised", "this member has not promised this ballot")
         self._check_keeping_up()
         self._check_record(record, round_)
         await self._all_reduce.prefetch(record, request.timeout_s)
@@ -359,12 +359,14 @@ class MergeMember:
     def _check_turn(self, ballot: Ballot) -> None:
         """Raise CallRefused if the proposer preempts one with fewer timeouts, or repeats its call too soon."""
         if not self._merger.may_call(ballot):
-            raise CallRefused("turn", "another member has its turn, or this one has called only just now")
+            raise CallRefused(
+                "turn", "it is another member's turn, or the proposer repeated its call too soon"
+            )
 
     def _check_point(self, round_: MergeRound, point: int, proposer: PeerId) -> None:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
-            raise CallRefused("early", f"nobody else is near point {point} of the schedule")
+            raise CallRefused("early", f"no other member is near merge point {point}")
 
     def _check_keeping_up(self) -> None:
         """Raise CallRefused if this node is slow and behind. It would have to download the full results to vote."""
@@ -375,7 +377,7 @@ class MergeMember:
         """Raise CallRefused if ``absent`` lists a member that has a recent heartbeat and has not departed."""
         peers = [PeerId(peer) for peer in absent]
         if present := set(peers) - self.absent(peers, ABSENT_PERIODS_CONFIRMED):
-            raise CallRefused("present", f"{min(present)} has been heard of lately")
+            raise CallRefused("present", f"{min(present)} is listed as absent but sent a heartbeat recently")
 
     def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
         alive = set(self._swarm.alive())
@@ -395,7 +397,7 @@ class MergeMember:
         voters = electorate(accepted.record, round_)
         gone = self.absent(voters - electorate(record, round_), ABSENT_PERIODS_CONFIRMED)
         if can_decide(voters, gone):
-            raise CallRefused("decidable", "the record that was accepted here can still be decided")
+            raise CallRefused("decidable", "a record that this member has accepted can still be decided")
 
     def _acceptor(self, round_: MergeRound) -> AcceptorState:
         return self._state if self._state.parent == round_.parent else AcceptorState(parent=round_.parent)
@@ -409,7 +411,7 @@ class MergeMember:
         uptime_s = trio.current_time() - self._started_s
         # After this wait, any record that the lost vote helped to decide is either known here or abandoned.
         if round_.parent in self._cannot_vote_on and uptime_s <= ABSENT_PERIODS * self._rules.period_s:
-            self.problem = "this node cannot vote on this merge: a file with what it promised was damaged"
+            self.problem = "this node cannot vote on this merge: its stored promise is damaged"
             raise CallRefused("voiceless", self.problem)
         if state != self._state:
             await self._disk.write_atomic(PROMISE, sealed(encode(state)))
@@ -436,4 +438,5 @@ class MergeMember:
                 if contribution is not None:
                     offered[moved] = sign_contribution(self._signer, round_, contribution)
                     self._contributions[round_.parent] = offered
+                    self._all_reduce.offered(round_.parent, offered[moved])
             return offered.get(moved)

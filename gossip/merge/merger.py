@@ -33,7 +33,7 @@ from gossamer.gossip.merge.effects import (
     SendRequest,
     StartTimer,
 )
-from gossamer.gossip.merge.host import FullParticipation, MergeHost, Participation, ResultRefused
+from gossamer.gossip.merge.host import BlobPush, FullParticipation, MergeHost, Participation, ResultRefused
 from gossamer.gossip.merge.member import ABSENT_PERIODS, MergeMember
 from gossamer.gossip.merge.messages import (
     MERGE_PROTOCOL,
@@ -50,6 +50,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
+from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
 from gossamer.gossip.merge.timeouts import MergeTimeouts
@@ -82,7 +83,7 @@ class Merger:
 
     ``is_near(point, proposer)`` returns whether any member other than ``proposer`` is near that merge point.
     ``slowest_step_s()`` returns the step time of the slowest member. ``announce()`` publishes a heartbeat
-    with ``departures.announced`` and returns its status.
+    with ``departures.announced`` and returns its status. ``pusher`` is given if all members accept pushed blobs.
     """
 
     def __init__(
@@ -96,6 +97,7 @@ class Merger:
         slowest_step_s: Callable[[], float],
         announce: Callable[[], VotingStatus],
         participation: Participation | None = None,
+        pusher: BlobPush | None = None,
     ) -> None:
         limits = swarm.limits
         self.participation = participation or FullParticipation()
@@ -129,12 +131,16 @@ class Merger:
             extend=self.extend,
             abstaining=self.departures.abstaining,
         )
+        self._push: MergePush | None = None
+        if pusher is not None:
+            self._push = MergePush(pusher, local=self._local, chain=self.chain, replicas=rules.replicas)
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
             replicas=rules.replicas,
             limits=limits,
             members=self._established_members,
+            push=self._push,
         )
         self.member = MergeMember(
             swarm,
@@ -287,6 +293,8 @@ class Merger:
             self._nursery.start_soon(self._adopter.run)
             self._nursery.start_soon(self._catch_up.run)
             self._nursery.start_soon(self._watch_proposer)
+            if self._push is not None:
+                self._nursery.start_soon(self._push.run)
 
     async def _answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         began_s = trio.current_time()

@@ -212,7 +212,7 @@ class NodeMergeHost:
     async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         state = self._base_of(parent)
         if state is None:
-            raise GossamerError("nothing that an update could be applied to")
+            raise GossamerError("this round averages weights, so it has no update to apply")
         own = self._reference_weights(parent, partition)
         apply = partial(self.values.apply, state, partition, update, own, warming_up=self._is_warming_up())
         result = await self._results.write_ahead(update, apply)
@@ -356,7 +356,7 @@ class NodeMergeHost:
         if not self.shape.uses_updates(first=parent == self.genesis):
             return None
         if parent != self._head or self.state is None:
-            raise GossamerError("the anchor that this merge builds on is not held here")
+            raise GossamerError("this member does not have the global weights that this merge is based on")
         return self.state
 
     def _reference_weights(self, parent: bytes, partition: int) -> ReferenceWeights:

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules
@@ -156,9 +157,10 @@ class WeightsMode:
             is_far_ahead=self._is_far_ahead,
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
+        is_adaptive = spec.schedule.preset == "adaptive"
         self.pace: Pace = (
             AdaptivePace(self._node, self.trainer, self.schedule, values.shape)
-            if spec.schedule.preset == "adaptive"
+            if is_adaptive
             else FixedPace(self.trainer, self.schedule, self.progress, self._node.changed)
         )
         self.merger = Merger(
@@ -175,6 +177,7 @@ class WeightsMode:
             slowest_step_s=self.progress.slowest_step_s,
             announce=self._announce,
             participation=self.pace,
+            pusher=BlobPusher(self._node.blob_server, self._node.fetcher) if is_adaptive else None,
         )
         self.merges = MergeTracker(
             self.live,

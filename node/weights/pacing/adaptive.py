@@ -91,7 +91,8 @@ class AdaptivePace:
 
     def _own_interval(self) -> Interval:
         members = len(self._contact.swarm.alive())
-        uplink = self._node.options.upload_bytes_per_s_max or None
+        limits = self._node.blob_server.uplink_bytes_per_s(), self._node.options.upload_bytes_per_s_max
+        uplink = min(filter(None, limits), default=None)
         return own_interval(
             bytes_per_merge(self._shape, members=members, replicas=self._node.spec.merge.replicas),
             upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,

@@ -1,0 +1,70 @@
+"""Estimates this node's upload bandwidth from the uploads that it makes anyway. It does no I/O.
+
+The bytes that peers have confirmed within any period are a lower bound on the bandwidth. A slow reader or an
+idle gap only lowers that bound, so the estimate is the highest recent one.
+"""
+
+from __future__ import annotations
+
+from collections import deque
+from dataclasses import dataclass
+
+from gossamer.p2p.transport import PeerId
+
+UPLOADS_MAX = 32
+WINDOW_S = 20.0
+"""Uploads that ended this long before the newest one are forgotten, so that the estimate follows a slowing line."""
+PERIOD_S_MIN = 0.004
+"""Shorter periods count as this long, because jitter would dominate them."""
+
+
+@dataclass(frozen=True, slots=True)
+class Upload:
+    peer: PeerId
+    size: int
+    began_s: float
+    confirmed_s: float
+    round_trip_s: float | None = None
+    """The round-trip time to the peer, if this upload measured it. Queueing may have inflated it."""
+
+
+class UplinkEstimator:
+    def __init__(self) -> None:
+        self._uploads: deque[Upload] = deque(maxlen=UPLOADS_MAX)
+        self._bytes_per_s: float | None = None
+        """The cached estimate; None after a change."""
+
+    def add(self, upload: Upload) -> None:
+        """Add an upload that its reader has just confirmed."""
+        self._uploads.append(upload)
+        while self._uploads[0].confirmed_s < upload.confirmed_s - WINDOW_S:
+            self._uploads.popleft()
+        self._bytes_per_s = None
+
+    def bytes_per_s(self) -> float | None:
+        """Return the estimate, or None before the first upload."""
+        if self._bytes_per_s is None and self._uploads:
+            spans = self._spans()
+            self._bytes_per_s = max(_best_rate(start_s, spans) for _, start_s, _ in spans)
+        return self._bytes_per_s
+
+    def _spans(self) -> list[tuple[float, float, int]]:
+        """Return (end, start, size) of the time that each upload spent on the uplink, sorted by end."""
+        round_trips: dict[PeerId, float] = {}
+        for upload in self._uploads:
+            if (round_trip_s := upload.round_trip_s) is not None:
+                round_trips[upload.peer] = min(round_trip_s, round_trips.get(upload.peer, round_trip_s))
+        return sorted(
+            (upload.confirmed_s - round_trips.get(upload.peer, 0.0), upload.began_s, upload.size)
+            for upload in self._uploads
+        )
+
+
+def _best_rate(since_s: float, spans: list[tuple[float, float, int]]) -> float:
+    """Return the highest mean rate over the periods that start at ``since_s``."""
+    best, total = 0.0, 0
+    for end_s, start_s, size in spans:
+        if start_s >= since_s:
+            total += size
+            best = max(best, total / max(end_s - since_s, PERIOD_S_MIN))
+    return best

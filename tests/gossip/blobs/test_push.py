@@ -1,0 +1,176 @@
+"""Pushed blobs: they are verified, bounded and stored only on demand, and they measure the sender's uplink."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+
+import pytest
+import trio
+
+from gossamer.common.errors import StreamBroken
+from gossamer.common.limits import Limits
+from gossamer.common.rate_limiter import RateLimiter
+from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.gossip.blobs.messages import PUSH_BYTES_MAX, PUSH_PROTOCOL, BlobsFollow
+from gossamer.gossip.blobs.push import (
+    ALTERNATIVES_WAIT_S,
+    ANNOUNCEMENT_WAIT_S,
+    PUSHES_PER_PEER_MAX,
+    BlobPusher,
+)
+from gossamer.gossip.blobs.server import BlobServer
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.reputation import PeerReputation
+from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.p2p.streams.frames import send_bytes, send_message
+from tests.gossip.world import IDENTITIES, MemoryDisk
+
+LIMITS = Limits()
+LATENCY_S = 0.03
+DATA = bytes(range(250)) * 40
+REF = Blob.of(DATA).ref
+
+
+class Peer:
+    def __init__(self, host, limiter):
+        self.host, self.id = host, host.local.peer
+        self.store = BlobStore(MemoryDisk(), quota_bytes=1 << 30)
+        self.offences = []
+        reputation = PeerReputation()
+        reputation.penalize = lambda peer, reason, detail="": self.offences.append((peer, reason))
+        self.server = BlobServer(transport=host, store=self.store, reputation=reputation, limiter=limiter)
+        self.fetcher = BlobFetcher(
+            transport=host,
+            reputation=reputation,
+            limits=LIMITS,
+            rng=random.Random(0),
+            reach=lambda peer: trio.lowlevel.checkpoint(),
+        )
+        self.pusher = BlobPusher(self.server, self.fetcher)
+        self.server.serve()
+        self.pusher.serve()
+
+    async def push(self, to, *contents):
+        refs = [await self.store.put(data) for data in contents]
+        await self.pusher.push(to.id, refs)
+        return refs
+
+    async def announce(self, to, refs, data):
+        """Send a push by hand, and leave its stream open."""
+        stream = await self.host.open_stream(to.id, PUSH_PROTOCOL)
+        await send_message(stream, BlobsFollow(blobs=refs))
+        with contextlib.suppress(StreamBroken):
+            await send_bytes(stream, data)
+        await trio.sleep(2 * LATENCY_S)
+
+    async def collect(self, ref, *holders, expected=False):
+        """Return whether the blob was collected, and how long that took."""
+        began_s = trio.current_time()
+        await self.pusher.collect(ref, [peer.id for peer in holders], expected=expected, volatile=True)
+        return self.store.holds(ref), pytest.approx(trio.current_time() - began_s, abs=0.01)
+
+
+@contextlib.asynccontextmanager
+async def peers(count, limiter=None):
+    async with (
+        open_sim_network(random.Random(1), link=LinkModel(latency_s=LATENCY_S)) as network,
+        contextlib.AsyncExitStack() as stack,
+    ):
+        hosts = [await stack.enter_async_context(network.open_host(i.peer)) for i in IDENTITIES[:count]]
+        for host in hosts[1:]:
+            await hosts[0].connect(host.local)
+        yield network, *(Peer(host, limiter) for host in hosts)
+
+
+async def test_a_pushed_blob_is_stored_only_when_it_is_wanted_from_its_sender(autojump_clock):
+    async with peers(3) as (_, sender, receiver, other):
+        first, second = await sender.push(receiver, DATA, DATA[1:])
+        assert await receiver.collect(first, other) == (False, 0)
+        assert await receiver.collect(first, sender) == (True, 0)
+        assert await receiver.store.get(first) == DATA
+        assert not receiver.store.holds(second)
+
+
+async def test_an_expected_push_arrives_in_one_trip_or_is_given_up(autojump_clock):
+    async with peers(2) as (_, sender, receiver), trio.open_nursery() as nursery:
+        assert await receiver.collect(REF, sender, expected=True) == (False, ANNOUNCEMENT_WAIT_S)
+        nursery.start_soon(sender.push, receiver, DATA)
+        assert await receiver.collect(REF, sender, expected=True) == (True, LATENCY_S)
+
+
+@pytest.mark.parametrize(
+    ("refs", "data", "offence"),
+    [
+        ([REF], DATA[::-1], "hash"),
+        ([REF, BlobRef(root=bytes(32), size=PUSH_BYTES_MAX)], DATA, "malformed"),
+        ([REF] * 65, DATA, "malformed"),
+        ([], DATA, "malformed"),
+    ],
+    ids=["corrupt", "too large", "too many", "empty"],
+)
+async def test_an_invalid_push_is_dropped_and_penalized(autojump_clock, refs, data, offence):
+    async with peers(2) as (_, sender, receiver):
+        await sender.announce(receiver, refs, data)
+        assert await receiver.collect(REF, sender) == (False, 0)
+        assert receiver.offences == [(sender.id, offence)]
+
+
+async def test_a_stalled_push_delays_a_fetch_only_for_a_bounded_time(autojump_clock):
+    async with peers(3) as (_, sender, receiver, other):
+        await sender.announce(receiver, [REF], DATA[:100])
+        assert await receiver.collect(REF, sender, other) == (False, ALTERNATIVES_WAIT_S)
+        with trio.fail_after(LIMITS.chunk_timeout_s):
+            assert not (await receiver.collect(REF, sender))[0]
+
+
+async def test_the_inbox_keeps_only_the_newest_pushes_of_a_peer(autojump_clock):
+    async with peers(2) as (_, sender, receiver):
+        refs = [(await sender.push(receiver, DATA[n:]))[0] for n in range(PUSHES_PER_PEER_MAX + 2)]
+        held = [(await receiver.collect(ref, sender))[0] for ref in refs]
+        assert held == [False] * 2 + [True] * PUSHES_PER_PEER_MAX
+
+
+async def test_pushes_respect_the_upload_limit(autojump_clock):
+    async with peers(2, RateLimiter(100_000)) as (_, sender, receiver):
+        began_s = trio.current_time()
+        await sender.push(receiver, 100 * DATA)
+        assert trio.current_time() - began_s > 8
+
+
+async def push_to_all(sender, receivers, size):
+    async with trio.open_nursery() as nursery:
+        for receiver in receivers:
+            nursery.start_soon(sender.push, receiver, random.Random(trio.current_time()).randbytes(size))
+
+
+@pytest.mark.parametrize(("bytes_per_s", "size"), [(125e3, 75_000), (2.5e6, 75_000), (2.5e6, 13_000)])
+async def test_pushes_measure_the_uplink_despite_a_slow_reader(autojump_clock, bytes_per_s, size):
+    async with peers(4) as (network, sender, *receivers):
+        network.set_bandwidth(sender.id, up_bytes_per_s=bytes_per_s)
+        assert sender.server.uplink_bytes_per_s() is None
+        await push_to_all(sender, receivers, size)
+        assert sender.server.uplink_bytes_per_s() == pytest.approx(bytes_per_s, rel=0.1)
+        network.set_bandwidth(receivers[0].id, down_bytes_per_s=bytes_per_s / 10)
+        for _ in range(12):
+            await push_to_all(sender, receivers, size)
+        assert 0.6 * bytes_per_s < sender.server.uplink_bytes_per_s() < 1.1 * bytes_per_s
+
+
+async def test_the_estimate_follows_a_line_that_slows_down(autojump_clock):
+    async with peers(4) as (network, sender, *receivers):
+        for bytes_per_s in (2.5e6, 125e3):
+            network.set_bandwidth(sender.id, up_bytes_per_s=bytes_per_s)
+            for _ in range(11):
+                await push_to_all(sender, receivers, 75_000)
+            assert sender.server.uplink_bytes_per_s() == pytest.approx(bytes_per_s, rel=0.1)
+
+
+async def test_downloads_measure_the_holders_uplink(autojump_clock):
+    async with peers(2) as (network, holder, reader):
+        network.set_bandwidth(holder.id, up_bytes_per_s=2.5e6)
+        await reader.fetcher.fetch(await holder.store.put(300 * DATA), [holder.id], timeout_s=60)
+        await trio.sleep(1)
+        assert holder.server.uplink_bytes_per_s() == pytest.approx(2.5e6, rel=0.1)
