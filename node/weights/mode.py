@@ -463,6 +463,8 @@ class WeightsMode:
     async def _train_slice(self, steps: int, steps_max: int) -> int:
         """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
         await self.pace.before_slice(self.merger)
+        if isinstance(self.schedule.plan(), Finished):
+            return steps
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
         self.trainer.rate_factor = self._rate_scaling.factor(self.trainer.step)

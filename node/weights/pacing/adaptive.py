@@ -33,7 +33,7 @@ from gossamer.node.weights.pacing.intervals import (
     own_interval,
 )
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
-from gossamer.node.weights.schedule import MemberProgress, NodeSchedule
+from gossamer.node.weights.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 
@@ -212,10 +212,13 @@ class AdaptivePace:
         return self._contact.local in swarm.slow and self._own().step_s > swarm.interval_s
 
     def _is_due(self, swarm: SwarmPace) -> bool:
-        """Return whether this slow node should contribute: after a pause, or if the run ends during its next step."""
-        own = self._own()
-        rested = trio.current_time() - self._contributed_s >= SLOW_FACTOR * own.needed_s
-        return rested or (self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < own.step_s)
+        """Return whether this slow node should contribute now."""
+        rested = trio.current_time() - self._contributed_s >= SLOW_FACTOR * self._own().needed_s
+        return rested or self._would_miss_end(swarm)
+
+    def _would_miss_end(self, swarm: SwarmPace) -> bool:
+        """Return whether the run ends before this node could finish another of its long steps."""
+        return self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < self._own().step_s
 
     # --- training ---------------------------------------------------------------------------------------------
 
@@ -230,15 +233,23 @@ class AdaptivePace:
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
 
     async def _meet_swarm(self, merger: Merger) -> None:
-        """Adopt the merges of the last step and, if it is due, contribute. Each takes at most as long as a step."""
+        """Adopt the merges of the last step and, if it is due, contribute. Near the end, await the final merge."""
         step_s = self._own().step_s
         await self._wait_until(lambda: not merger.is_behind, timeout_s=step_s)
-        if self._is_due(self.swarm()) and not merger.is_behind:
-            self._is_between_steps = True
-            try:
+        swarm = self.swarm()
+        if merger.is_behind or not self._is_due(swarm):
+            return
+        self._is_between_steps = True
+        try:
+            if self._would_miss_end(swarm):
+                await self._wait_until(self._is_finished, timeout_s=step_s + IDLE_WAIT_S)
+            else:
                 await self._wait_until(lambda: merger.member.has_contributed, timeout_s=step_s)
-            finally:
-                self._is_between_steps = False
+        finally:
+            self._is_between_steps = False
+
+    def _is_finished(self) -> bool:
+        return isinstance(self._schedule.plan(), Finished)
 
     async def _wait_until(self, condition: Callable[[], bool], *, timeout_s: float) -> None:
         with trio.move_on_after(timeout_s):

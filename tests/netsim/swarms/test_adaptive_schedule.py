@@ -1,0 +1,138 @@
+"""Under the adaptive schedule, merges follow each other as closely as the majority's connections allow."""
+
+from __future__ import annotations
+
+import dataclasses
+
+import trio
+
+from gossamer.netsim.world.world import World
+from gossamer.node.contact import Allowance
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.checked_world import STEP_S, simulate
+
+ADAPTIVE = """
+name = "adaptive"
+init = "shared"
+[train]
+steps = {steps}
+[exchange]
+every_steps = 4
+[schedule]
+preset = "adaptive"
+[merge]
+period_s = 5
+[outer]
+kind = "nesterov"
+rate = 1.0
+momentum = 0.0
+wire = "nf2"
+variance_correction = true
+scale_with_swarm = true
+"""
+STEPS = 200
+SPEC = parse_run_spec(ADAPTIVE.format(steps=STEPS))
+RUN_S = STEPS * STEP_S
+
+
+async def run_to_end(nodes):
+    """Return the duration of the run and its records, oldest first."""
+    began_s, records = trio.current_time(), {}
+    with trio.fail_after(10 * RUN_S):
+        while not all(node.phase == "finished" for node in nodes):
+            await trio.sleep(0.05)
+            if (head := nodes[0].mode.merger.head_record) is not None:
+                records[head.record.height] = head.record
+    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+    return trio.current_time() - began_s, list(records.values())
+
+
+def merges_with(records, machine):
+    return sum(any(each.peer == machine.peer for each in record.contributors) for record in records)
+
+
+def set_speeds(world, *speeds):
+    for machine, speed in zip(world.machines, speeds, strict=True):
+        machine.costs = dataclasses.replace(machine.costs, step_s=STEP_S / speed, evaluate_s=0.0)
+
+
+def test_equal_members_merge_at_nearly_every_point_and_take_all_their_steps():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 1, 1)
+        nodes = await world.start_all()
+        duration_s, records = await run_to_end(nodes)
+        print(duration_s, [(r.point, len(r.contributors)) for r in records])
+        assert duration_s < 1.1 * RUN_S
+        assert len(records) >= 0.8 * STEPS / 4
+        assert all(len(record.contributors) == 4 for record in records[2:])
+        assert [node.step for node in nodes] == [STEPS] * 4
+        assert all(1.9 < node.mode.trainer.rate_factor <= 2 for node in nodes)
+
+    assert simulate(script, spec=SPEC) == []
+
+
+def test_member_with_long_steps_contributes_without_setting_the_pace():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 0.5, 0.1)
+        nodes = await world.start_all()
+        duration_s, records = await run_to_end(nodes)
+        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
+        assert duration_s < 1.1 * RUN_S
+        assert len(records) >= 0.6 * STEPS / 4
+        slow = nodes[3]
+        assert slow.mode.pace.status().is_slow
+        assert 3 <= merges_with(records, world.machines[3]) < len(records) / 3
+        assert slow.step >= 0.7 * 0.1 * STEPS
+        assert slow.mode.merge_host.tokens_at_last_merge >= 0.9 * slow.tokens
+
+    assert simulate(script, spec=SPEC) == []
+
+
+def test_late_joiners_do_not_prolong_the_run():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 1)
+        nodes = [await world.start(0)]
+        await trio.sleep(RUN_S / 2)
+        nodes += [await world.start(number, bootstrap=0) for number in (1, 2)]
+        duration_s, records = await run_to_end(nodes)
+        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
+        assert duration_s < 0.75 * RUN_S
+        assert len(records[-1].contributors) == 3
+
+    assert simulate(script, machines=3, spec=SPEC) == []
+
+
+def test_survivors_finish_after_a_crash():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1, 1)
+        nodes = await world.start_all()
+        await trio.sleep(RUN_S / 4)
+        world.kill(2)
+        duration_s, records = await run_to_end(nodes[:2])
+        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
+        assert duration_s < 0.9 * RUN_S
+        assert 1.3 < nodes[0].mode.trainer.rate_factor < 1.5
+
+    assert simulate(script, machines=3, spec=SPEC) == []
+
+
+def test_two_members_merge_within_the_smaller_data_budget():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 1)
+        nodes = await world.start_all()
+        budget, machine = 120_000, world.machines[1]
+
+        async def keep_budget() -> None:
+            while True:
+                nodes[1].contact.allowance = Allowance(max(0, budget - machine.bytes_sent), 86_400)
+                await trio.sleep(1.0)
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(keep_budget)
+            _, records = await run_to_end(nodes)
+            nursery.cancel_scope.cancel()
+        print(machine.bytes_sent, [(r.point, len(r.contributors)) for r in records])
+        assert 4 <= len(records) < STEPS / 4 / 2
+        assert machine.bytes_sent < 1.25 * budget
+
+    assert simulate(script, machines=2, spec=SPEC) == []
