@@ -15,6 +15,7 @@ from torch import Tensor
 
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.chain import MergeChain
 from gossamer.node.curve.history import Curve
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.p2p.transport import PeerId
@@ -83,6 +84,9 @@ class Mode(Protocol):
 
     async def record_loss(self, weights: Weights, loss: float) -> None:
         """Remember the loss of the global ``weights`` on all held-out data, if the status or an export reports it."""
+
+    def merge_chain(self) -> MergeChain | None:
+        """Return the committed merge records, or None in a mode without merges."""
 
     def provenance(self, which: WeightsKind) -> Provenance: ...
 

@@ -91,6 +91,36 @@ class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """True if this node sits out most merges, because it needs much longer for one than the majority."""
 
 
+class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
+    peer: str
+    name: str
+    """The member's display name; empty if it has none or has never been connected to this node."""
+    tokens: int | None
+    """The bytes, tokens or examples that it has trained on, by its own report; None if none was received."""
+    merges: int
+    """The counted merges that it contributed to."""
+    share: float
+    """Its share, from 0 to 1, of the averaging weight in the counted merges, after capping."""
+
+
+class Contributions(msgspec.Struct, frozen=True, kw_only=True):
+    """What the members, including former ones, have contributed to the merges on the current branch."""
+
+    merges: int
+    merges_counted: int
+    """Fewer than ``merges`` if this node joined late or was away for long."""
+    member_count: int
+    members: list[MemberContribution]
+    """By descending share. In a large swarm, only the largest contributors and this node."""
+
+    @property
+    def scope(self) -> str:
+        """Describe the merges that the figures cover."""
+        merges = pluralize(self.merges, "merge")
+        is_complete = self.merges_counted == self.merges
+        return merges if is_complete else f"the {self.merges_counted:,} of {merges} that this node has seen"
+
+
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
@@ -179,6 +209,11 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     standing: float
     last_problem: str
     bytes_pulled: int
+    tokens: int = 0
+    """The bytes, tokens or examples that the member has trained on, by its own report."""
+    merges_contributed: int | None = None
+    """This and ``merge_share`` are as in MemberContribution. They are None before the first merge."""
+    merge_share: float | None = None
     records: int | None = None
     """One-byte mode: probes of this member that are applied to our weights."""
     behind: int | None = None
@@ -307,6 +342,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     merges: int
     pace: PaceStatus | None = None
     """None unless the run has the adaptive schedule."""
+    contributions: Contributions | None = None
+    """None before the first merge, and in one-byte mode."""
     arrival: WeightsDownload | None = None
     """None unless merged weights are being downloaded."""
     records: ProbeStatus | None = None
@@ -321,6 +358,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int
     disk_bytes: int
+    tensorboard_dir: str = ""
+    """The folder to pass to ``tensorboard --logdir``; empty if the node writes none."""
 
 
 EMPTY_STATUS = NodeStatus(

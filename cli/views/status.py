@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
@@ -10,6 +11,7 @@ from rich.markup import escape
 from rich.table import Table
 from rich.text import Text
 
+from gossamer.cli.views.contributions import shares_text
 from gossamer.cli.views.curve import curve_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
@@ -269,6 +271,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         *_exchange_lines(status),
         *_network_lines(status),
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
+        *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
     ]
 
 
@@ -281,6 +284,10 @@ def _reading_text(reading: DataReading, unit: str) -> str:
             f"  trains on {100 * reading.step_share:.2g}% of its steps, so as not to memorize so little data"
         )
     return text
+
+
+def _tensorboard_command(status: NodeStatus) -> str:
+    return escape(shlex.join(["tensorboard", "--logdir", status.tensorboard_dir]))
 
 
 def _run_text(status: NodeStatus) -> str:
@@ -325,6 +332,11 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             ("merge", _merge_text(status)),
             *_held_out_lines(status),
             *([("curve", curve_text(status.curve, status.unit))] if status.curve is not None else []),
+            *(
+                [("shares", escape(shares_text(status, status.contributions)))]
+                if status.contributions
+                else []
+            ),
             *([("fetch", arrival_text(status.arrival))] if status.arrival is not None else []),
         ]
     backlog = {"unsent": probes.unsent, "waiting": probes.waiting}

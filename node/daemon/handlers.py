@@ -24,6 +24,8 @@ from gossamer.node.daemon.control.socket import (
     VerifyLogs,
 )
 from gossamer.node.daemon.lobby import Lobby
+from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
+from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.results import write_result
@@ -38,12 +40,15 @@ MERGE_NOW_TIMEOUT_S = 120.0
 
 
 class NodeHandlers(ContactHandlers):
-    def __init__(self, node: Node[Mode], task: Task, lobby: Lobby, name: str) -> None:
+    def __init__(
+        self, node: Node[Mode], task: Task, lobby: Lobby, recorder: HistoryRecorder, name: str
+    ) -> None:
         super().__init__(node, name, node.stop)
         self._node = node
         self._mode = node.mode
         self._task = task
         self._lobby = lobby
+        self._recorder = recorder
 
     def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
         self._stop_now = stop_now
@@ -76,7 +81,7 @@ class NodeHandlers(ContactHandlers):
             unit=task.unit,
             name=self._name,
         )
-        return self._lobby.annotate(status)
+        return self._recorder.annotate(self._lobby.annotate(status))
 
     async def hand_over(self, request: HandOver) -> dict[str, Any]:
         """Wait until stopping loses no work, then stop so that another process can take over."""
@@ -94,6 +99,7 @@ class NodeHandlers(ContactHandlers):
     async def export(self, request: Export) -> dict[str, Any]:
         weights = await self._mode.weights(request.which)
         provenance = self._mode.provenance(request.which)
+        status = self.snapshot()  # This also brings the history up to date.
         return await trio.to_thread.run_sync(
             partial(
                 write_result,
@@ -103,6 +109,7 @@ class NodeHandlers(ContactHandlers):
                 weights,
                 data=self._task.summary,
                 provenance=provenance,
+                record=training_record(self._recorder.history, status.curve),
             )
         )
 

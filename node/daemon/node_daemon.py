@@ -24,9 +24,11 @@ from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemo
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
+from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.process.heap import keep_freed_memory, trim_heap
 from gossamer.node.daemon.training_setup import build_learner
 from gossamer.node.factory import build_node
+from gossamer.node.history.run_history import read_history
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
 from gossamer.node.home.startup_marker import remove_startup_marker
@@ -146,13 +148,15 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     gc.freeze()
     trim_heap()
     lobby.attach(node)
-    commands = NodeHandlers(node, learner.task, lobby, config.name)
+    recorder = await _open_recorder(context, node)
+    commands = NodeHandlers(node, learner.task, lobby, recorder, config.name)
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     background = [
         partial(_log_progress, node, commands),
         partial(_show_activity, commands, summary),
         partial(_finish, node, commands, summary, config, linger=linger),
         partial(_log_arrivals, commands),
+        partial(recorder.run, commands.snapshot),
     ]
     handed_over = await serve_daemon(
         node,
@@ -162,10 +166,22 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         status_text=lambda: node.current_problem() or progress_text(commands.snapshot()),
         background=background,
     )
+    await recorder.finish(commands.snapshot())
     if not handed_over and (linger or not summary.announced):
         summary.stopped(commands.snapshot())
     log.info("node down", step=node.step, checkpoint=node.checkpoints.step)
     return handed_over
+
+
+async def _open_recorder(context: DaemonContext, node: Node[Mode]) -> HistoryRecorder:
+    history = context.startup.history = await read_history(context.disk)
+    return HistoryRecorder(
+        history,
+        spec=context.spec,
+        chain=node.mode.merge_chain(),
+        folder=context.home.run_folder(run_id(context.spec)),
+        wall_time_s=wall_time_s,
+    )
 
 
 def _wants_initial_weights(context: DaemonContext) -> bool:

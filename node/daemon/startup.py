@@ -25,6 +25,7 @@ from gossamer.node.daemon.control.socket import (
 )
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.history.run_history import RunHistory
 from gossamer.node.params import Params
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -48,6 +49,7 @@ class Startup:
         self.problem: Callable[[], str] = lambda: ""
         """Returns the problem that is delaying startup, or an empty string."""
         self.lobby: Lobby | None = None
+        self.history: RunHistory | None = None
         self.page_url: str | None = None
         """The dashboard's URL; empty if there is no dashboard, and None until that is known."""
         self.scope = trio.CancelScope()

@@ -25,6 +25,8 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.curve.storage import best_of, read_best, read_curve
+from gossamer.node.history.run_history import read_history
+from gossamer.node.history.training_record import training_record
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import Provenance, Weights
@@ -86,14 +88,16 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
     model, layout = await _load_model(home, run)
     disk = LocalDisk(home.run_folder(run.id))
     state, curve = await read_state(disk), await read_curve(disk)
+    chain = MergeChain(disk, run=run.id, limits=Limits())
+    await chain.load()
+    history = await read_history(disk)
+    history.count_merges(chain, run.spec)
     values, provenance = live, Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
     if request.which == "best":
         best = best_of(curve)
         values = await read_best(disk, best, trio.to_thread.run_sync)
         provenance = replace(provenance, tokens=best.tokens, merge=best.report)
     elif request.which == "anchor":
-        chain = MergeChain(disk, run=run.id, limits=Limits())
-        await chain.load()
         values = await _global_weights(home, run, chain, live, layout, state)
         if state.last_merge is not None and state.last_merge.weights_hash == weights_hash(values).hex():
             provenance = replace(provenance, merge=state.last_merge)
@@ -113,6 +117,7 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
         Weights(layout.views(values), weights_hash(values)),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=provenance,
+        record=training_record(history, curve.summary()),
     )
 
 

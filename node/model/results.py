@@ -16,7 +16,7 @@ from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.tuned_model import TunedModel
-from gossamer.training.publish.model_card import ModelCard
+from gossamer.training.publish.model_card import ModelCard, TrainingRecord
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
@@ -40,6 +40,7 @@ def write_result(
     *,
     data: str,
     provenance: Provenance,
+    record: TrainingRecord,
 ) -> dict[str, Any]:
     """Write the export and return a summary of it. Raises GossamerError.
 
@@ -55,6 +56,8 @@ def write_result(
                 tokens=provenance.tokens,
                 loss_before=provenance.loss_at_start,
                 loss_after=None if merge is None else merge.loss_merged,
+                merge=None if merge is None else merge.height,
+                record=record,
             )
             written = write_model(
                 out, model, weights.tensors, merged=request.merged, card=card, dtype=_DTYPES[request.dtype]

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
 from gossamer.gossip.probes.broadcast import LogBroadcast
@@ -195,6 +196,9 @@ class OneByteMode:
             influence=self.applied.influence_of(member.peer),
             agrees=beat.state == state if is_comparable else None,
         )
+
+    def merge_chain(self) -> MergeChain | None:
+        return None
 
     def provenance(self, which: WeightsKind) -> Provenance:
         return Provenance(self.learner.tokens)

@@ -21,6 +21,7 @@ from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.gossip.merge.record import capped_weights
@@ -249,6 +250,9 @@ class WeightsMode:
         return Weights(
             self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
         )
+
+    def merge_chain(self) -> MergeChain | None:
+        return self.merger.chain
 
     def provenance(self, which: WeightsKind) -> Provenance:
         merges, curve = self.merges, self.recorder.curve

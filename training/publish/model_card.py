@@ -1,13 +1,13 @@
 """The model card (README.md) of a trained model, in the format of the Hugging Face Hub.
 
-User-supplied text, such as file names, is escaped in both the YAML front matter and the Markdown.
+User-supplied text, such as file names and display names, is escaped in both the YAML front matter and the Markdown.
 """
 
 from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
@@ -15,9 +15,58 @@ from msgspec import UNSET
 from gossamer.training.spec.models import HuggingFaceSpec
 
 TAG = "gossamer"
+CHART = "loss_curves.png"
+CURVE_ROWS_MAX = 12
 
 _SPECIAL = re.compile(r"([\\`*_{}\[\]<>#|~&$@]|:(?! ))")
 """Characters that are special in Markdown or HTML. A colon starts a link or an emoji only if no space follows."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class MemberRow:
+    label: str
+    tokens: int | None
+    merges: int
+    share: float
+
+
+@dataclass(frozen=True, slots=True)
+class TrainingCurve:
+    label: str
+    steps: Sequence[int]
+    losses: Sequence[float]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class HeldOutPoint:
+    merge: int
+    """0 for the initial model."""
+    step: int
+    loss: float
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TrainingRecord:
+    """The course of the run, as the exporting member saw it."""
+
+    members: Sequence[MemberRow] = ()
+    members_left_out: int = 0
+    merges: int = 0
+    merges_counted: int = 0
+    """The merges that ``members`` covers."""
+    tokens: int = 0
+    """The tokens that the contributors report having trained on."""
+    curves: Sequence[TrainingCurve] = ()
+    held_out: Sequence[HeldOutPoint] = ()
+    best: HeldOutPoint | None = None
+    sample_tokens: int = 0
+    """The size of the sample on which ``held_out`` was measured."""
+    epochs: float | None = None
+    """How much of the exporting member's data was read, by all members that hold it."""
+
+    @property
+    def has_chart(self) -> bool:
+        return bool(self.curves or self.held_out)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -26,16 +75,22 @@ class ModelCard:
     run_id: str
     data: str
     tokens: int
-    """Tokens trained on by all members."""
+    """The sum of the weights that members declared in merges, which is a lower bound on their tokens."""
     loss_before: float | None = None
     """Held-out loss per token, or None if it was not measured."""
     loss_after: float | None = None
+    merge: int | None = None
+    """The number of the exported merge; None for a member's own weights."""
+    record: TrainingRecord = TrainingRecord()
 
 
 def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats: bool) -> str:
     example = _PEFT_EXAMPLE if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
     front = "\n".join(_front_matter(model, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model))
+    sections = "".join(
+        f"\n{part}\n" for part in (*_loss_section(card.record), *_members_section(card.record))
+    )
     return f"""---
 {front}
 ---
@@ -51,7 +106,7 @@ def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats:
 ```python
 {example}
 ```
-"""
+{sections}"""
 
 
 _CHAT_EXAMPLE = """from transformers import pipeline
@@ -90,10 +145,79 @@ def _facts(card: ModelCard, model: HuggingFaceSpec) -> Iterator[tuple[str, str]]
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
     yield "Data of the exporting member", _escaped(card.data)
-    yield "Training tokens of all members", f"{card.tokens:,}"
+    if (epochs := card.record.epochs) is not None:
+        yield "Amount of that data read", f"{100 * epochs:.3g}%" if epochs < 1 else f"{epochs:,.2f} epochs"
+    yield "Training tokens of all members", f"{_tokens_of(card):,}"
     for name, loss in (("before", card.loss_before), ("after", card.loss_after)):
         if loss is not None:
             yield f"Held-out loss {name}", f"{loss:.4f} per token"
+    if card.merge is not None:
+        yield "Exported merge", f"{card.merge:,} of {max(card.merge, card.record.merges):,}"
+    if (best := card.record.best) is not None:
+        which = "the exported one" if best.merge == card.merge else "not the exported model"
+        yield "Best merge", f"{best.merge:,}, at step {best.step:,} ({which})"
+
+
+def _tokens_of(card: ModelCard) -> int:
+    """Return the tokens behind the exported weights. The members' own counts apply only to the last merge."""
+    return max(card.tokens, card.record.tokens) if card.merge == card.record.merges else card.tokens
+
+
+def _loss_section(record: TrainingRecord) -> Iterator[str]:
+    """Yield the paragraphs about the loss curves."""
+    if record.has_chart:
+        yield "## Loss"
+        yield f"![Loss by step]({CHART})"
+    if record.held_out:
+        yield (
+            f"The merged model's loss on a fixed sample of {record.sample_tokens:,} tokens from the exporting"
+            " member's held-out data. It can differ from the losses above, which cover all of that data."
+        )
+        rows = [
+            (
+                f"{point.merge:,}{' (best)' if point == record.best else ''}",
+                f"{point.step:,}",
+                f"{point.loss:.4f}",
+            )
+            for point in _points_to_list(record)
+        ]
+        yield _table(("Merge", "Step", "Held-out loss"), rows)
+
+
+def _points_to_list(record: TrainingRecord) -> list[HeldOutPoint]:
+    """Return evenly spaced points, including the first, the last and the best."""
+    last, gaps = len(record.held_out) - 1, CURVE_ROWS_MAX - 2
+    points = {record.held_out[round(row * last / gaps)] for row in range(gaps + 1)}
+    return sorted(points if record.best is None else {*points, record.best}, key=lambda point: point.merge)
+
+
+def _members_section(record: TrainingRecord) -> Iterator[str]:
+    if not record.members:
+        return
+    yield "## Contributions"
+    rows = [
+        (
+            _escaped(m.label),
+            "unknown" if m.tokens is None else f"{m.tokens:,}",
+            f"{m.merges:,}",
+            f"{m.share:.1%}",
+        )
+        for m in record.members
+    ]
+    rows += [(f"{record.members_left_out:,} more", "", "", "")] if record.members_left_out else []
+    yield _table(("Member", "Tokens trained", "Merges", "Share"), rows)
+    scope = "the whole run"
+    if record.merges_counted < record.merges:
+        scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"
+    yield (
+        "Members report their own names and token counts. Share is a member's part of the total weight in the"
+        f" averages. Merges and shares cover {scope}."
+    )
+
+
+def _table(titles: Sequence[str], rows: Sequence[Sequence[str]]) -> str:
+    alignments = ["---", *["--:"] * (len(titles) - 1)]
+    return "\n".join(f"| {' | '.join(cells)} |" for cells in (titles, alignments, *rows))
 
 
 def _escaped(text: str) -> str:

@@ -26,7 +26,8 @@ from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FIL
 from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG, as_json
 from gossamer.training.models.tuned_model import TunedModel
-from gossamer.training.publish.model_card import TAG, ModelCard, write_card
+from gossamer.training.publish.loss_chart import draw_losses
+from gossamer.training.publish.model_card import CHART, TAG, ModelCard, write_card
 
 CARD = "README.md"
 FILE_BYTES = "4GB"
@@ -83,6 +84,8 @@ def write_model(
             _write_full_model(staging, task, weights, dtype)
         text = write_card(card, task.spec, adapter=adapter, chats=task.chats)
         (staging / CARD).write_text(text, encoding="utf-8")
+        if card.record.has_chart:
+            (staging / CHART).write_bytes(draw_losses(card.record))
         for file in staging.iterdir():  # safetensors creates files that only their owner can read.
             shutil.copymode(staging / CARD, file)
         size = sum(file.stat().st_size for file in staging.iterdir())
@@ -175,6 +178,7 @@ _ALL_BUT_WEIGHTS = {
     *EXTRA_FILES,
     CONFIG,
     CARD,
+    CHART,
     "tokenizer.json",
     "adapter_config.json",
     pretrained_weights.INDEX,

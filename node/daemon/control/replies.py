@@ -67,6 +67,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         standing=contact.reputation.score(member.peer),
         last_problem=contact.reputation.last_problem(member.peer),
         bytes_pulled=bytes_pulled,
+        tokens=beat.tokens,
     )
 
 

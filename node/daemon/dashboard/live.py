@@ -7,8 +7,7 @@ window that falls behind is disconnected; its browser reconnects and gets the fu
 from __future__ import annotations
 
 import contextlib
-from array import array
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Protocol
 
 import msgspec
@@ -19,6 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.daemon.dashboard.samples import GeneratedSample, SampleBudget
 from gossamer.node.daemon.dashboard.scene import MonitoredNode, Scene, scene_of
+from gossamer.node.history.loss_curves import LossCurve, Points, add_loss, losses_in
 
 POLL_S = 1.0
 POLL_S_PER_MEMBER = 0.005
@@ -29,9 +29,7 @@ IDLE_POLL_SHARE = 1 / 200
 WINDOWS_MAX = 8
 MESSAGES_BEHIND_MAX = 8
 FAULT_PAUSE_S = 60.0
-POINTS_MAX = 1 << 14
-"""At this size, every second point is dropped and the sampling rate is halved."""
-MERGES_MAX = 1 << 10
+MERGE_MARKS_MAX = 40
 
 log = structlog.get_logger()
 
@@ -44,62 +42,19 @@ class DashboardSource(Protocol):
         """Generate about ``count`` bytes of sample text, or return None if there is nothing to show."""
 
 
-class Points(msgspec.Struct, frozen=True):
-    at_s: list[float]
-    """Seconds since the dashboard started."""
-    step: list[int]
-    loss: list[float]
-
-
-class Curve:
-    def __init__(self) -> None:
-        self._at_s = array("d")
-        self._step = array("q")
-        self._loss = array("f")
-        self._every_s = 0.0
-
-    def add(self, at_s: float, step: int, loss: float) -> bool:
-        """Add a point and return True, unless the step is unchanged or the sampling interval has not passed."""
-        if self._at_s and (step == self._step[-1] or at_s - self._at_s[-1] < self._every_s):
-            return False
-        self._at_s.append(at_s)
-        self._step.append(step)
-        self._loss.append(loss)
-        if len(self._at_s) == POINTS_MAX:
-            self._every_s = 2 * (at_s - self._at_s[0]) / POINTS_MAX
-            for part in (self._at_s, self._step, self._loss):
-                del part[1::2]
-        return True
-
-    def points(self) -> Points:
-        return Points(
-            [round(at_s, 2) for at_s in self._at_s],
-            self._step.tolist(),
-            [round(loss, 4) for loss in self._loss],
-        )
-
-
-class MergeMark(msgspec.Struct, frozen=True):
-    at_s: float
-    height: int
-    contributors: int
-
-
 class MergeMarks:
-    """The merges of one run, without duplicates if several nodes report them."""
+    """The steps at which merges were seen, for as long as each can be marked in a chart."""
 
     def __init__(self) -> None:
-        self.marks: list[MergeMark] = []
+        self.steps: list[int] = []
         self._height = 0
 
-    def add(self, merge: MergeMark) -> bool:
-        if merge.height <= self._height:
-            return False
-        self._height = merge.height
-        self.marks.append(merge)
-        if len(self.marks) == MERGES_MAX:
-            del self.marks[1::2]
-        return True
+    def add(self, height: int, step: int) -> None:
+        """Note the latest merge. If one was missed or there are too many, none are marked from then on."""
+        if height > self._height:
+            is_markable = height == len(self.steps) + 1 <= MERGE_MARKS_MAX
+            self.steps = [*self.steps, step] if is_markable else []
+            self._height = height
 
 
 class SampleText(msgspec.Struct, frozen=True):
@@ -110,11 +65,11 @@ class SampleText(msgspec.Struct, frozen=True):
 
 class DashboardEvent(msgspec.Struct, frozen=True, kw_only=True):
     everything: bool
-    """True for the full history, False for an incremental update."""
+    """True if ``curves`` holds the whole curves, False if it holds only their new points."""
     at_s: float
     scene: Scene
     curves: dict[str, Points]
-    merges: list[MergeMark]
+    merge_steps: list[int]
     text: SampleText | None
 
 
@@ -123,7 +78,8 @@ class Dashboard:
         self._source = source
         self._began_s = trio.current_time()
         self._nodes: Sequence[MonitoredNode] = ()
-        self._curves: dict[str, Curve] = {}
+        self._polled_curves: dict[str, LossCurve] = {}
+        self._shown_curves: dict[str, Points] = {}
         self._merges = MergeMarks()
         self._text: SampleText | None = None
         self._windows: set[trio.MemorySendChannel[bytes]] = set()
@@ -140,8 +96,7 @@ class Dashboard:
         if len(self._windows) == WINDOWS_MAX:
             return None
         send, receive = trio.open_memory_channel[bytes](MESSAGES_BEHIND_MAX)
-        curves = {key: curve.points() for key, curve in self._curves.items()}
-        send.send_nowait(self._message(curves, self._merges.marks, everything=True))
+        send.send_nowait(self._message(self._shown_curves, everything=True))
         self._windows.add(send)
         self._opened.notify()
         return receive
@@ -149,9 +104,13 @@ class Dashboard:
     async def _poll_forever(self) -> None:
         while True:
             self._nodes = await self._source.poll()
-            curves, merges = self._update_history()
+            self._mark_merges()
+            before = self._shown_curves
+            self._shown_curves = {key: Points([*c.step], [*c.loss]) for key, c in self._curves().items()}
             if self._windows:
-                self._broadcast(self._message(curves, merges))
+                added = _added_points(before, self._shown_curves)
+                curves = self._shown_curves if added is None else added
+                self._broadcast(self._message(curves, everything=added is None))
             with trio.move_on_after(self._pause_s()):
                 await self._opened.wait()
 
@@ -162,32 +121,37 @@ class Dashboard:
             return pause_s
         return max(pause_s, min(IDLE_POLL_S_MAX, IDLE_POLL_SHARE * self._uptime_s()))
 
-    def _update_history(self) -> tuple[dict[str, Points], list[MergeMark]]:
-        at_s, points, merges = self._uptime_s(), {}, []
+    def _curves(self) -> Mapping[str, LossCurve]:
+        """Return the curves that a node has recorded itself, or else those collected by polling."""
+        for node in self._nodes:
+            if node.curves is not None:
+                return node.curves
+        monitored = {node.key for node in self._nodes}
+        reports = [
+            (peer, step, loss)
+            for node in self._nodes
+            if node.up and node.status is not None
+            for peer, step, loss in losses_in(node.status)
+            if peer == node.key or peer not in monitored
+        ]
+        # Several nodes may report on one member. Sorting makes the report with the highest step win.
+        for peer, (step, loss) in {peer: (step, loss) for peer, step, loss in sorted(reports)}.items():
+            add_loss(self._polled_curves, peer, step, loss)
+        return self._polled_curves
+
+    def _mark_merges(self) -> None:
         for node in self._nodes:
             status = node.status
-            if status is None or not node.up:
-                continue
-            if status.loss is not None:
-                curve = self._curves.setdefault(node.key, Curve())
-                if curve.add(at_s, status.step, status.loss):
-                    points[node.key] = Points([round(at_s, 2)], [status.step], [round(status.loss, 4)])
-            last, ago_s = status.last_merge, status.last_merge_s_ago
-            if last is not None and ago_s is not None and not node.alone:
-                merge = MergeMark(round(at_s - ago_s, 2), last.height, len(last.contributors))
-                if self._merges.add(merge):
-                    merges.append(merge)
-        return points, merges
+            if status is not None and status.last_merge is not None and node.up and not node.alone:
+                self._merges.add(status.last_merge.height, min(status.step, status.steps_total))
 
-    def _message(
-        self, curves: dict[str, Points], merges: list[MergeMark], *, everything: bool = False
-    ) -> bytes:
+    def _message(self, curves: dict[str, Points], *, everything: bool) -> bytes:
         message = DashboardEvent(
             everything=everything,
             at_s=round(self._uptime_s(), 2),
             scene=scene_of(self._nodes),
             curves=curves,
-            merges=merges,
+            merge_steps=self._merges.steps,
             text=self._text,
         )
         return b"data: " + msgspec.json.encode(message) + b"\n\n"
@@ -215,6 +179,19 @@ class Dashboard:
 
     def _uptime_s(self) -> float:
         return trio.current_time() - self._began_s
+
+
+def _added_points(before: Mapping[str, Points], after: Mapping[str, Points]) -> dict[str, Points] | None:
+    """Return the points that were appended, or None if a curve was thinned or cut back."""
+    added = {}
+    for key, curve in after.items():
+        known = before.get(key, Points())
+        count = len(known.step)
+        if Points(curve.step[:count], curve.loss[:count]) != known:
+            return None
+        if len(curve.step) > count:
+            added[key] = Points(curve.step[count:], curve.loss[count:])
+    return added
 
 
 async def _restart_on_error(work: Callable[[], Awaitable[None]]) -> None:

@@ -28,7 +28,9 @@ class LocalNodeSource:
         if status.waiting is not None:
             ready = f"{len(status.waiting.ready)} of {status.waiting.wanted} members are ready"
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
-        return [MonitoredNode(status.display_name or status.name, phase_text(status), status, advice=advice)]
+        history = self._startup.history
+        name, curves = status.display_name or status.name, None if history is None else history.curves
+        return [MonitoredNode(name, phase_text(status), status, advice=advice, curves=curves)]
 
     async def generate_sample(self, count: int) -> GeneratedSample | None:
         spec = self._startup.spec

@@ -5,14 +5,15 @@ Monitored nodes report their own status. All other members are drawn from what t
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 
 import msgspec
 from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
-from gossamer.node.status import JoiningPeer, NodeStatus, PeerStatus, steps_text
+from gossamer.node.history.loss_curves import LossCurve
+from gossamer.node.status import HeldOutCurve, JoiningPeer, NodeStatus, PeerStatus, remaining_text, steps_text
 
 NODES_MAX = 200
 """The most nodes drawn. In a larger swarm, those that are up and furthest ahead are drawn and the rest are counted."""
@@ -29,6 +30,8 @@ class MonitoredNode:
     """True for a baseline node that trains without exchanging anything."""
     advice: str = ""
     """While the node waits for members: how many are ready, and the command to run."""
+    curves: Mapping[str, LossCurve] | None = None
+    """The members' loss curves, if the node records them. They reach back across restarts."""
 
     @property
     def key(self) -> str:
@@ -69,6 +72,14 @@ class NodeProblem(msgspec.Struct, frozen=True):
     text: str
 
 
+class Contributor(msgspec.Struct, frozen=True, kw_only=True):
+    key: str
+    name: str
+    tokens: int | None
+    merges: int
+    share: float
+
+
 class Scene(msgspec.Struct, frozen=True, kw_only=True):
     """Everything that the dashboard shows at one moment. Fields that no node has reported yet are zero or empty."""
 
@@ -80,6 +91,8 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     run: str = ""
     doing: str = ""
     progress: str = ""
+    remaining: str = ""
+    stop_reason: str = ""
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
     private: bool = False
@@ -87,6 +100,10 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     unit: str = "byte"
     model: str = ""
     merges: int = 0
+    held_out: HeldOutCurve | None = None
+    contributors: list[Contributor] = []
+    contributors_left_out: int = 0
+    contributions_scope: str = ""
     uptime_s: float = 0.0
     sent: int = 0
     received: int = 0
@@ -111,8 +128,13 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
     if not statuses:
         return scene
     first = next((status for _, status in _running(nodes)), statuses[0])
+    swarm = [node.status for node in nodes if node.status is not None and not node.alone]
+    slowest = max((status for _, status in _running(nodes)), key=lambda s: s.remaining_s or 0.0, default=None)
     return replace(
-        scene,
+        _with_contributions(scene, swarm),
+        held_out=next((status.curve for status in swarm if status.curve is not None), None),
+        remaining="" if slowest is None else remaining_text(slowest),
+        stop_reason=first.stop_reason,
         run=first.run_name,
         doing=first.doing,
         progress=steps_text(step, first.steps_total)
@@ -129,6 +151,31 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         received=sum(status.bytes_received for status in statuses),
         sent_today=sum(status.bytes_sent_today for status in statuses),
         received_today=sum(status.bytes_received_today for status in statuses),
+    )
+
+
+def _with_contributions(scene: Scene, statuses: Sequence[NodeStatus]) -> Scene:
+    """Add the contributions according to the node that has counted the most merges."""
+    counts = [status.contributions for status in statuses if status.contributions is not None]
+    if not counts:
+        return scene
+    counted = max(counts, key=lambda contributions: contributions.merges_counted)
+    names = {dot.key: dot.name for dot in scene.dots if dot.watched}
+    contributors = [
+        Contributor(
+            key=member.peer,
+            name=names.get(member.peer) or member_label(member.peer, member.name),
+            tokens=member.tokens,
+            merges=member.merges,
+            share=member.share,
+        )
+        for member in counted.members
+    ]
+    return replace(
+        scene,
+        contributors=contributors,
+        contributors_left_out=counted.member_count - len(contributors),
+        contributions_scope=counted.scope,
     )
 
 

@@ -3,7 +3,7 @@
 Metric names are a public interface. They live in a private registry, because libp2p fills the global one.
 Node metrics come from the NodeStatus that ``gossamer status`` shows, and only process metrics are measured
 here. The status is immutable, so a worker thread can render it while the event loop and training continue.
-Members are counted but never labelled, because the number of series would grow with the swarm.
+Only the few largest contributors are labelled by peer id, so the number of series does not grow with the swarm.
 """
 
 from __future__ import annotations
@@ -15,10 +15,20 @@ from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, ge
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
-from gossamer.node.status import PHASES, MergeReport, NodeStatus, ProbeStatus, members_by_state
+from gossamer.node.status import (
+    PHASES,
+    CurvePoint,
+    MemberContribution,
+    MergeReport,
+    NodeStatus,
+    ProbeStatus,
+    members_by_state,
+)
 
 PAGE_S_MAX = 1.0
 """The page is cached for this long, so that frequent scrapes are cheap."""
+CONTRIBUTORS_MAX = 8
+"""The number of members whose contributions are served, including this node."""
 LAG_PROBE_S = 0.25
 LAG_BUCKETS_S = (0.001, 0.003, 0.01, 0.03, 0.1, 0.3, 1.0, 3.0, 10.0)
 
@@ -31,6 +41,7 @@ GAUGES: tuple[tuple[str, str, Read], ...] = (
     ("gossamer_uptime_seconds", "Seconds since the node started.", lambda s: s.uptime_s),
     ("gossamer_step", "Steps taken since the run began.", lambda s: s.step),
     ("gossamer_steps_planned", "Steps that each node takes in this run.", lambda s: s.steps_total),
+    ("gossamer_remaining_seconds", "Estimated time until the run is finished.", lambda s: s.remaining_s),
     ("gossamer_tokens", "Tokens, bytes or examples trained on since the run began.", lambda s: s.tokens),
     ("gossamer_tokens_per_second", "Smoothed training throughput.", lambda s: s.tokens_per_s),
     ("gossamer_loss", "Smoothed training loss per token, byte or example.", lambda s: s.loss),
@@ -56,7 +67,18 @@ def _merge(read: Callable[[MergeReport], float]) -> Read:
     return lambda status: None if status.last_merge is None else read(status.last_merge)
 
 
+def _best(read: Callable[[CurvePoint], float]) -> Read:
+    return lambda status: read(status.curve.best) if status.curve and status.curve.best else None
+
+
 GOSSIP_GAUGES: tuple[tuple[str, str, Read], ...] = (
+    (
+        "gossamer_held_out_loss",
+        "Loss of the last evaluated merge on a fixed sample of held-out data.",
+        lambda s: s.curve.points[-1].loss if s.curve and s.curve.points else None,
+    ),
+    ("gossamer_best_held_out_loss", "Loss of the best merge on that sample.", _best(lambda p: p.loss)),
+    ("gossamer_best_merge_height", "Number of the best merge.", _best(lambda p: p.height)),
     ("gossamer_merge_height", "Number of the last merge.", _merge(lambda m: m.height)),
     (
         "gossamer_merge_age_seconds",
@@ -111,6 +133,13 @@ PROBE_COUNTERS: tuple[tuple[str, str, Read], ...] = (
         "Probe batches received more than once.",
         _probes(lambda r: r.duplicates),
     ),
+)
+
+
+CONTRIBUTION_GAUGES: tuple[tuple[str, str, Callable[[MemberContribution], float | None]], ...] = (
+    ("gossamer_member_tokens", "Tokens, bytes or examples that a member has trained on.", lambda m: m.tokens),
+    ("gossamer_member_merges", "Merges that a member has contributed to.", lambda m: m.merges),
+    ("gossamer_member_share_ratio", "A member's share of the averaging weight.", lambda m: m.share),
 )
 
 
@@ -180,6 +209,7 @@ class _NodeCollector(Collector):
             ),
             status.refusals,
         )
+        yield from _contribution_metrics(status)
         identity = {
             "peer": status.peer,
             "name": status.name,
@@ -190,6 +220,15 @@ class _NodeCollector(Collector):
             "unit": status.unit,
         }
         yield InfoMetricFamily("gossamer_node", "Identity of this node and its run.", value=identity)
+
+
+def _contribution_metrics(status: NodeStatus) -> Iterator[Metric]:
+    if status.contributions is None:
+        return
+    members = sorted(status.contributions.members, key=lambda member: member.peer != status.peer)
+    for name, about, read in CONTRIBUTION_GAUGES:
+        values = {m.peer: value for m in members[:CONTRIBUTORS_MAX] if (value := read(m)) is not None}
+        yield _labelled(GaugeMetricFamily(name, about, labels=["member"]), values)
 
 
 def _labelled(family: GaugeMetricFamily | CounterMetricFamily, values: Mapping[str, float]) -> Metric:

@@ -4,23 +4,22 @@
 export function marks(low, high, most) {
   if (high > 10 * low) {
     const powers = range(Math.floor(Math.log10(low)), Math.log10(high), 1).map((power) => 10 ** power);
-    return powers.flatMap((each) => [each, 2 * each, 5 * each]).filter((each) => each >= low && each <= high);
+    const factors = high > 1000 * low ? [1] : [1, 2, 5];
+    const ticks = powers.flatMap((power) => factors.map((factor) => factor * power));
+    return ticks.filter((each) => each >= low && each <= high);
   }
+  return evenMarks(low, high, most);
+}
+
+function evenMarks(low, high, most) {
   const rough = (high - low) / most || 1;
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = [1, 2, 5, 10].map((times) => times * power).find((each) => each >= rough * 0.999);
   return range(low, high, step);
 }
 
-const SPANS = [1, 2, 5, 10, 20, 30].flatMap((each) => [each, 60 * each]);
-const LONG = [1, 2, 3, 6, 12, 24, 48, 96, 168, 336, 720, 1440].map((hours) => 3600 * hours);
-
-/** Return at most `most` ticks for a time axis in seconds. */
-export function times(low, high, most) {
-  const steps = [...SPANS, ...LONG].sort((a, b) => a - b);
-  const step = steps.find((each) => (high - low) / each <= most) ?? high - low;
-  return range(low, high, step);
-}
+/** Return about `most` ticks for an axis of steps from 0 to `last`. */
+export const stepMarks = (last, most) => evenMarks(0, last, Math.min(most, last));
 
 function range(low, high, step) {
   const first = Math.ceil(low / step);

@@ -1,4 +1,4 @@
-// The text panels: progress, problems, traffic, sample output and the table of nodes.
+// The text panels: progress, problems, contributions, traffic, sample output and the table of nodes.
 
 import { path } from "./chart.js";
 import { bytes, count, duration, element, loss, shape } from "./text.js";
@@ -25,7 +25,7 @@ export function showHead(scene) {
   const step = Math.max(0, ...dots.filter((dot) => dot.watched).map((dot) => dot.step));
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
-  const facts = [scene.progress, scene.model, scene.private && "private"];
+  const facts = [scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
   find("#facts").textContent = [...facts, `up ${duration(scene.uptime_s)}`].filter(Boolean).join(" · ");
   find("#progress div").style.transform = `scaleX(${total ? Math.min(1, step / total) : 0})`;
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
@@ -58,6 +58,25 @@ export function showText(text, at_s) {
   if (!text) return;
   if (find("#writes pre").textContent !== text.text) find("#writes pre").textContent = text.text;
   find("#writes small").textContent = [text.name, `${duration(at_s - text.at_s)} ago`].filter(Boolean).join(", ");
+}
+
+export function showContributions(scene, colours) {
+  const { contributors, contributors_left_out: more } = scene;
+  find("#contributions").hidden = !contributors.length;
+  find("#contributions small").textContent = `to ${scene.contributions_scope}`;
+  find("#contributions .tokens").textContent = `${scene.unit}s trained`;
+  find("#contributions .left-out").textContent = more ? `${count(more)} more not shown. ` : "";
+  const rows = contributors.map((member) => {
+    const [row, name, bar] = [element("tr"), element("td", member.name), element("div", "", "bar")];
+    bar.style.color = colours.of(member.key);
+    bar.style.width = `${Math.round(100 * member.share)}%`;
+    name.append(bar);
+    const figures = [member.tokens === null ? "–" : count(member.tokens), count(member.merges)];
+    figures.push(`${(100 * member.share).toFixed(1)}%`);
+    row.append(name, ...figures.map((text) => element("td", text, "number")));
+    return row;
+  });
+  update(find("#contributions tbody"), rows);
 }
 
 export function showNodes({ dots, links, unit, steps_total: total }) {

@@ -1,156 +1,185 @@
-// The loss chart: one curve per monitored node, with a marker for each merge.
+// The loss charts: each member's training loss, and the held-out loss of the merged model. Both are by step.
 
-import { marks, path, times } from "./chart.js";
-import { count, duration, element, loss, plural, shape } from "./text.js";
+import { marks, path, stepMarks } from "./chart.js";
+import { count, element, loss, plural, shape } from "./text.js";
 
-const [LEFT, RIGHT, TOP, BOTTOM] = [34, 6, 12, 22];
-const MERGE_PIXELS_MIN = 7;
-const MERGES_MAX = 1024;
+const [LEFT, RIGHT, TOP, BOTTOM] = [58, 12, 12, 38];
+const LEGEND_ENTRIES_MAX = 16;
+/** A curve gets a dot for each point if its points are on average this many pixels apart. */
+const POINT_PIXELS_MIN = 12;
 
-export class Loss {
+/**
+ * Axes, curves and a cursor. A subclass sets `curves` (each with `step`, `loss` and `colour`), `unit` and `last`
+ * (the highest step), and implements `marks()` and `describe(step)`.
+ */
+class LossChart {
   constructor(section) {
+    this.section = section;
     this.svg = section.querySelector("svg");
     this.title = section.querySelector("small");
     this.legend = section.querySelector(".legend");
-    this.curves = new Map();
-    this.merges = [];
+    this.curves = [];
     this.pointer = null;
     this.svg.addEventListener("pointermove", (event) => this.point(event.offsetX));
     this.svg.addEventListener("pointerleave", () => this.point(null));
     new ResizeObserver(() => this.draw()).observe(this.svg);
   }
 
-  clear() {
-    this.curves.clear();
-    this.merges = [];
-  }
-
-  add(curves, merges) {
-    for (const [key, points] of Object.entries(curves)) {
-      const curve = this.curves.get(key) ?? { at_s: [], step: [], loss: [] };
-      for (const name of Object.keys(curve)) for (const each of points[name]) curve[name].push(each);
-      this.curves.set(key, curve);
-    }
-    this.merges.push(...merges);
-    while (this.merges.length >= MERGES_MAX) this.merges = this.merges.filter((_, at) => at % 2 === 0);
-  }
-
-  show(scene, colours) {
-    this.dots = scene.dots.filter((dot) => this.curves.has(dot.key));
-    this.colours = colours;
-    this.unit = scene.unit;
-    this.total = scene.steps_total || Infinity;
-    this.merged = scene.merges ? `, ${plural(scene.merges, "merge")} ◆` : "";
-    this.title.textContent = "no data yet";
-    this.draw();
-  }
-
   /** Move the cursor to `x` and show its values in the legend, or the latest values if `x` is null. */
   point(x) {
     this.pointer = x;
-    if (!this.dots?.length) return;
-    const at_s = x === null ? null : this.time(x);
-    const place = at_s === null ? -1 : this.x(at_s);
+    if (!this.curves.length) return;
+    const step = x === null ? null : this.stepAt(x);
+    const place = step === null ? -1 : this.x(step);
     this.cursor.setAttribute("x1", place);
     this.cursor.setAttribute("x2", place);
-    this.describe(at_s);
+    this.describe(step);
   }
 
   draw() {
-    if (!this.dots?.length) {
+    if (!this.curves.length) {
+      this.title.textContent = "no data yet";
       this.svg.replaceChildren();
       this.legend.replaceChildren();
       return;
     }
     this.scale();
-    const curves = this.dots.map((dot) => {
-      const { at_s: when, loss: values } = this.curves.get(dot.key);
-      const drawn = path(when.length, (at) => this.x(when[at]), (at) => this.y(values[at]));
-      const curve = shape("path", { d: drawn, class: dot.alone ? "curve alone" : "curve" });
-      curve.style.color = this.colours.of(dot.key);
-      return curve;
-    });
     this.cursor = this.verticalLine(-1, "cursor");
-    this.svg.replaceChildren(...this.axes(), ...this.mergeMarks(), ...curves, this.cursor);
+    const curves = this.curves.map((curve) => this.curve(curve));
+    this.svg.replaceChildren(...this.axes(), ...this.marks(), ...curves, this.cursor);
     this.point(this.pointer);
+  }
+
+  curve({ step, loss: values, colour, dashed, dotted }) {
+    const [x, y] = [(at) => this.x(step[at]), (at) => this.y(values[at])];
+    const group = shape("g");
+    group.style.color = colour;
+    group.append(shape("path", { d: path(step.length, x, y), class: dashed ? "curve alone" : "curve" }));
+    if (step.length === 1 || (dotted && step.length * POINT_PIXELS_MIN < this.width)) {
+      group.append(...step.map((_, at) => shape("circle", { cx: x(at), cy: y(at), r: 2.5, class: "point" })));
+    }
+    return group;
   }
 
   /** Compute the scales. The loss axis is logarithmic because losses fall fast at first. */
   scale() {
     const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
-    let [first, last, low, high] = [Infinity, this.merges.at(-1)?.at_s ?? -Infinity, Infinity, -Infinity];
-    for (const { key } of this.dots) {
-      const curve = this.curves.get(key);
-      first = Math.min(first, curve.at_s[0]);
-      last = Math.max(last, curve.at_s.at(-1));
-      for (const value of curve.loss) {
-        if (value < low) low = value;
-        if (value > high) high = value;
-      }
-    }
-    [low, high] = [Math.max(low * 0.97, 1e-4), Math.max(high * 1.03, 2e-4)];
-    const [span, ratio] = [Math.max(last - first, 1), Math.log(high / low)];
+    const low = Math.max(0.97 * Math.min(...this.curves.map((curve) => Math.min(...curve.loss))), 1e-4);
+    const high = Math.max(1.03 * Math.max(...this.curves.map((curve) => Math.max(...curve.loss))), 2e-4);
     const [wide, tall] = [width - LEFT - RIGHT, height - TOP - BOTTOM];
-    Object.assign(this, { width, floor: height - BOTTOM, first, last, low, high });
-    this.x = (at_s) => LEFT + ((at_s - first) / span) * wide;
-    this.y = (value) => TOP + (Math.log(high / Math.max(value, low)) / ratio) * tall;
-    this.time = (x) => Math.min(last, Math.max(first, first + ((x - LEFT) / wide) * span));
+    Object.assign(this, { width, floor: height - BOTTOM, low, high });
+    this.x = (step) => LEFT + (step / this.last) * wide;
+    this.y = (value) => TOP + (Math.log(high / Math.max(value, low)) / Math.log(high / low)) * tall;
+    this.stepAt = (x) => Math.round(Math.min(1, Math.max(0, (x - LEFT) / wide)) * this.last);
   }
 
   axes() {
-    const lines = marks(this.low, this.high, 5).flatMap((value) => [
+    const label = (text, attributes) => shape("text", { class: "quiet", "text-anchor": "middle", ...attributes }, text);
+    const losses = marks(this.low, this.high, 5).flatMap((value) => [
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.y(value), y2: this.y(value), class: "grid" }),
-      shape("text", { x: 0, y: this.y(value) + 4, class: "quiet" }, String(Number(value.toPrecision(3)))),
+      label(String(Number(value.toPrecision(4))), { x: LEFT - 8, y: this.y(value) + 4, "text-anchor": "end" }),
     ]);
-    const names = times(0, this.last - this.first, this.width / 70).map((since) => {
-      const x = this.x(this.first + since);
-      const anchor = x > this.width - 30 ? "end" : since ? "middle" : "start";
-      return shape("text", { x, y: this.floor + 17, class: "quiet", "text-anchor": anchor }, duration(since));
+    const steps = stepMarks(this.last, this.width / 80).flatMap((step) => {
+      const x = this.x(step);
+      return [
+        shape("line", { x1: x, x2: x, y1: this.floor, y2: this.floor + 4, class: "grid" }),
+        label(count(step), { x, y: this.floor + 17, "text-anchor": x > this.width - 24 ? "end" : "middle" }),
+      ];
     });
-    return [...lines, ...names];
-  }
-
-  /** Return a line and a marker for each merge, or only markers if lines would fill the chart. */
-  mergeMarks() {
-    const shown = this.merges.filter((merge) => merge.at_s >= this.first);
-    const dense = shown.length * MERGE_PIXELS_MIN > this.width;
-    return shown.flatMap((merge) => {
-      const x = this.x(merge.at_s);
-      const mark = shape("path", { d: `M${x} ${TOP - 10}l4 5l-4 5l-4-5z`, class: "merge-mark" });
-      return dense ? [mark] : [this.verticalLine(x, "merge"), mark];
-    });
+    return [
+      ...losses,
+      ...steps,
+      shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.floor, y2: this.floor, class: "grid" }),
+      label("step", { x: this.x(this.last / 2), y: this.floor + 33 }),
+      label(`loss per ${this.unit}`, { transform: `translate(10 ${(TOP + this.floor) / 2}) rotate(-90)` }),
+    ];
   }
 
   verticalLine(x, name) {
     return shape("line", { x1: x, x2: x, y1: TOP, y2: this.floor, class: name });
   }
+}
 
-  /** Fill the legend with the losses at `at_s`, or the latest ones if it is null. */
-  describe(at_s) {
-    const entries = this.dots.map((dot) => {
-      const curve = this.curves.get(dot.key);
-      const entry = element("li");
-      entry.style.color = this.colours.of(dot.key);
-      const value = at_s === null ? dot.loss : curve.loss[nearest(curve.at_s, at_s)];
-      entry.append(element("span", `${dot.name} ${loss(value)}`));
-      return entry;
+export class TrainingLoss extends LossChart {
+  points = new Map();
+  mergeSteps = [];
+
+  add({ everything, curves, merge_steps: mergeSteps }) {
+    if (everything) this.points.clear();
+    for (const [key, added] of Object.entries(curves)) {
+      const known = this.points.get(key) ?? { step: [], loss: [] };
+      this.points.set(key, { step: known.step.concat(added.step), loss: known.loss.concat(added.loss) });
+    }
+    this.mergeSteps = mergeSteps;
+  }
+
+  lastStep() {
+    return Math.max(0, ...this.mergeSteps, ...[...this.points.values()].map((curve) => curve.step.at(-1)));
+  }
+
+  show(scene, colours, last) {
+    // A member that left long ago is only among the contributors.
+    const members = new Map([...scene.contributors, ...scene.dots].map((member) => [member.key, member]));
+    this.curves = [...this.points].map(([key, points]) => {
+      const { name = key.slice(-8), loss: latest, alone } = members.get(key) ?? {};
+      return { ...points, name, latest: latest ?? points.loss.at(-1), colour: colours.of(key), dashed: alone };
     });
-    this.legend.replaceChildren(...entries);
-    const curve = this.curves.get(this.dots[0].key);
-    this.title.textContent =
-      at_s === null
-        ? `training loss per ${this.unit}${this.merged}`
-        : `after ${duration(at_s - this.first)}, at step ${count(Math.min(this.total, curve.step[nearest(curve.at_s, at_s)]))}`;
+    this.curves.sort((a, b) => a.name.localeCompare(b.name, "en", { numeric: true }));
+    Object.assign(this, { unit: scene.unit, merges: scene.merges, last });
+    this.draw();
+  }
+
+  marks() {
+    return this.mergeSteps.flatMap((step) => [
+      this.verticalLine(this.x(step), "merge"),
+      shape("path", { d: `M${this.x(step)} ${TOP - 10}l4 5l-4 5l-4-5z`, class: "merge-mark" }),
+    ]);
+  }
+
+  describe(step) {
+    const entries = this.curves.slice(0, LEGEND_ENTRIES_MAX).map((curve) => {
+      const covered = step >= curve.step[0] && step <= curve.step.at(-1);
+      const value = step === null ? curve.latest : covered ? curve.loss[nearest(curve.step, step)] : null;
+      return legendEntry(`${curve.name} ${loss(value)}`, curve.colour);
+    });
+    const more = this.curves.length - entries.length;
+    this.legend.replaceChildren(...entries, ...(more ? [legendEntry(`and ${more} more`, "", "plain")] : []));
+    const merges = this.merges ? `, ${plural(this.merges, "merge")}${this.mergeSteps.length ? " ◆" : ""}` : "";
+    this.title.textContent = step === null ? `of each member${merges}` : `at step ${count(step)}`;
   }
 }
 
-/** Return the index of the last item of `sorted` that is at most `value`. */
-function nearest(sorted, value) {
-  let [low, high] = [0, sorted.length - 1];
-  while (low < high) {
-    const middle = Math.ceil((low + high) / 2);
-    if (sorted[middle] <= value) low = middle;
-    else high = middle - 1;
+export class HeldOutLoss extends LossChart {
+  show({ held_out: heldOut, unit }, last) {
+    const points = heldOut?.points ?? [];
+    this.section.hidden = !points.length;
+    const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
+    this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
+    Object.assign(this, { heldOut, unit, last });
+    this.draw();
   }
-  return low;
+
+  marks() {
+    const { best } = this.heldOut;
+    return best ? [shape("circle", { cx: this.x(best.step), cy: this.y(best.loss), r: 7, class: "best" })] : [];
+  }
+
+  describe(step) {
+    const { points, best, rising, sample_size: size } = this.heldOut;
+    const text = (point) => `${loss(point.loss)} ${point.height ? `at merge ${count(point.height)}` : "before training"}`;
+    const shown = step === null ? points.at(-1) : points[nearest(this.curves[0].step, step)];
+    const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
+    this.legend.replaceChildren(entry, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
+    this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
+  }
 }
+
+function legendEntry(text, colour = "", className = "") {
+  const entry = element("li", "", className);
+  entry.style.color = colour;
+  entry.append(element("span", text));
+  return entry;
+}
+
+/** Return the index of the last item of `sorted` that is at most `value`, or 0 if there is none. */
+const nearest = (sorted, value) => Math.max(0, sorted.findLastIndex((each) => each <= value));

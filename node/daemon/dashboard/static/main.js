@@ -1,7 +1,7 @@
 // Subscribes to the node's server-sent events and updates the panels.
 
-import { showHead, showNodes, showProblems, showText, showWaiting, Traffic } from "./details.js";
-import { Loss } from "./loss.js";
+import { showContributions, showHead, showNodes, showProblems, showText, showWaiting, Traffic } from "./details.js";
+import { HeldOutLoss, TrainingLoss } from "./loss.js";
 import { Swarm } from "./swarm.js";
 
 const RETRY_MS = 2000;
@@ -12,13 +12,13 @@ const GONE = "The node is not responding. This is its last known state; updates 
 const REFUSED =
   "The dashboard is open in too many windows, or its URL has changed. To get the URL, run: gossamer dashboard";
 
-/** Colours of the monitored nodes, in order of appearance. All other nodes use the first colour. */
+/** The members' colours, in order of appearance. */
 const colours = {
   known: new Map(),
-  learn(dots) {
-    // Until a node first responds, its key is its name. After that it is the peer id.
-    const answered = dots.filter((dot) => dot.watched && dot.key !== dot.name);
-    for (const { key } of answered) if (!this.known.has(key)) this.known.set(key, this.known.size);
+  learn({ dots, contributors }) {
+    // Until a monitored node first responds, its key is its name. After that it is the peer id.
+    const members = [...dots.filter((dot) => !dot.watched || dot.key !== dot.name), ...contributors];
+    for (const { key } of members) if (!this.known.has(key)) this.known.set(key, this.known.size);
   },
   of(key) {
     return `var(--c${(this.known.get(key) ?? 0) % COLOURS})`;
@@ -26,20 +26,22 @@ const colours = {
 };
 
 const part = (name) => document.getElementById(name);
-const [swarm, loss, traffic] = [new Swarm(part("swarm")), new Loss(part("loss")), new Traffic(part("traffic"))];
+const [swarm, traffic] = [new Swarm(part("swarm")), new Traffic(part("traffic"))];
+const [training, heldOut] = [new TrainingLoss(part("loss")), new HeldOutLoss(part("held-out"))];
 
 function show(message) {
   const { scene, at_s: at } = message;
   setConnected(true);
-  if (message.everything) loss.clear();
-  else if (message.merges.length) swarm.merged();
-  loss.add(message.curves, message.merges);
-  colours.learn(scene.dots);
+  training.add(message);
+  colours.learn(scene);
   showHead(scene);
   showWaiting(scene.waiting);
   showProblems(scene.problems, scene.dots.filter((dot) => dot.watched).length > 1);
   swarm.show(scene, colours);
-  loss.show(scene, colours);
+  const lastStep = Math.max(1, training.lastStep(), scene.held_out?.points.at(-1)?.step ?? 0);
+  training.show(scene, colours, lastStep);
+  heldOut.show(scene, lastStep);
+  showContributions(scene, colours);
   showText(message.text, at);
   traffic.show(scene, at);
   showNodes(scene);

@@ -4,6 +4,8 @@ import { count, loss, plural, shape } from "./text.js";
 
 const HEIGHT = 330;
 const MERGED_MS = 1600;
+/** Merges flash only if they are at least this far apart. */
+const CALM_MS = 5000;
 const NAME_MAX = 20;
 
 export class Swarm {
@@ -13,6 +15,8 @@ export class Swarm {
     this.leftOut = section.querySelector(".left-out");
     this.drawn = "";
     this.moving = new Map();
+    this.merges = null;
+    this.mergedAt = -Infinity;
   }
 
   show(scene, colours) {
@@ -24,6 +28,8 @@ export class Swarm {
     const drawn = JSON.stringify([width, links, dots.map((dot) => [dot.key, dot.name, dot.health])]);
     if (drawn !== this.drawn) this.draw(dots, links, width, colours);
     this.drawn = drawn;
+    if (this.merges !== null && scene.merges > this.merges) this.merged();
+    this.merges = scene.merges;
     for (const dot of dots) {
       const { done, words, title } = this.moving.get(dot.key);
       title.textContent = `${dot.name}: ${dot.state}`;
@@ -36,6 +42,9 @@ export class Swarm {
 
   /** Flash the connections to signal a merge. */
   merged() {
+    const since = performance.now() - this.mergedAt;
+    this.mergedAt = performance.now();
+    if (since < CALM_MS) return;
     this.svg.classList.add("merged");
     setTimeout(() => this.svg.classList.remove("merged"), MERGED_MS);
   }

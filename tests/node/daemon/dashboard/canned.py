@@ -16,10 +16,26 @@ from gossamer.node.daemon.dashboard.live import DashboardSource
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import serve_dashboard
-from gossamer.node.status import PeerStatus
+from gossamer.node.status import Contributions, CurvePoint, HeldOutCurve, MemberContribution, PeerStatus
 from tests.cli.fake_node import MERGE, PEERS, status_of
 
 KEY = "a-key"
+POINTS = [
+    CurvePoint(step=0, height=0, loss=3.0),
+    CurvePoint(step=20, height=4, loss=2.0),
+    CurvePoint(step=45, height=9, loss=2.5),
+]
+CURVE = HeldOutCurve(points=POINTS, best=POINTS[1], sample_size=2048, rising=True)
+CONTRIBUTIONS = Contributions(
+    merges=12,
+    merges_counted=12,
+    member_count=3,
+    members=[
+        MemberContribution(peer=PEERS[1], name="Bo", tokens=6000, merges=12, share=0.6),
+        MemberContribution(peer=PEERS[0], name="Ada", tokens=3000, merges=11, share=0.3),
+        MemberContribution(peer=PEERS[2], name="", tokens=None, merges=2, share=0.1),
+    ],
+)
 
 
 def member(peer: str, **changes: object) -> PeerStatus:

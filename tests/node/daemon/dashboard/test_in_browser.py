@@ -7,12 +7,16 @@ from collections.abc import Iterator
 from typing import Any
 
 import pytest
+from msgspec.structs import replace
 
 from gossamer.node.daemon.dashboard import live
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.history.loss_curves import POINTS_MAX
 from tests.cli.fake_node import PEERS
 from tests.node.daemon.dashboard.canned import (
+    CONTRIBUTIONS,
+    CURVE,
     LearningSource,
     ScriptedSource,
     member,
@@ -25,7 +29,7 @@ pytestmark = pytest.mark.heavy
 
 A, B, C = PEERS
 MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"
-MANY = 10_000
+MANY = 2_000
 
 
 @pytest.fixture(scope="module")
@@ -75,9 +79,26 @@ def test_markup_from_peers_is_shown_as_text(chromium: Any) -> None:
         assert page.title().startswith(MARKUP)
 
 
-def test_long_curve_is_downsampled_to_two_points_per_pixel(
-    chromium: Any, monkeypatch: pytest.MonkeyPatch
-) -> None:
+def test_held_out_curve_contributions_and_time_remaining_are_shown(chromium: Any) -> None:
+    hostile = replace(CONTRIBUTIONS.members[2], name=MARKUP)
+    contributions = replace(CONTRIBUTIONS, members=[*CONTRIBUTIONS.members[:2], hostile])
+    node = watched(peers=[member(B, name="Bo")], curve=CURVE, contributions=contributions, remaining_s=720.0)
+    with running_dashboard(ScriptedSource([node])) as url, window(chromium, url) as page:
+        assert page.locator("#loss li").all_inner_texts() == ["Bo (BBBBBBBB) 2.8000", "node-1 2.7500"]
+        assert {"step", "loss per byte", "0", "50"} <= set(page.locator("#loss text").all_text_contents())
+        assert page.locator("#held-out li").all_inner_texts() == [
+            "latest 2.5000 at merge 9, rising",
+            "best 2.0000 at merge 4",
+        ]
+        best, points = page.locator("#held-out circle.best"), page.locator("#held-out .point")
+        assert best.get_attribute("cx") == points.nth(1).get_attribute("cx")
+        cells = [text.strip() for text in page.locator("#contributions td").all_inner_texts()]
+        assert cells[:4] == ["Bo (BBBBBBBB)", "6,000", "12", "60.0%"]
+        assert cells[8].startswith(MARKUP)
+        assert "about 12m left" in page.locator("#facts").inner_text()
+
+
+def test_page_opened_late_shows_the_whole_curve(chromium: Any, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(live, "POLL_S", 0.0)
     monkeypatch.setattr(live, "IDLE_POLL_S_MAX", 0.0)
     subject = LearningSource(steps=MANY)
@@ -86,14 +107,10 @@ def test_long_curve_is_downsampled_to_two_points_per_pixel(
         assert subject.taken.wait(SECONDS_MAX)
         monkeypatch.setattr(live, "POLL_S", 3600.0)
         with window(chromium, url) as page:
-            curve, width = page.locator("#loss .curve"), page.locator("#loss svg").bounding_box()["width"]
-            assert width < curve.get_attribute("d").count("L") <= 2 * width
-            page.reload()
-            page.wait_for_selector("#loss .curve")
-            assert curve.get_attribute("d").count("L") > width, "the history survives a reload"
+            assert POINTS_MAX / 4 < page.locator("#loss .curve").get_attribute("d").count("L") < POINTS_MAX
             page.locator("#loss svg").hover()
             title = page.locator("#loss small").inner_text()
-            assert re.fullmatch(r"after \w+, at step [\d,]+", title), "the title describes the hovered point"
+            assert re.fullmatch(r"at step [\d,]+", title), "the title describes the hovered point"
 
 
 def test_node_appears_after_its_first_response(chromium: Any) -> None:
@@ -132,6 +149,8 @@ def test_window_over_the_limit_shows_a_notice(chromium: Any, monkeypatch: pytest
 def test_page_fits_a_phone_screen(chromium: Any, scheme: str) -> None:
     phone = {"viewport": {"width": 360, "height": 740}, "color_scheme": scheme}
     snapshot = watched(name="w" * 32, run_name="r" * 48, problems=["a " * 99 + "gossamer status"], merges=3)
+    status = replace(snapshot.status, curve=CURVE, contributions=CONTRIBUTIONS)
+    snapshot = MonitoredNode(snapshot.name, snapshot.state, status)
     text = GeneratedSample("", "x" * 300, 0.0)
     with running_dashboard(ScriptedSource([snapshot], text)) as url, window(chromium, url, **phone) as page:
         assert page.evaluate("document.documentElement.scrollWidth") == 360

@@ -1,5 +1,7 @@
 """The dashboard's event stream and its cost to the node, in virtual time."""
 
+import dataclasses
+
 import msgspec
 import trio
 
@@ -7,15 +9,17 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.node.daemon.dashboard.live import (
     FAULT_PAUSE_S,
     IDLE_POLL_S_MAX,
+    MERGE_MARKS_MAX,
     MESSAGES_BEHIND_MAX,
-    POLL_S,
     WINDOWS_MAX,
     Dashboard,
     DashboardEvent,
 )
 from gossamer.node.daemon.dashboard.samples import PAUSE_S_MIN, SHARE, GeneratedSample
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.history.loss_curves import LossCurve
 from tests.cli.fake_node import PEERS
-from tests.node.daemon.dashboard.canned import LearningSource, ScriptedSource, watched
+from tests.node.daemon.dashboard.canned import LearningSource, ScriptedSource, member, watched
 
 
 def read(event: bytes) -> DashboardEvent:
@@ -54,21 +58,50 @@ async def test_polling_slows_down_without_open_windows(autojump_clock: SimClock)
         nursery.cancel_scope.cancel()
 
 
-async def test_merge_is_sent_with_the_next_poll(autojump_clock: SimClock) -> None:
-    subject = ScriptedSource()
+async def events_of(*polls: list[MonitoredNode]) -> list[DashboardEvent]:
+    """Return the event that an open window receives for each of ``polls``."""
+    subject, events = ScriptedSource([]), []
     dashboard = Dashboard(subject)
+    window = dashboard.open_window()
+    assert window is not None
+    await window.receive()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(dashboard.run)
-        await trio.sleep(0.5)
-        window = dashboard.open_window()
-        assert window is not None
-        assert read(await window.receive()).merges == []
-        subject.nodes = [watched(merges=7)]
-        with trio.fail_after(2 * POLL_S):
-            (merge,) = read(await window.receive()).merges
-        assert (merge.height, merge.contributors) == (7, 3)
-        assert read(await window.receive()).merges == []
+        for subject.nodes in polls:
+            events.append(read(await window.receive()))
         nursery.cancel_scope.cancel()
+    return events
+
+
+async def test_merges_are_marked_until_one_is_missed(autojump_clock: SimClock) -> None:
+    heights = {10: 1, 11: 1, 20: 2, 40: 4, 50: 5}
+    events = await events_of(*([watched(step=step, merges=height)] for step, height in heights.items()))
+    assert [event.merge_steps for event in events] == [[10], [10], [10, 20], [], []]
+
+
+async def test_too_many_merges_are_not_marked(autojump_clock: SimClock) -> None:
+    events = await events_of(*([watched(step=n, merges=n)] for n in range(1, MERGE_MARKS_MAX + 2)))
+    assert [len(event.merge_steps) for event in events[-2:]] == [MERGE_MARKS_MAX, 0]
+
+
+async def test_each_member_has_a_curve_from_its_freshest_report(autojump_clock: SimClock) -> None:
+    a, b, c = PEERS
+    first = watched(0, step=10, peers=[member(b, step=5), member(c, step=7)])
+    second = watched(1, step=11, peers=[member(a, step=4), member(c, step=6)])
+    (event,) = await events_of([first, second])
+    assert {peer: curve.step for peer, curve in event.curves.items()} == {a: [10], b: [11], c: [7]}
+
+
+async def test_curve_that_was_cut_back_is_sent_again(autojump_clock: SimClock) -> None:
+    events = await events_of(*([watched(step=step, peers=[])] for step in (10, 20, 15)))
+    sent = [(event.everything, event.curves[PEERS[0]].step) for event in events]
+    assert sent == [(False, [10]), (False, [20]), (True, [10, 15])]
+
+
+async def test_curves_from_before_a_restart_are_shown(autojump_clock: SimClock) -> None:
+    stored = {"gone": LossCurve([1, 2], [3.0, 2.0])}
+    (event,) = await events_of([dataclasses.replace(watched(), curves=stored)])
+    assert event.curves["gone"].step == [1, 2]
 
 
 async def test_sampling_error_does_not_stop_the_dashboard(autojump_clock: SimClock) -> None:

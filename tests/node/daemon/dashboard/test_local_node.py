@@ -16,7 +16,7 @@ async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: P
     async def status(_: Any) -> Any:
         return status_of(0, problems=["too few members answered; to see which: gossamer peers"])
 
-    startup = cast(Startup, SimpleNamespace(handlers={"status": status}))
+    startup = cast(Startup, SimpleNamespace(handlers={"status": status}, history=None))
     home = CommandContext(home_path=tmp_path).home
     (seen,) = await LocalNodeSource(startup, home.adapt_commands).poll()
     assert seen.status is not None

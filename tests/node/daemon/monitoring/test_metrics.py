@@ -14,16 +14,25 @@ from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
-from gossamer.node.daemon.monitoring.metrics import LAG_PROBE_S, PAGE_S_MAX, MetricsPage
+from gossamer.node.daemon.monitoring.metrics import CONTRIBUTORS_MAX, LAG_PROBE_S, PAGE_S_MAX, MetricsPage
 from gossamer.node.status import MEMBER_STATES, PHASES, NodeStatus
 from tests.cli.fake_node import MERGE, PEERS, RECORDS, status_of
+from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE
 
 METRIC = re.compile(r"\b(?:gossamer|process)_\w+")
 README = Path(__file__).parents[4] / "examples" / "grafana" / "README.md"
 DASHBOARD = Path(__file__).parents[4] / "examples" / "grafana" / "gossamer.json"
 
 GOSSIP = status_of(
-    0, last_merge=MERGE, last_merge_s_ago=12.5, merges=4, refusals={"hash": 2, "stall": 7}, problem="wait"
+    0,
+    last_merge=MERGE,
+    last_merge_s_ago=12.5,
+    merges=4,
+    refusals={"hash": 2, "stall": 7},
+    problem="wait",
+    curve=CURVE,
+    contributions=CONTRIBUTIONS,
+    remaining_s=90.0,
 )
 UNSEEN = {
     "gossamer_uptime_seconds",
@@ -31,6 +40,9 @@ UNSEEN = {
     "gossamer_sent_today_bytes",
     "gossamer_received_today_bytes",
     "gossamer_merge_contributed",
+    "gossamer_best_merge_height",
+    "gossamer_member_tokens",
+    "gossamer_member_merges",
     "gossamer_mixes_one_sided_total",
     "gossamer_duplicate_batches_total",
     "gossamer_peers_ceiling",
@@ -86,8 +98,15 @@ async def test_metrics_match_the_status() -> None:
         "gossamer_mixes_one_sided": 0,
         "gossamer_disk_bytes": 5 << 20,
         "gossamer_checkpoint_step": 40,
+        "gossamer_remaining_seconds": 90,
+        "gossamer_held_out_loss": 2.5,
+        "gossamer_best_held_out_loss": 2.0,
+        "gossamer_best_merge_height": 4,
     }
     assert {name: actual[name] for name in expected} == expected
+    assert values(page["gossamer_member_tokens"]) == {PEERS[0]: 3000, PEERS[1]: 6000}
+    assert values(page["gossamer_member_merges"]) == {PEERS[0]: 11, PEERS[1]: 12, PEERS[2]: 2}
+    assert values(page["gossamer_member_share_ratio"]) == {PEERS[0]: 0.3, PEERS[1]: 0.6, PEERS[2]: 0.1}
     assert values(page["gossamer_refusals"]) == {"hash": 2, "stall": 7}
     assert values(page["gossamer_members"]) == {**dict.fromkeys(MEMBER_STATES, 0), "alive": 2}
     assert {phase for phase, on in values(page["gossamer_phase"]).items() if on} == {"training"}
@@ -139,10 +158,13 @@ async def test_series_count_does_not_grow_with_the_swarm() -> None:
     def swarm(size: int) -> NodeStatus:
         like = GOSSIP.peers[0]
         peers = [msgspec.structs.replace(like, peer=f"12D3KooW{number:044}") for number in range(size)]
-        return msgspec.structs.replace(GOSSIP, peers=peers)
+        members = [msgspec.structs.replace(CONTRIBUTIONS.members[0], peer=peer.peer) for peer in peers]
+        contributions = msgspec.structs.replace(CONTRIBUTIONS, members=members)
+        return msgspec.structs.replace(GOSSIP, peers=peers, contributions=contributions)
 
     few, many = [
-        sum(len(metric.samples) for metric in (await page_of(swarm(size))).values()) for size in (1, 1000)
+        sum(len(metric.samples) for metric in (await page_of(swarm(size))).values())
+        for size in (CONTRIBUTORS_MAX, 1000)
     ]
     assert few == many
 

@@ -1,0 +1,121 @@
+"""Records a running node's history and its TensorBoard file.
+
+It samples the status on a timer, so its cost does not depend on how often the swarm merges. A failed write is
+logged and does not affect the node.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from pathlib import Path
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.node.daemon.monitoring.tensorboard import EventFile, Scalar
+from gossamer.node.history.run_history import PATH, RunHistory
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.status import NodeStatus
+from gossamer.training.spec.run_spec import RunSpec
+
+TENSORBOARD_FOLDER = "tensorboard"
+SAMPLE_S = 1.0
+SAMPLE_S_MAX = 5.0
+SAMPLE_SHARE = 1 / 200
+"""The sampling interval is this fraction of the uptime, between SAMPLE_S and SAMPLE_S_MAX."""
+SAVE_S = 30.0
+
+log = structlog.get_logger()
+
+
+class HistoryRecorder:
+    """``folder`` is the run's folder. ``chain`` is None in one-byte mode, which has no merges."""
+
+    def __init__(
+        self,
+        history: RunHistory,
+        *,
+        spec: RunSpec,
+        chain: MergeChain | None,
+        folder: Path,
+        wall_time_s: Callable[[], float],
+    ) -> None:
+        self.history = history
+        self._spec = spec
+        self._chain = chain
+        self._disk = LocalDisk(folder)
+        self._tensorboard_dir = folder.absolute() / TENSORBOARD_FOLDER
+        self._events = EventFile(self._tensorboard_dir)
+        self._wall_time_s = wall_time_s
+        self._saved = history.encode()
+        self._failing: set[str] = set()
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        """Bring the history up to ``status``, and return the status with the contributions added."""
+        history = self.history
+        if status.phase != "starting":  # Until then, the checkpoint and the chain may be partly loaded.
+            if self._chain is not None:
+                history.count_merges(self._chain, self._spec)
+            history.observe(status)
+        contributions, peers = history.contributions(), status.peers
+        if contributions is not None:
+            counted = [history.contribution_of(peer.peer) for peer in peers]
+            peers = [
+                replace(peer, merges_contributed=member.merges, merge_share=member.share)
+                for peer, member in zip(peers, counted, strict=True)
+            ]
+        return replace(
+            status, contributions=contributions, peers=peers, tensorboard_dir=str(self._tensorboard_dir)
+        )
+
+    async def run(self, snapshot: Callable[[], NodeStatus]) -> None:
+        """Record until cancelled. ``snapshot()`` must pass the status through ``annotate``."""
+        save_at_s = trio.current_time() + SAVE_S
+        while True:
+            status = snapshot()
+            is_finished = status.phase == "finished"
+            await self._write_events(status, final=is_finished)
+            if is_finished or trio.current_time() >= save_at_s:
+                save_at_s = trio.current_time() + SAVE_S
+                await self._save()
+            await trio.sleep(min(max(SAMPLE_S, SAMPLE_SHARE * status.uptime_s), SAMPLE_S_MAX))
+
+    async def finish(self, status: NodeStatus) -> None:
+        """Record the last status of a node that has stopped."""
+        await self._write_events(status, final=True)
+        await self._save()
+
+    async def _save(self) -> None:
+        if (data := self.history.encode()) == self._saved:
+            return
+        try:
+            await self._disk.write_atomic(PATH, data)
+        except OSError as error:
+            self._warn_once("the run's history", error)
+        else:
+            self._saved = data
+
+    async def _write_events(self, status: NodeStatus, *, final: bool) -> None:
+        try:
+            await trio.to_thread.run_sync(
+                partial(self._events.append, [*_scalars(status)], self._wall_time_s(), final=final)
+            )
+        except OSError as error:
+            self._warn_once("the TensorBoard file", error)
+
+    def _warn_once(self, what: str, error: OSError) -> None:
+        if what not in self._failing:
+            self._failing.add(what)
+            log.warning("problem", text=f"cannot write {what}: {error.strerror}; training continues")
+
+
+def _scalars(status: NodeStatus) -> Iterator[Scalar]:
+    if status.loss is not None:
+        yield Scalar("loss/training", status.step, status.loss)
+    if status.tokens_per_s:
+        yield Scalar(f"speed/{status.unit}s_per_second", status.step, status.tokens_per_s)
+    for point in status.curve.points if status.curve is not None else ():
+        yield Scalar("loss/held_out", point.step, point.loss)

@@ -1,0 +1,101 @@
+"""The history of a run as this node saw it, and its file. The file is only informative, so damage is not an error."""
+
+from __future__ import annotations
+
+import heapq
+
+import msgspec
+import structlog
+
+from gossamer.common.errors import MalformedMessage
+from gossamer.gossip.disk import Disk
+from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
+from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
+from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
+from gossamer.node.status import Contributions, MemberContribution, NodeStatus
+from gossamer.training.spec.run_spec import RunSpec
+
+PATH = "history"
+MEMBERS_LISTED_MAX = 32
+
+log = structlog.get_logger()
+
+
+class KnownMember(msgspec.Struct):
+    """What a member last reported about itself. It is kept after the member has left."""
+
+    name: str = ""
+    tokens: int | None = None
+
+
+class RunHistory(msgspec.Struct):
+    own_peer: str = ""
+    members: dict[str, KnownMember] = {}
+    curves: dict[str, LossCurve] = {}
+    epochs: float | None = None
+    """How much of this node's data has been read; None if the run does not track that."""
+    counter: MergeCounter = msgspec.field(default_factory=MergeCounter)
+
+    def observe(self, status: NodeStatus) -> None:
+        """Record the members' names, token counts and training losses, and how much data was read."""
+        self.own_peer = status.peer
+        if status.reading is not None:
+            self.epochs = status.reading.epochs
+        self.members[status.peer] = KnownMember(status.display_name, status.tokens)
+        for peer in status.peers:
+            if peer.tokens:
+                name = peer.name or self.members.get(peer.peer, KnownMember()).name
+                self.members[peer.peer] = KnownMember(name, peer.tokens)
+        if len(self.members) > MEMBERS_MAX:
+            kept = {self.own_peer, *heapq.nlargest(MEMBERS_MAX - 1, self.members, self._weight_of)}
+            self.members = {peer: member for peer, member in self.members.items() if peer in kept}
+        for loss in losses_in(status):
+            add_loss(self.curves, *loss)
+
+    def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
+        self.counter.follow(chain, downweight_newcomers=spec.merge.newcomers == "light")
+
+    def contribution_of(self, peer: str) -> MemberContribution:
+        tally, known = self.counter.current, self.members.get(peer, KnownMember())
+        counted = tally.members.get(peer, MemberTally())
+        return MemberContribution(
+            peer=peer,
+            name=known.name,
+            tokens=known.tokens,
+            merges=counted.merges,
+            share=counted.weight / tally.weight if tally.weight else 0.0,
+        )
+
+    def contributions(self) -> Contributions | None:
+        """Return the largest contributions and this node's own, or None before the first merge."""
+        tally = self.counter.current
+        if not tally.merges:
+            return None
+        peers = sorted({*tally.members, *self.members}, key=lambda peer: (-self._weight_of(peer), peer))
+        listed = peers[:MEMBERS_LISTED_MAX]
+        if self.own_peer in peers[MEMBERS_LISTED_MAX:]:
+            listed[-1] = self.own_peer
+        return Contributions(
+            merges=tally.height,
+            merges_counted=tally.merges,
+            member_count=len(peers),
+            members=[*map(self.contribution_of, listed)],
+        )
+
+    def _weight_of(self, peer: str) -> float:
+        counted = self.counter.current.members.get(peer)
+        return 0.0 if counted is None else counted.weight
+
+    def encode(self) -> bytes:
+        return sealed(msgspec.json.encode(self))
+
+
+async def read_history(disk: Disk) -> RunHistory:
+    """Return the stored history, or an empty one if it is missing or damaged."""
+    try:
+        return msgspec.json.decode(unsealed(await disk.read(PATH)), type=RunHistory)
+    except FileNotFoundError:
+        return RunHistory()
+    except (OSError, MalformedMessage, msgspec.MsgspecError) as error:
+        log.warning("run history damaged, recounting the retained merges", path=PATH, error=str(error))
+        return RunHistory()

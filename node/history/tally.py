@@ -1,0 +1,116 @@
+"""Counts each member's merges and averaging weight along the chain of committed merge records. No I/O.
+
+The chain retains only recent records and may switch to another branch. The counter therefore keeps older tallies
+to fall back on, and recounts from the newest one that is not known to be on an abandoned branch. Merges whose
+records this node never held are not counted; ``Tally.merges`` says how many are.
+"""
+
+from __future__ import annotations
+
+import copy
+import heapq
+
+import msgspec
+
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
+from gossamer.gossip.merge.record import MergeRound, capped_weights, has_majority, record_hash
+
+MEMBERS_MAX = DEFAULT_LIMITS.members_max
+"""Beyond this many members, those with the least weight are dropped. Their weight stays in the total."""
+
+
+class MemberTally(msgspec.Struct):
+    merges: int = 0
+    weight: float = 0.0
+    """The sum of the member's averaging weights, after capping."""
+
+
+class Tally(msgspec.Struct):
+    """The totals up to and including the record ``head``."""
+
+    head: bytes = b""
+    height: int = 0
+    merges: int = 0
+    weight: float = 0.0
+    members: dict[str, MemberTally] = {}
+
+    def add(self, record: MergeRecord, established: frozenset[str]) -> None:
+        """Count ``record``. Contributors outside ``established`` weigh as newcomers, unless it is empty."""
+        peers = [contribution.peer for contribution in record.contributors]
+        newcomers = {index for index, peer in enumerate(peers) if established and peer not in established}
+        weights = capped_weights([contribution.weight for contribution in record.contributors], newcomers)
+        for peer, weight in zip(peers, weights, strict=True):
+            member = self.members.setdefault(peer, MemberTally())
+            member.merges += 1
+            member.weight += weight
+        self.head, self.height = record_hash(record), record.height
+        self.merges += 1
+        self.weight += sum(weights)
+        if len(self.members) > MEMBERS_MAX:
+            self.members = dict(
+                heapq.nlargest(MEMBERS_MAX, self.members.items(), lambda item: item[1].weight)
+            )
+
+
+class Split(msgspec.Struct):
+    """The tally before a minority went on without the ``absent`` members, who may have merged separately."""
+
+    before: Tally
+    absent: list[str]
+
+
+class MergeCounter(msgspec.Struct):
+    current: Tally = msgspec.field(default_factory=Tally)
+    settled: Tally = msgspec.field(default_factory=Tally)
+    """Trails ``current`` by half of the retained records, so that it precedes any recent fork."""
+    split: Split | None = None
+
+    def follow(self, chain: MergeChain, *, downweight_newcomers: bool) -> None:
+        """Bring ``current`` up to the head of ``chain``, which must be fully loaded."""
+        if chain.head == self.current.head or not (records := _retained_records(chain)):
+            return
+        position = {committed.record.parent: index for index, committed in enumerate(records)}
+        position[chain.head] = len(records)
+        if self.current.head not in position:
+            self._fall_back(position, oldest_height=records[0].record.height)
+
+        def established(round_: MergeRound | None) -> frozenset[str]:
+            return round_.voters(absent=()) if round_ is not None and downweight_newcomers else frozenset()
+
+        for committed in records[position.get(self.current.head, 0) :]:
+            round_ = chain.round_after(committed.record.parent)
+            self._track_split(committed, round_)
+            self.current.add(committed.record, established(round_))
+        for committed in records[position.get(self.settled.head, 0) : len(records) // 2]:
+            self.settled.add(committed.record, established(chain.round_after(committed.record.parent)))
+
+    def _fall_back(self, position: dict[bytes, int], *, oldest_height: int) -> None:
+        """Restart from the newest tally that is on the chain or, failing that, from one older than its records."""
+        before_split = [] if self.split is None else [self.split.before]
+        on_chain = [tally for tally in (self.settled, *before_split) if tally.head in position]
+        # These cannot be checked against the chain. After a split, only the merges before it are certain.
+        candidates = before_split or [self.current, self.settled]
+        older = [tally for tally in candidates if tally.height < oldest_height - 1]
+        start = next(iter(on_chain + older), Tally())
+        if self.split is not None and self.split.before.height >= start.height:
+            self.split = None
+        self.current, self.settled = copy.deepcopy(start), copy.deepcopy(start)
+
+    def _track_split(self, committed: CommittedRecord, round_: MergeRound | None) -> None:
+        record = committed.record
+        if self.split is None:
+            if record.absent and round_ is not None and not has_majority(committed, round_):
+                self.split = Split(copy.deepcopy(self.current), record.absent)
+        elif not {contribution.peer for contribution in record.contributors}.isdisjoint(self.split.absent):
+            self.split = None
+
+
+def _retained_records(chain: MergeChain) -> list[CommittedRecord]:
+    """Return the head and its retained ancestors, oldest first."""
+    records, digest = [], chain.head
+    while (committed := chain.get(digest)) is not None:
+        records.append(committed)
+        digest = committed.record.parent
+    return records[::-1]

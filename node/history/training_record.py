@@ -1,0 +1,36 @@
+"""Converts a run's history into what the model card shows."""
+
+from __future__ import annotations
+
+from gossamer.gossip.presence.names import member_label
+from gossamer.node.history.run_history import KnownMember, RunHistory
+from gossamer.node.status import CurvePoint, HeldOutCurve
+from gossamer.training.publish.model_card import HeldOutPoint, MemberRow, TrainingCurve, TrainingRecord
+
+
+def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> TrainingRecord:
+    """Return a copy of the figures, which another thread may read while the node runs."""
+
+    def label(peer: str) -> str:
+        return member_label(peer, history.members.get(peer, KnownMember()).name)
+
+    contributions, tally = history.contributions(), history.counter.current
+    members = [] if contributions is None else contributions.members
+    return TrainingRecord(
+        members=[
+            MemberRow(label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share) for m in members
+        ],
+        members_left_out=0 if contributions is None else contributions.member_count - len(members),
+        merges=tally.height,
+        merges_counted=tally.merges,
+        tokens=sum(history.members[peer].tokens or 0 for peer in tally.members if peer in history.members),
+        curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
+        held_out=[] if held_out is None else [*map(_point, held_out.points)],
+        best=None if held_out is None or held_out.best is None else _point(held_out.best),
+        sample_tokens=0 if held_out is None else held_out.sample_size,
+        epochs=history.epochs,
+    )
+
+
+def _point(point: CurvePoint) -> HeldOutPoint:
+    return HeldOutPoint(merge=point.height, step=point.step, loss=point.loss)

@@ -1,0 +1,105 @@
+"""Counting contributions along a chain that is pruned, forks and has gaps."""
+
+import msgspec
+import pytest
+
+from gossamer.node.history import tally
+from gossamer.node.history.tally import MergeCounter
+from tests.gossip.merge.test_record import PEERS
+from tests.node.history.chains import RETAINED, branch, new_chain
+
+A, B, C, D, E = PEERS
+THREE = {A: 10, B: 10, C: 10}
+
+
+class Follower:
+    def __init__(self, *, downweight_newcomers=False):
+        self.chain, self.counter = new_chain(), MergeCounter()
+        self.downweight_newcomers = downweight_newcomers
+
+    async def jump(self, records):
+        """Add ``records`` at once. The counter is stored and loaded first, as in a restart."""
+        await self.chain.add_branch(records)
+        self.counter = msgspec.json.decode(msgspec.json.encode(self.counter), type=MergeCounter)
+        self.counter.follow(self.chain, downweight_newcomers=self.downweight_newcomers)
+
+    async def walk(self, records):
+        for record in records:
+            await self.jump([record])
+
+    @property
+    def merges(self):
+        return {peer: member.merges for peer, member in self.counter.current.members.items()}
+
+    @property
+    def weights(self):
+        return {peer: member.weight for peer, member in self.counter.current.members.items()}
+
+
+async def test_each_merge_counts_once_with_capped_weights():
+    node, records = Follower(), branch([], 3 * RETAINED, {A: 10, B: 20, C: 1000})
+    await node.walk(records)
+    await node.jump(records[-1:])
+    assert node.merges == dict.fromkeys(THREE, 24)
+    assert node.weights == {A: 240, B: 480, C: 960}
+    assert node.counter.current.weight == 1680
+
+
+@pytest.mark.parametrize(("downweight", "weight"), [(True, 10 + 80), (False, 80 + 80)])
+async def test_newcomer_has_the_weight_that_the_average_used(downweight, weight):
+    node = Follower(downweight_newcomers=downweight)
+    await node.walk(branch(branch([], 1, {A: 80, B: 80}), 2, {A: 80, B: 80, C: 80}))
+    assert node.weights[C] == weight
+
+
+async def test_late_joiner_counts_only_the_merges_that_it_received():
+    node = Follower()
+    await node.jump(branch([], 30, THREE)[-5:])
+    assert (node.counter.current.merges, node.counter.current.height) == (5, 30)
+
+
+async def test_merges_before_and_after_a_long_absence_count():
+    node, records = Follower(), branch([], 50, THREE)
+    await node.walk(records[:20])
+    await node.jump(records[-RETAINED:-2])
+    await node.walk(records[-2:])
+    assert (node.counter.current.merges, node.counter.current.height) == (20 + RETAINED, 50)
+
+
+async def test_abandoned_merges_are_uncounted():
+    node, common = Follower(), branch([], 20, THREE)
+    await node.walk(branch(common, 2, {A: 10, B: 10}))
+    await node.jump(branch(common, 3, {B: 10, C: 10})[20:])
+    assert node.merges == {A: 20, B: 23, C: 23}
+
+
+@pytest.mark.parametrize("others_merged", [4, 40])
+async def test_merges_of_an_isolated_member_are_uncounted_when_it_returns(others_merged):
+    node, common = Follower(), branch([], 20, THREE)
+    await node.walk(branch(common, 7, {A: 10}, absent=[B, C]))
+    received = branch(common, others_merged, {B: 10, C: 10}, absent=[A])[20:][-RETAINED:]
+    await node.jump(received)
+    assert node.merges == {A: 20, B: 20 + len(received), C: 20 + len(received)}
+
+
+async def test_merges_without_a_member_that_came_back_survive_a_later_gap():
+    node = Follower()
+    records = branch(branch(branch([], 5, {A: 10, B: 10}), 2, {A: 10}, absent=[B]), 40, {A: 10, B: 10})
+    await node.walk(records[:20])
+    await node.jump(records[-RETAINED:])
+    assert node.merges == {A: 20 + RETAINED, B: 18 + RETAINED}
+
+
+async def test_fork_before_every_saved_tally_restarts_the_count():
+    node = Follower()
+    await node.walk(branch([], 6, {A: 10}))
+    await node.jump(branch([], 4, {B: 10, C: 10}))
+    assert node.merges == {B: 4, C: 4}
+
+
+async def test_lightest_members_are_dropped_but_stay_in_the_total(monkeypatch):
+    monkeypatch.setattr(tally, "MEMBERS_MAX", 3)
+    node = Follower()
+    await node.walk(branch([], 1, {A: 1, B: 2, C: 3, D: 4, E: 5}))
+    assert node.weights == {C: 3, D: 4, E: 5}
+    assert node.counter.current.weight == 15

@@ -1,0 +1,75 @@
+"""The model card's account of the run."""
+
+import dataclasses
+
+import pytest
+from markdown_it import MarkdownIt
+
+from gossamer.training.publish.loss_chart import draw_losses
+from gossamer.training.publish.model_card import (
+    CURVE_ROWS_MAX,
+    HeldOutPoint,
+    MemberRow,
+    ModelCard,
+    TrainingCurve,
+    TrainingRecord,
+    write_card,
+)
+from gossamer.training.spec.models import HuggingFaceSpec
+
+HOSTILE = "_![x](http://a.example) | <b>$\\y$</b> @all www.a.example 名前 (abcdefgh)"
+POINTS = [HeldOutPoint(merge=merge, step=5 * merge, loss=2 + abs(merge - 33) / 100) for merge in range(101)]
+RECORD = TrainingRecord(
+    members=[
+        MemberRow(label="Ada (12345678)", tokens=9000, merges=80, share=0.75),
+        MemberRow(label=HOSTILE, tokens=None, merges=40, share=0.25),
+    ],
+    merges=100,
+    merges_counted=80,
+    tokens=9000,
+    curves=[TrainingCurve(HOSTILE, [1, 500], [3.0, 1.0])],
+    held_out=POINTS,
+    best=POINTS[33],
+    sample_tokens=2048,
+    epochs=0.08,
+)
+CARD = ModelCard(run="poems", run_id="ab12", data="poems", tokens=5000, merge=100, record=RECORD)
+
+
+def card_text(**changes):
+    model = HuggingFaceSpec(name="org/model")
+    return write_card(dataclasses.replace(CARD, **changes), model, adapter=False, chats=False)
+
+
+def test_card_reports_contributions_curve_and_data_read():
+    text = card_text()
+    assert "| Ada (12345678) | 9,000 | 80 | 75.0% |" in text
+    assert "the 80 of 100 merges" in text
+    assert "| Training tokens of all members | 9,000 |" in text
+    assert "| Amount of that data read | 8% |" in text
+    assert "| Best merge | 33, at step 165 (not the exported model) |" in text
+    assert "| 33 (best) | 165 | 2.0000 |" in text
+    assert "| 100 | 500 | 2.6700 |" in text
+    assert text.partition("Held-out loss |\n")[2].partition("\n\n")[0].count("\n") == CURVE_ROWS_MAX
+
+
+def test_card_of_the_best_merge_counts_tokens_up_to_it():
+    text = card_text(merge=33)
+    assert "| Exported merge | 33 of 100 |" in text
+    assert "(the exported one)" in text
+    assert "| Training tokens of all members | 5,000 |" in text
+
+
+def test_display_names_stay_text():
+    tokens = MarkdownIt("commonmark").enable("table").parse(card_text())
+    (cell,) = [token for token in tokens if "abcdefgh" in token.content]
+    assert [(child.type, child.content) for child in cell.children] == [("text", HOSTILE)]
+
+
+def test_card_without_a_history_has_no_empty_sections():
+    assert "##" not in card_text(record=TrainingRecord())
+
+
+@pytest.mark.heavy
+def test_chart_is_drawn_whatever_the_names():
+    assert draw_losses(RECORD).startswith(b"\x89PNG")
