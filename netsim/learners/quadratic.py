@@ -100,6 +100,7 @@ class Quadratic:
         self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self.reader = None
+        self.idle_steps = 0
         self._run = run
         self._slices = [self.layout.fragment_slice(fragment) for fragment in range(self.layout.fragments)]
         author = peer if spec.init == "per-peer" else ""
@@ -138,6 +139,7 @@ class Quadratic:
         return SliceReport(steps, tokens, LOSS_MIN + loss)
 
     def skip_steps(self, steps: int) -> None:
+        self.idle_steps += steps
         self.step += steps
 
     def _prepare(self, steps: int) -> None:

@@ -369,7 +369,11 @@ class NodeMergeHost:
         return lambda: self._trainer.read(fragment)[at]
 
     def _is_warming_up(self) -> bool:
-        """Return whether this node is too new, with no merge yet, to check others' weights against its own."""
+        """Return whether this node is too little trained to check others' weights against its own."""
+        if self._trainer.idle_steps:
+            # A node that skips steps stays close to the global weights, so what counts is how far those have come.
+            point = 0 if self._head_record is None else self._head_record.point
+            return point < WARMING_UP_TOKENS_SHARE * self.values.form.points
         early = self._trainer.step < WARMING_UP_TOKENS_SHARE * self._trainer.spec.train.steps
         return early and self.tokens_at_last_merge == 0 and self._head == self.genesis
 

@@ -65,6 +65,10 @@ class Learner(Protocol):
         """Inner steps taken since the start of the run."""
 
     @property
+    def idle_steps(self) -> int:
+        """How many of those steps were skipped by ``skip_steps``."""
+
+    @property
     def tokens(self) -> int:
         """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
 

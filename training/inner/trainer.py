@@ -112,7 +112,7 @@ class Trainer:
         self.reader: SharedReader | None = None
         if spec.train.sampling == "disjoint" and self.task.sequences is not None:
             self.reader = SharedReader(self.task.sequences, run=run, peer=peer)
-        self._skipped = 0
+        self.idle_steps = 0
         self._model = self.task.model
         self.layout = ParameterLayout.of(self._model, spec.exchange.fragments)
         self._live = torch.zeros(self.layout.total, device=self.device)
@@ -161,7 +161,7 @@ class Trainer:
 
     def skip_steps(self, steps: int) -> None:
         self.step += steps
-        self._skipped += steps
+        self.idle_steps += steps
 
     def _next_batch(self, index: int) -> Batch:
         """Return batch ``index`` of the current step."""
@@ -298,7 +298,7 @@ class Trainer:
             layout=self.layout.digest.hex(),
             step=self.step,
             tokens=self.tokens,
-            skipped=self._skipped or UNSET,
+            skipped=self.idle_steps or UNSET,
             reading=msgspec.json.encode(self.reader.state()).decode() if self.reader else UNSET,
         )
         vectors = self._vectors()
@@ -340,8 +340,8 @@ class Trainer:
         for name, vector in vectors.items():
             own[name].copy_(vector)
         self.step, self.tokens = header.step, header.tokens
-        self._skipped = min(header.skipped or 0, self.step)
-        self._optimizer.resume(self.step - self._skipped)
+        self.idle_steps = min(header.skipped or 0, self.step)
+        self._optimizer.resume(self.step - self.idle_steps)
         if self.reader and reading:
             self.reader.restore(reading)
 

@@ -180,3 +180,9 @@ def test_members_that_all_have_little_data_take_all_their_steps():
     swarm = Swarm([data_of(20), data_of(30, seed=2)], spec=SPEC.replace(f"steps = {STEPS}", "steps = 60"))
     nodes, *_ = swarm.run(finish)
     assert [node.tokens for node in nodes] == [node.step * BATCH for node in nodes]
+
+
+def test_a_member_that_skips_steps_accepts_weights_far_larger_than_its_own():
+    spec = SPEC.replace("learning_rate = 0.01", "learning_rate = 0.3").replace('"every"', '"final-only"')
+    nodes, *_ = Swarm([data_of(20_000), data_of(4, seed=2)], spec=spec).run(finish)
+    assert [len(node.mode.merges.last.contributors) for node in nodes] == [2, 2]
