@@ -264,6 +264,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
             "run",
             f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]  {remaining_text(status)}".rstrip(),
         ),
+        *([("stop", f"early, because {escape(status.stop_reason)}")] if status.stop_reason else []),
         *_waiting_lines(status),
         ("train", f"loss {loss(status.loss)} on training data  {speed}  {status.device}  {size}"),
         *([("data", escape(one_line(status.data)))] if status.data else []),

@@ -108,6 +108,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Present only in runs that set ``train.sampling``, which releases without this field cannot join."""
     pace: MergePace | UnsetType = UNSET
     """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
+    wants_stop: bool | UnsetType = UNSET
+    """A vote to end the run early. Present only with ``train.patience``, which earlier releases reject too."""
 
 
 class ProbeSnapshot(GossipMessage, frozen=True, tag="RecordSnapshot"):

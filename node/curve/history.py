@@ -56,6 +56,8 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     """How many of the latest points in a row are clearly worse than ``lowest``."""
     is_complete: bool = False
     """True if the last point is the run's final merge."""
+    stopped_early: bool = False
+    """True if a majority of members ended the run before its last step."""
 
     def with_point(self, measurement: Measurement, *, is_final: bool = False) -> Curve:
         """Return the curve with a new last point. It replaces points of an abandoned branch of the merge chain."""

@@ -143,6 +143,10 @@ class CurveRecorder:
                 measured = replace(best, report=replace(best.report, loss_merged=loss))
                 await self._save(replace(self.curve, best=measured))
 
+    async def record_early_stop(self) -> None:
+        async with self._lock:
+            await self._save(replace(self.curve, stopped_early=True))
+
     async def _add(self, merge: AdoptedMerge, *, is_final: bool) -> None:
         report, step, tokens = merge.report, merge.step, merge.tokens
         async with self._lock:
@@ -167,7 +171,8 @@ class CurveRecorder:
         if self._sample is not None:
             return
         sample = self._sample = await self._live.between_steps(self._live.trainer.held_out_sample)
-        old, new = self.curve, Curve(sample=sample.digest.hex(), sample_size=sample.size)
+        old = self.curve
+        new = Curve(sample=sample.digest.hex(), sample_size=sample.size, stopped_early=old.stopped_early)
         if old.sample == new.sample:
             return
         if old.points:

@@ -42,6 +42,7 @@ from gossamer.node.status import (
 )
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.data_sharing import DataSharing
+from gossamer.node.weights.early_stopping import EarlyStopping
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.held_out_curve import AdoptedMerge, CurveRecorder
 from gossamer.node.weights.live import LiveWeights
@@ -117,6 +118,7 @@ class WeightsMode:
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,
         )
+        self.early_stopping = EarlyStopping(node, self.schedule, self.recorder)
         self.progress = SwarmProgress(
             self._contact, trainer, self.schedule, steps_per_s=lambda: node.steps_per_s
         )
@@ -174,7 +176,7 @@ class WeightsMode:
                 spec.merge.period_s,
                 downweight_newcomers=spec.merge.newcomers == "light",
             ),
-            is_near=self.pace.is_near,
+            is_near=self._is_near,
             slowest_step_s=self.progress.slowest_step_s,
             announce=self._announce,
             participation=self.pace,
@@ -302,6 +304,7 @@ class WeightsMode:
             last_mix=exchanger.last_mix,
             loss_at_start=merges.loss_at_start,
             curve=self.recorder.curve.summary(),
+            stop_reason=self.early_stopping.reason,
             last_merge=merges.last,
             last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
             merges=merges.count,
@@ -382,6 +385,7 @@ class WeightsMode:
         nursery.start_soon(self.merges.run)
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
+        nursery.start_soon(self.early_stopping.run, self.merger)
 
     async def wait_settled(self) -> None:
         """Wait until no merge is in progress.
@@ -430,9 +434,13 @@ class WeightsMode:
         merge = AdoptedMerge(report, host.state, step, self.merges.tokens)
         committed = self.merger.chain.get(host.head)
         if committed is not None and self._is_final(committed.record.point):
+            await self.early_stopping.on_final_merge(self.merger)
             await self.recorder.finish(merge)
         else:
             self.recorder.offer(merge)
+
+    def _is_near(self, point: int, proposer: PeerId) -> bool:
+        return self.pace.is_near(point, proposer) or self.early_stopping.has_majority(self.merger)
 
     def _is_final(self, point: int) -> bool:
         points = self.schedule.merge_points
@@ -547,7 +555,7 @@ class WeightsMode:
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         return replace(
-            self.pace.heartbeat(common),
+            self.early_stopping.heartbeat(self.pace.heartbeat(common)),
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,

@@ -126,6 +126,10 @@ class RunSpec(Section, frozen=True):
             )
         if isinstance(self.outer, PairsSpec):
             self._check_pairs()
+        if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
+            raise ValueError(
+                "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
+            )
         match self.model:
             case GptSpec(context=context) | HuggingFaceSpec(context=context) if (
                 self.train.batch * context > TOKENS_PER_STEP_MAX
@@ -169,6 +173,8 @@ class RunSpec(Section, frozen=True):
             raise ValueError("one-byte mode takes its initial weights from one_byte.base: remove start")
         if self.train.accumulate is not UNSET:
             raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
+        if self.train.patience is not UNSET:
+            raise ValueError("one-byte mode has no held-out curve to stop on: remove train.patience")
         if self.train.sampling is not UNSET:
             raise ValueError("one-byte mode does not divide data among members: remove train.sampling")
         if isinstance(self.model, HuggingFaceSpec) and self.model.lora is not UNSET:

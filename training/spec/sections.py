@@ -151,6 +151,10 @@ class TrainSpec(Section, frozen=True):
     """Gradient accumulation: the number of batches per optimizer step, 1 if omitted. Raise it for a larger
     effective batch without using more memory.
     """
+    patience: Annotated[int, Meta(ge=1, le=100_000_000)] | UnsetType = UNSET
+    """Early stopping, off if omitted. The run ends with a final merge once, on a majority of members, the held-out
+    loss has risen and has not improved for this many steps. `gossamer export --which best` writes the best merge.
+    """
     sampling: Literal["disjoint"] | UnsetType = UNSET
     """With `disjoint`, members that hold the same data read different parts of it, and a member with far less
     data than the others skips steps so as not to memorize it. Generated specs use it. If omitted, each member
