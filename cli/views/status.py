@@ -22,6 +22,7 @@ from gossamer.node.status import (
     LogStatus,
     MixReport,
     NodeStatus,
+    PaceStatus,
     PeerStatus,
     WeightsDownload,
     phase_text,
@@ -34,6 +35,11 @@ from gossamer.node.status import duration as duration
 MIX_PEERS_SHOWN = 3
 ARRIVAL_CELLS = 20
 NAMES_SHOWN = 8
+_PACE_LIMITS = {
+    "steps": "long steps",
+    "uplink": "uplink (setting: uplink_share)",
+    "budget": "daily data budget (settings: upload_bytes_per_day_max, download_bytes_per_day_max)",
+}
 
 
 def plain_table(
@@ -331,6 +337,7 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
         return [
             *([("mix", mix)] if status.mixing else []),
             ("merge", _merge_text(status)),
+            *([("pace", pace_text(status.pace))] if status.pace and status.pace.interval_steps else []),
             *_held_out_lines(status),
             *([("curve", curve_text(status.curve, status.unit))] if status.curve is not None else []),
             *(
@@ -361,6 +368,17 @@ def arrival_text(arrival: WeightsDownload) -> str:
         f"{'█' * filled}{'░' * (ARRIVAL_CELLS - filled)}  {format_bytes(arrival.received)} of "
         f"{format_bytes(arrival.total)}, from {pluralize(len(arrival.holders), 'member')}"
     )
+
+
+def pace_text(pace: PaceStatus) -> str:
+    """Say how often the swarm merges and, if this node is what limits it, which setting changes that."""
+    text = f"a merge every {pluralize(max(1, round(pace.interval_steps)), 'step')}"
+    cause = _PACE_LIMITS[pace.own_limit]
+    if pace.is_slow:
+        return f"{text}; this node joins fewer of them because of its {cause}"
+    if pace.own_limit != "steps" and pace.own_interval_s >= max(pace.interval_s, 1.0):
+        return f"{text}, limited by this node's {cause}"
+    return text
 
 
 def _merge_text(status: NodeStatus) -> str:

@@ -25,10 +25,12 @@ from gossamer.netsim.checkers.contributions import (
     sends_full_weights,
     split_partitions,
 )
+from gossamer.node.outer_stage import stage_after
 from gossamer.node.weights.merge_host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
+from gossamer.training.outer.state import ModelOuterState, OuterStage, outer_optimizer_of
+from gossamer.training.outer.swarm_scaling import scales_with_swarm
 from gossamer.training.spec.schedules import Schedule
 
 
@@ -50,8 +52,8 @@ class ExactAverage(BaseChecker):
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
         self._initial: Values | None = None
-        self._points: dict[bytes, int] = {}
-        """The number of merge points passed, for each record in ``_states``."""
+        self._stages: dict[bytes, OuterStage] = {}
+        """The outer optimizer's stage after each record in ``_states``."""
         self._points_all = len(Schedule.of(world.spec).merge_points)
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
@@ -90,7 +92,7 @@ class ExactAverage(BaseChecker):
         if self._initial is None:
             self._initial = weights
             initial_state = [(part, np.zeros_like(part)) for part in split_partitions(partitions, weights)]
-            self._states[genesis], self._points[genesis] = list(initial_state), 0
+            self._states[genesis], self._stages[genesis] = list(initial_state), OuterStage()
         elif not np.array_equal(self._initial, weights):
             self.fail("starts from different weights than the other members", machine.number)
 
@@ -177,12 +179,12 @@ class ExactAverage(BaseChecker):
     ) -> None:
         """Check that each result equals the parent's state after the outer optimizer applies the update."""
         assert self._updates is not None
-        ramp, warmup = 1.0, self._updates.warmup
-        if warmup:
-            if record.parent not in self._points:
-                return
-            ramp = min(1.0, self._points[record.parent] / self._points_all / warmup)
-        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.momentum_factor * ramp
+        stage, warmup = self._stages.get(record.parent), self._updates.warmup
+        if stage is None and (warmup or scales_with_swarm(self.world.spec)):
+            return
+        passed, share = stage or OuterStage()
+        ramp = min(1.0, passed / warmup) if warmup else 1.0
+        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.momentum_factor * ramp * share
         after = list(self._states.get(record.parent) or [None] * len(partitions))
         for partition, update in zip(record.moved, record.updates, strict=True):
             result, state, data = record.results[partition], after[partition], self._bytes_of(update)
@@ -202,10 +204,11 @@ class ExactAverage(BaseChecker):
     def _remember_state(
         self, name: bytes, record: MergeRecord, state: list[tuple[Values, Values] | None]
     ) -> None:
-        self._states[name], self._points[name] = state, record.point
+        self._states[name] = state
+        self._stages[name] = stage_after(record, self.world.spec, points=self._points_all)
         while len(self._states) > ROUNDS_TRACKED:
             forgotten, _ = self._states.popitem(last=False)
-            del self._points[forgotten]
+            del self._stages[forgotten]
 
     def _check_adoption(self, machine: MachineView, partitions: Partitions, adoption: Adoption) -> None:
         parts = split_partitions(partitions, adoption.global_weights.numpy())

@@ -36,6 +36,7 @@ from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.outer_stage import stage_after
 from gossamer.node.persistent_state import NodeState, read_state
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
@@ -171,8 +172,8 @@ class MergeReplay:
             return base
         update = record.updates[record.moved.index(partition)]
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
-        progress = before.record.point / len(Schedule.of(self.spec).merge_points)
-        return None if delta is None else optimizer.apply(replace(base, passed=progress), delta)
+        stage = stage_after(before.record, self.spec, points=len(Schedule.of(self.spec).merge_points))
+        return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
     async def _read(self, ref: BlobRef, decode: Callable[[bytes], T | RejectedValues]) -> T | None:
         with suppress(BlobMissing):

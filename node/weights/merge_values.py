@@ -19,6 +19,7 @@ from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.messages import MergeRecord, PartitionResult
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.outer_stage import stage_after
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.p2p.transport import PeerId
@@ -330,7 +331,8 @@ class MergeValues:
                 known[partition] = ref, read
             partitions.append(known[partition][1])
         self._states = known
-        return ModelOuterState(tuple(partitions), passed=record.point / self.form.points)
+        stage = stage_after(record, self._live.trainer.spec, points=self.form.points)
+        return ModelOuterState(tuple(partitions), stage)
 
     def settle(self, record: MergeRecord) -> None:
         """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""

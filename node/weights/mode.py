@@ -24,13 +24,13 @@ from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
-from gossamer.gossip.merge.record import capped_weights
 from gossamer.node.curve.storage import best_of
 from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import STOP_TIMEOUT_S, Node, rate_limiter_for
+from gossamer.node.outer_stage import weights_of
 from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
     LogStatus,
@@ -69,10 +69,9 @@ from gossamer.node.weights.time_remaining import remaining_s
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.learner import Learner
-from gossamer.training.inner.swarm_scaling import RateScaling
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
-from gossamer.training.outer.state import scales_with_swarm
+from gossamer.training.outer.swarm_scaling import RateScaling, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
@@ -414,9 +413,8 @@ class WeightsMode:
         then adopts the last global weights again and loses only the steps since.
         """
         self._problem = ""
-        if scales_with_swarm(self._node.spec.outer) and (head := self.merger.head_record) is not None:
-            weights = capped_weights([contribution.weight for contribution in head.record.contributors])
-            self._rate_scaling.merged(weights, self.trainer.step)
+        if scales_with_swarm(self._node.spec) and (head := self.merger.head_record) is not None:
+            self._rate_scaling.merged(weights_of(head.record), self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
         await self._add_to_curve()

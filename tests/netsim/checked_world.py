@@ -35,6 +35,7 @@ period_s = 15
 """At 0.1 s per step, this gives one merge a minute for ten minutes."""
 STEP_S = 0.1
 SAMPLE_S = 2.0
+PROBLEM = QuadraticProblem()
 
 Script = Callable[[World], Awaitable[None]]
 
@@ -45,7 +46,13 @@ def with_merge(spec: RunSpec, **changes: object) -> RunSpec:
 
 
 def simulate(
-    script: Script, *, machines: int = 4, seed: int = 1, spec: RunSpec = SPEC, checked: bool = True
+    script: Script,
+    *,
+    machines: int = 4,
+    seed: int = 1,
+    spec: RunSpec = SPEC,
+    checked: bool = True,
+    problem: QuadraticProblem = PROBLEM,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -54,7 +61,7 @@ def simulate(
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
     with deterministic_run(seed):
-        trio.run(partial(_simulate, script, machines, seed, spec, report, checked), clock=SimClock())
+        trio.run(partial(_simulate, script, machines, seed, spec, report, checked, problem), clock=SimClock())
     return failures
 
 
@@ -64,10 +71,14 @@ def caught(failures: list[Failure]) -> set[str]:
 
 
 async def _simulate(
-    script: Script, machines: int, seed: int, spec: RunSpec, report: ReportFailure, checked: bool
+    script: Script,
+    machines: int,
+    seed: int,
+    spec: RunSpec,
+    report: ReportFailure,
+    checked: bool,
+    problem: QuadraticProblem,
 ) -> None:
-    problem = QuadraticProblem()
-
     def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
         return Quadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=part)

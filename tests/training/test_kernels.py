@@ -22,7 +22,7 @@ from gossamer.training.one_byte.integer_state import Grid, IntegerState, Move
 from gossamer.training.one_byte.probing import Prober
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.rebasing import Difference, rebase
-from gossamer.training.outer.state import OuterOptimizer, OuterState
+from gossamer.training.outer.state import OuterOptimizer, OuterStage, OuterState
 
 T = TypeVar("T")
 
@@ -89,7 +89,9 @@ def test_average_matches_torch(seed: int, count: int, weights: list[int]) -> Non
     passed=st.floats(0.0, 1.0),
 )
 def test_outer_step_matches_torch(seed: int, count: int, rate: float, memory: float, passed: float) -> None:
-    state = OuterState(random_values(seed, count, 1.0), random_values(seed + 1, count, 1e-3), passed)
+    state = OuterState(
+        random_values(seed, count, 1.0), random_values(seed + 1, count, 1e-3), OuterStage(passed)
+    )
     updates, delta = OuterOptimizer(NF2(), rate, memory, warmup=0.5), random_values(seed + 2, count, 1e-3)
     after = updates.apply(state, delta)
     expected = by_torch(lambda: updates.apply(state, delta))

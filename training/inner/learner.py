@@ -52,7 +52,7 @@ class Learner(Protocol):
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
     rate_factor: float
-    """Multiplies the learning rate. See ``training.inner.swarm_scaling``."""
+    """Multiplies the learning rate. See ``training.outer.swarm_scaling``."""
 
     should_yield: Callable[[], bool]
     """Returns True if another task is waiting for the weights. Polled between steps."""

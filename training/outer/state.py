@@ -14,6 +14,7 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
+from typing import NamedTuple
 
 import torch
 from torch import Tensor
@@ -37,14 +38,26 @@ CHUNK = 1 << 15
 """Elements per torch step, so that intermediate results stay in the cache."""
 
 
+class OuterStage(NamedTuple):
+    """What the next outer step depends on besides the state. It is derived from the last merge's record."""
+
+    passed: float = 0.0
+    """Fraction of the run's merge points that have passed."""
+    momentum_share: float = 1.0
+    """See ``training.outer.swarm_scaling``."""
+
+
+FIRST_STAGE = OuterStage()
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class OuterState:
     """The global weights and outer momentum of one partition, as flat fp32 CPU tensors."""
 
     global_weights: Tensor
     momentum: Tensor
-    passed: float = 0.0
-    """Fraction of the run's merge points that have passed. Equal on all members, but not serialized."""
+    stage: OuterStage = FIRST_STAGE
+    """Equal on all members, but not serialized."""
     buffer: Tensor | None = None
     """The buffer that holds both vectors back to back, if they share one."""
 
@@ -77,7 +90,7 @@ class OuterState:
         return self.global_weights[at]
 
     def part(self, at: slice) -> OuterState:
-        return OuterState(self.global_weights[at], self.momentum[at], self.passed)
+        return OuterState(self.global_weights[at], self.momentum[at], self.stage)
 
     def parts(self) -> Iterator[tuple[slice, OuterState]]:
         return ((at, self.part(at)) for at in block_slices(len(self.global_weights)))
@@ -136,7 +149,7 @@ class ModelOuterState:
     """The outer state of the whole model, by partition. It shares memory with the blobs that store it."""
 
     partitions: tuple[OuterState | LazyOuterState, ...]
-    passed: float = 0.0
+    stage: OuterStage = FIRST_STAGE
 
     @classmethod
     def initial(cls, parts: Sequence[Tensor]) -> ModelOuterState:
@@ -148,7 +161,7 @@ class ModelOuterState:
 
     def partition(self, number: int) -> OuterState:
         """Return one partition's state. May materialize it, so do not call this on the event loop."""
-        return replace(self.partitions[number].materialize(), passed=self.passed)
+        return replace(self.partitions[number].materialize(), stage=self.stage)
 
     def weights_by_partition(self) -> list[Tensor]:
         """Return the global weights of every partition, materializing them if necessary."""
@@ -175,10 +188,6 @@ def is_streaming(spec: OuterSpec) -> bool:
 
 def is_variance_corrected(spec: OuterSpec) -> bool:
     return isinstance(spec, NesterovSpec) and spec.variance_correction is True
-
-
-def scales_with_swarm(spec: OuterSpec) -> bool:
-    return isinstance(spec, NesterovSpec) and spec.scale_with_swarm is True
 
 
 def merge_partitions(layout: ParameterLayout, spec: OuterSpec) -> Partitions:
@@ -223,11 +232,12 @@ class OuterOptimizer:
         return decode_or_reject(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
-        """Return the state after one step on the average pseudo-gradient ``delta``. The caller must set ``passed``."""
+        """Return the state after one step on the average pseudo-gradient ``delta``. The caller must set ``stage``."""
         return OuterState.empty(len(state.global_weights)).assign(self.step(state, delta))
 
     def step(self, before: OuterState, delta: Values) -> OuterStep:
         """Return the same step as ``apply``, without computing it yet."""
-        ramp = min(1.0, before.passed / self.warmup) if self.warmup else 1.0
+        ramp = min(1.0, before.stage.passed / self.warmup) if self.warmup else 1.0
         rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
+        momentum_factor *= before.stage.momentum_share
         return OuterStep(before.global_weights, delta, before.momentum, rate, momentum_factor)

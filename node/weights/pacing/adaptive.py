@@ -4,8 +4,8 @@ A merge is due once the previous one is adopted, the run has passed another merg
 has elapsed (``node.weights.pacing.intervals``). Slow members sit out most merges. They still adopt them, and
 their progress stays in their live weights until they contribute again.
 
-A member whose steps are longer than the swarm's interval would hold up any merge that waits for it. It therefore
-pauses between two steps to adopt the merges that it missed and, when it is due to contribute, to await a call.
+A member that is slow because of its long steps would hold up any merge that waits for it. It therefore pauses
+between two steps to adopt the merges that it missed and, when it is due to contribute, to await a call.
 """
 
 from __future__ import annotations
@@ -26,10 +26,11 @@ from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
+    STEPS_PER_MERGE,
     Interval,
     MemberPace,
+    MergeTraffic,
     SwarmPace,
-    bytes_per_merge,
     own_interval,
 )
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
@@ -94,7 +95,7 @@ class AdaptivePace:
         limits = self._node.blob_server.uplink_bytes_per_s(), self._node.options.upload_bytes_per_s_max
         uplink = min(filter(None, limits), default=None)
         return own_interval(
-            bytes_per_merge(self._shape, members=members, replicas=self._node.spec.merge.replicas),
+            MergeTraffic.of(self._shape, members=members, replicas=self._node.spec.merge.replicas),
             upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
             allowance=self._contact.allowance,
             run_s=self._own_progress().eta_s(1.0),
@@ -209,7 +210,7 @@ class AdaptivePace:
             await self._wait_until(lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
 
     def _has_long_steps(self, swarm: SwarmPace) -> bool:
-        return self._contact.local in swarm.slow and self._own().step_s > swarm.interval_s
+        return STEPS_PER_MERGE * self._own().step_s > swarm.tolerated_s
 
     def _is_due(self, swarm: SwarmPace) -> bool:
         """Return whether this slow node should contribute now."""

@@ -33,23 +33,35 @@ class Interval(NamedTuple):
     limit: PaceLimit
 
 
-def bytes_per_merge(shape: MergeShape, *, members: int, replicas: int) -> float:
-    """Estimate what each member sends, and receives, in a merge: its inputs to the owners, and its own sums to all."""
-    payload = sum(shape.updates or shape.weights) / max(1, len(shape.turns))
-    return (members - 1) * ((replicas + 1) * payload / members + OVERHEAD_BYTES_PER_PEER)
+class MergeTraffic(NamedTuple):
+    """The bytes that each member sends, and receives, in one merge."""
+
+    payload: float
+    """Its inputs to the owners, and its own sums to all members."""
+    overhead: float
+
+    @classmethod
+    def of(cls, shape: MergeShape, *, members: int, replicas: int) -> MergeTraffic:
+        share = sum(shape.updates or shape.weights) / max(1, len(shape.turns)) / members
+        return cls((members - 1) * (replicas + 1) * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
 
 
 def own_interval(
-    merge_bytes: float, *, upload_bytes_per_s: float | None, allowance: Allowance | None, run_s: float | None
+    traffic: MergeTraffic,
+    *,
+    upload_bytes_per_s: float | None,
+    allowance: Allowance | None,
+    run_s: float | None,
 ) -> Interval:
     """Return the shortest interval between merges that keeps this node within its limits.
 
     ``upload_bytes_per_s`` is the share of the uplink that merges may use, and ``run_s`` the time until the run ends;
     None if unknown. The ``allowance`` is spread over the rest of the day or of the run, whichever is shorter.
     """
-    intervals = [Interval(0.0, "steps")]
+    intervals, merge_bytes = [Interval(0.0, "steps")], traffic.payload + traffic.overhead
     if upload_bytes_per_s:
-        intervals.append(Interval(merge_bytes / upload_bytes_per_s, "uplink"))
+        # The uplink is measured on the payload. A tiny one understates it, so it must not price a larger overhead.
+        intervals.append(Interval(min(merge_bytes, 2 * traffic.payload) / upload_bytes_per_s, "uplink"))
     if allowance is not None:
         horizon_s = min(allowance.seconds, math.inf if run_s is None else run_s)
         intervals.append(Interval(horizon_s * merge_bytes / max(allowance.bytes, merge_bytes, 1), "budget"))
@@ -79,6 +91,8 @@ class SwarmPace:
     progress: MemberProgress
     """The run's progress: the step that half of the members have reached."""
     interval_s: float
+    tolerated_s: float
+    """A member that needs more time than this for a merge is slow."""
     slow: frozenset[PeerId]
 
     @classmethod
@@ -89,7 +103,7 @@ class SwarmPace:
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
         slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
         interval_s = max(member.interval_s for peer, member in members.items() if peer not in slow)
-        return cls(progress, interval_s, slow)
+        return cls(progress, interval_s, tolerated_s, slow)
 
 
 def _middle(members: Sequence[MemberProgress]) -> MemberProgress:

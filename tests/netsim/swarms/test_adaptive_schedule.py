@@ -6,6 +6,7 @@ import dataclasses
 
 import trio
 
+from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.world import World
 from gossamer.node.contact import Allowance
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -33,6 +34,9 @@ scale_with_swarm = true
 STEPS = 200
 SPEC = parse_run_spec(ADAPTIVE.format(steps=STEPS))
 RUN_S = STEPS * STEP_S
+LARGER = QuadraticProblem(dimension=1 << 17, noise=0.0)
+"""A contribution has 35 kB."""
+UPLINK = 80_000
 
 
 async def run_to_end(nodes):
@@ -61,7 +65,6 @@ def test_equal_members_merge_at_nearly_every_point_and_take_all_their_steps():
         set_speeds(world, 1, 1, 1, 1)
         nodes = await world.start_all()
         duration_s, records = await run_to_end(nodes)
-        print(duration_s, [(r.point, len(r.contributors)) for r in records])
         assert duration_s < 1.1 * RUN_S
         assert len(records) >= 0.8 * STEPS / 4
         assert all(len(record.contributors) == 4 for record in records[2:])
@@ -76,7 +79,6 @@ def test_member_with_long_steps_contributes_without_setting_the_pace():
         set_speeds(world, 1, 1, 0.5, 0.1)
         nodes = await world.start_all()
         duration_s, records = await run_to_end(nodes)
-        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
         assert duration_s < 1.1 * RUN_S
         assert len(records) >= 0.6 * STEPS / 4
         slow = nodes[3]
@@ -95,7 +97,6 @@ def test_late_joiners_do_not_prolong_the_run():
         await trio.sleep(RUN_S / 2)
         nodes += [await world.start(number, bootstrap=0) for number in (1, 2)]
         duration_s, records = await run_to_end(nodes)
-        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
         assert duration_s < 0.75 * RUN_S
         assert len(records[-1].contributors) == 3
 
@@ -108,8 +109,7 @@ def test_survivors_finish_after_a_crash():
         nodes = await world.start_all()
         await trio.sleep(RUN_S / 4)
         world.kill(2)
-        duration_s, records = await run_to_end(nodes[:2])
-        print(duration_s, [(r.point, len(r.contributors)) for r in records], [n.step for n in nodes])
+        duration_s, _ = await run_to_end(nodes[:2])
         assert duration_s < 0.9 * RUN_S
         assert 1.3 < nodes[0].mode.trainer.rate_factor < 1.5
 
@@ -131,8 +131,36 @@ def test_two_members_merge_within_the_smaller_data_budget():
             nursery.start_soon(keep_budget)
             _, records = await run_to_end(nodes)
             nursery.cancel_scope.cancel()
-        print(machine.bytes_sent, [(r.point, len(r.contributors)) for r in records])
         assert 4 <= len(records) < STEPS / 4 / 2
         assert machine.bytes_sent < 1.25 * budget
 
     assert simulate(script, machines=2, spec=SPEC) == []
+
+
+def limit_uplinks(world, *rates):
+    set_speeds(world, *[1] * len(rates))
+    for machine, rate in zip(world.machines, rates, strict=True):
+        world.network.set_bandwidth(machine.peer, up_bytes_per_s=rate, down_bytes_per_s=100 * rate)
+
+
+def test_merges_use_about_the_set_share_of_the_uplink():
+    async def script(world: World) -> None:
+        limit_uplinks(world, UPLINK, UPLINK, UPLINK)
+        duration_s, records = await run_to_end(await world.start_all())
+        for machine in world.machines:
+            assert 0.3 < machine.bytes_sent / (UPLINK * duration_s) < 0.6, len(records)
+
+    assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []
+
+
+def test_member_with_a_slow_uplink_contributes_without_setting_the_pace():
+    async def script(world: World) -> None:
+        limit_uplinks(world, 20 * UPLINK, 20 * UPLINK, UPLINK / 2)
+        nodes = await world.start_all()
+        _, records = await run_to_end(nodes)
+        assert len(records) >= 0.5 * STEPS / 4
+        assert 3 <= merges_with(records, world.machines[2]) < len(records) / 3
+        assert nodes[2].mode.pace.status().own_limit == "uplink"
+        assert nodes[2].mode.merges.last.contributed
+
+    assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import dataclasses
-from functools import partial
 
 import pytest
 import trio
@@ -75,7 +74,6 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
     monkeypatch.setattr(manifests, "CHUNK_BYTES", 1 << 14)
     monkeypatch.setattr("gossamer.gossip.blobs.download.CHUNK_BYTES", 1 << 14)
     monkeypatch.setattr(store, "CHUNK_BYTES", 1 << 14)
-    monkeypatch.setattr(checked_world, "QuadraticProblem", partial(QuadraticProblem, dimension=dimension))
     limits = dataclasses.replace(DEFAULT_LIMITS, merge_transfer_timeout_s=transfer_s_max)
     monkeypatch.setattr(checked_world, "DEFAULT_LIMITS", limits)
 
@@ -98,7 +96,10 @@ def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> Non
             await wait_adopted(newcomer.mode.merger, 1)
 
     spec = parse_run_spec(BY_UPDATES.format(steps=300, every=3))
-    assert simulate(script, machines=3, spec=spec, checked=False) == []
+    assert (
+        simulate(script, machines=3, spec=spec, checked=False, problem=QuadraticProblem(dimension=dimension))
+        == []
+    )
 
 
 def test_unusable_checkpoint_is_skipped() -> None:

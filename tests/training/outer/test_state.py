@@ -15,6 +15,7 @@ from gossamer.training.outer.optimizers import nesterov
 from gossamer.training.outer.state import (
     ModelOuterState,
     OuterOptimizer,
+    OuterStage,
     OuterState,
     decode_state,
     encode_state,
@@ -73,7 +74,7 @@ def test_stepping_partitions_matches_stepping_the_whole() -> None:
     ("passed", "rate", "memory"), [(0.0, 1.0, 0.0), (0.2, 0.75, 0.4), (0.4, 0.5, 0.8), (0.9, 0.5, 0.8)]
 )
 def test_warm_up_ramps_from_the_plain_average(passed: float, rate: float, memory: float) -> None:
-    state, delta = OuterState(random_values(1), random_values(2), passed), random_values(3)
+    state, delta = OuterState(random_values(1), random_values(2), OuterStage(passed)), random_values(3)
     growing = OuterOptimizer(UPDATE_CODECS["fp32"], 0.5, 0.8, warmup=0.4).apply(state, delta)
     grown = OuterOptimizer(UPDATE_CODECS["fp32"], rate, memory).apply(state, delta)
     assert torch.equal(growing.global_weights, grown.global_weights)

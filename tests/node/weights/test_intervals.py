@@ -1,0 +1,72 @@
+"""How often a member can merge, and how often the swarm does."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
+from gossamer.node.contact import Allowance
+from gossamer.node.daemon.network.daily_budget import DAY_S, DayBudget
+from gossamer.node.weights.pacing.intervals import MemberPace, MergeTraffic, SwarmPace, own_interval
+from gossamer.node.weights.schedule import MemberProgress
+
+MB = 1_000_000
+
+
+def swarm_of(*members):
+    """Each member is (step, steps per second, interval)."""
+    paces = {
+        str(number): MemberPace(MemberProgress(step, 1000, speed), interval_s)
+        for number, (step, speed, interval_s) in enumerate(members)
+    }
+    return SwarmPace.of(paces, every_steps=2)
+
+
+@pytest.mark.parametrize(
+    ("rate", "allowance", "run_s", "expected"),
+    [
+        (None, None, None, (0, "steps")),
+        (MB, None, 100, (10, "uplink")),
+        (MB, Allowance(100 * MB, 1000), None, (100, "budget")),
+        (MB, Allowance(100 * MB, 1000), 500, (50, "budget")),
+        (MB, Allowance(10_000 * MB, 1000), 500, (10, "uplink")),
+        (MB, Allowance(0, 1000), None, (1000, "budget")),
+        (1e-9, None, None, (MERGE_INTERVAL_S_MAX, "uplink")),
+    ],
+)
+def test_own_interval_is_set_by_the_tightest_limit(rate, allowance, run_s, expected):
+    assert (
+        own_interval(MergeTraffic(9 * MB, MB), upload_bytes_per_s=rate, allowance=allowance, run_s=run_s)
+        == expected
+    )
+
+
+def test_tiny_payloads_do_not_make_the_uplink_look_busy():
+    interval = own_interval(MergeTraffic(100, 20_000), upload_bytes_per_s=10_000, allowance=None, run_s=None)
+    assert interval.seconds == pytest.approx(0.02)
+
+
+def test_allowance_is_the_smaller_budget_less_its_reserve():
+    assert DayBudget(upload_bytes_max=0, download_bytes_max=0).allowance(0) is None
+    budget = DayBudget(upload_bytes_max=1000, download_bytes_max=2000)
+    budget.count(100, 1200, now_unix_s=600)
+    assert budget.allowance(600) == (400, DAY_S - 600)
+
+
+def test_swarm_waits_for_similar_members_but_not_for_a_slow_one():
+    swarm = swarm_of((50, 1, 10), (50, 1, 11), (50, 1, 12), (50, 1, 20), (50, 1, 100))
+    assert (swarm.interval_s, swarm.slow) == (20, {"4"})
+
+
+def test_long_steps_make_a_member_slow():
+    assert swarm_of((50, 10, 0), (50, 10, 0), (25, 5, 0), (5, 1, 0)).slow == {"3"}
+
+
+def test_neither_of_two_members_is_slow_and_the_faster_one_sets_the_progress():
+    swarm = swarm_of((50, 10, 1), (5, 1, 100))
+    assert (swarm.interval_s, swarm.slow, swarm.progress.step) == (100, set(), 50)
+
+
+def test_one_of_three_members_controls_neither_the_progress_nor_the_interval():
+    swarm = swarm_of((50, 10, 2), (49, 10, 2), (2**53, 1e9, MERGE_INTERVAL_S_MAX))
+    assert (swarm.progress, swarm.interval_s) == ((50, 1000, 10), 2)

@@ -1,0 +1,39 @@
+"""The inner rate and the outer momentum follow the contributors and the interval between merges."""
+
+from __future__ import annotations
+
+import pytest
+
+from gossamer.training.outer.swarm_scaling import FULL_GAIN_STEPS, RateScaling, momentum_share
+from gossamer.training.spec.run_spec import parse_run_spec
+
+RUN = 'name = "run"\n[model]\ncontext = 10\n[train]\nbatch = 1\n[outer]\nkind = "nesterov"\n'
+SCALED = parse_run_spec(RUN + "scale_with_swarm = true")
+
+
+@pytest.mark.parametrize(
+    ("weights", "factor"),
+    [([5], 1), ([5, 5], 2**0.5), ([5] * 4, 2), ([5] * 100, 8**0.5), ([1000, 1], 1)],
+)
+def test_rate_grows_with_the_root_of_the_contributors(weights, factor):
+    scaling = RateScaling()
+    assert scaling.factor(3) == 1
+    scaling.merged(weights, 4)
+    assert scaling.factor(5) == pytest.approx(factor, abs=0.01)
+
+
+def test_rate_falls_back_when_merges_are_rare_or_stop():
+    scaling = RateScaling()
+    scaling.merged([5] * 4, 0)
+    assert scaling.factor(100 * FULL_GAIN_STEPS) == pytest.approx(1.01)
+    scaling.merged([5] * 4, 2 * FULL_GAIN_STEPS)
+    assert scaling.factor(2 * FULL_GAIN_STEPS + 1) == pytest.approx(1.5)
+
+
+@pytest.mark.parametrize(
+    ("weights", "share"),
+    [([150] * 4, 1), ([900] * 9, 1), ([30] * 4, 0.2), ([150] * 2, 1 / 3), ([150], 0)],
+)
+def test_momentum_needs_contributors_and_long_intervals(weights, share):
+    assert momentum_share(SCALED, weights) == pytest.approx(share)
+    assert momentum_share(parse_run_spec(RUN), weights) == 1

@@ -1,0 +1,65 @@
+"""Variance correction restores the length of each tensor of an averaged pseudo-gradient."""
+
+from __future__ import annotations
+
+import pytest
+import torch
+
+from gossamer.training.codecs import streaming
+from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.mixing import MeasuredValues
+from gossamer.training.outer.partition_sums import ErrorFeedbackResidual, PartitionAverager, PartitionInput
+
+SIZE = 6000
+SPANS = tuple(TensorSpan(str(n), n * SIZE, (n + 1) * SIZE, (SIZE,), "weight") for n in range(4))
+COUNT = 4 * SIZE
+
+
+def noise(seed, count=SIZE):
+    return torch.randn(count, generator=torch.Generator().manual_seed(seed)) * 1e-3
+
+
+def pseudo_gradients():
+    """Four members that agree on one tensor, are independent on the next, then opposed, then idle."""
+    return [
+        torch.cat([noise(0), noise(1 + n), noise(9) * (-1) ** n + noise(10) / 100, torch.zeros(SIZE)])
+        for n in range(4)
+    ]
+
+
+def summed(deltas, wire="fp32", *, corrected=True, residual=None):
+    codec, global_weights = UPDATE_CODECS[wire], noise(99, COUNT) * 1000
+    inputs = [PartitionInput(codec.encode(delta), 1, False) for delta in deltas]
+    reference = MeasuredValues.of(global_weights, SPANS)
+    averager = PartitionAverager(inputs, codec, global_weights, reference, own=0, compared=False)
+    result = averager.sum(residual, corrected=corrected)
+    return result, codec.decode(result.data, COUNT)
+
+
+def test_each_tensor_gets_its_own_factor_between_one_and_the_root_of_the_members():
+    result, corrected = summed(pseudo_gradients())
+    _, plain = summed(pseudo_gradients(), corrected=False)
+    assert result.correction.factors == pytest.approx([1, 2, 2, 1], rel=0.03)
+    assert max(result.correction.factors) == 2
+    assert corrected[SIZE : 2 * SIZE].norm().item() == pytest.approx(noise(1).norm().item(), rel=0.03)
+    assert torch.equal(corrected, plain * torch.tensor(result.correction.factors).repeat_interleave(SIZE))
+
+
+def test_a_single_contribution_is_unchanged():
+    delta = pseudo_gradients()[0]
+    assert torch.equal(summed([delta])[1], delta)
+
+
+def test_tensors_may_span_several_blocks(monkeypatch):
+    whole, _ = summed(pseudo_gradients())
+    monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
+    assert summed(pseudo_gradients())[0].correction.factors == pytest.approx(whole.correction.factors)
+
+
+def test_error_feedback_carries_the_error_of_the_corrected_average():
+    codec, feedback = UPDATE_CODECS["nf2"], ErrorFeedbackResidual(COUNT)
+    result, sent = summed(pseudo_gradients(), "nf2")
+    feedback.add(result)
+    _, exact = summed([codec.decode(codec.encode(delta), COUNT) for delta in pseudo_gradients()])
+    assert torch.allclose(sent + feedback.values(), exact, atol=1e-8)

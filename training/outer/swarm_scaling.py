@@ -1,0 +1,73 @@
+"""Adapts the inner learning rate and the outer momentum to the swarm (``outer.scale_with_swarm``). It does no I/O.
+
+N contributors multiply the effective batch by N, which allows sqrt(N) times the learning rate. But between merges
+each member trains alone on its own small batches, so the gain fades as the interval grows.
+
+Outer momentum is the reverse. It makes up for long intervals, and only compounds the inner optimizer's momentum
+if merges are a few steps apart or there is nothing to average.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from collections.abc import Sequence
+
+from msgspec import UNSET
+
+from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import NesterovSpec
+
+FULL_GAIN_STEPS = 16
+"""Up to this many steps between merges, the rate is scaled in full."""
+CONTRIBUTORS_MAX = 8
+"""More contributors do not raise the rate further, because a single member's steps would become unstable."""
+
+FULL_MOMENTUM_STEPS, FULL_MOMENTUM_CONTRIBUTORS = 15, 4
+"""From this interval and this many contributors on, the outer momentum is the spec's. All members must agree on
+these values, so changing them requires a new key in the run spec.
+"""
+
+
+def scales_with_swarm(spec: RunSpec) -> bool:
+    return isinstance(spec.outer, NesterovSpec) and spec.outer.scale_with_swarm is True
+
+
+def effective_contributors(weights: Sequence[int]) -> float:
+    """Return the number of equally weighted contributions that would cancel as much noise (Kish's formula)."""
+    return sum(weights) ** 2 / sum(weight**2 for weight in weights)
+
+
+def momentum_share(spec: RunSpec, weights: Sequence[int]) -> float:
+    """Return the share of ``outer.momentum`` for the merge that follows one with these averaging ``weights``.
+
+    The weights count tokens, which gives the interval in full batches. The result is identical on every CPU.
+    """
+    if not scales_with_swarm(spec):
+        return 1.0
+    batch_tokens = spec.train.batch * (1 if isinstance(spec.model, MlpSpec) else spec.model.context)
+    step_tokens = batch_tokens * (1 if spec.train.accumulate is UNSET else spec.train.accumulate)
+    by_interval = statistics.median_high(weights) / (FULL_MOMENTUM_STEPS * step_tokens)
+    by_contributors = (effective_contributors(weights) - 1) / (FULL_MOMENTUM_CONTRIBUTORS - 1)
+    return min(1.0, by_interval) * min(1.0, by_contributors)
+
+
+class RateScaling:
+    """Tracks one member's merges. Steps are that member's own."""
+
+    def __init__(self) -> None:
+        self._gain = 1.0
+        self._merged_step: int | None = None
+        self._interval = 0
+
+    def merged(self, weights: Sequence[int], step: int) -> None:
+        """Record that a merge with these averaging ``weights`` was adopted at ``step``."""
+        self._gain = math.sqrt(min(effective_contributors(weights), CONTRIBUTORS_MAX))
+        self._interval = 0 if self._merged_step is None else step - self._merged_step
+        self._merged_step = step
+
+    def factor(self, step: int) -> float:
+        """Return the factor on the learning rate. It returns to 1 if merges stop."""
+        interval = max(self._interval, step - (self._merged_step or 0), FULL_GAIN_STEPS)
+        return 1.0 + (self._gain - 1.0) * FULL_GAIN_STEPS / interval
