@@ -14,6 +14,8 @@ from gossamer.p2p.transport import PeerId
 UPLOADS_MAX = 32
 WINDOW_S = 20.0
 """Uploads that ended this long before the newest one are forgotten, so that the estimate follows a slowing line."""
+UPLOAD_BYTES_MIN = 4 << 10
+"""Smaller uploads are ignored: jitter and other messages would make any line look slow."""
 PERIOD_S_MIN = 0.004
 """Shorter periods count as this long, because jitter would dominate them."""
 
@@ -36,13 +38,15 @@ class UplinkEstimator:
 
     def add(self, upload: Upload) -> None:
         """Add an upload that its reader has just confirmed."""
+        if upload.size < UPLOAD_BYTES_MIN:
+            return
         self._uploads.append(upload)
         while self._uploads[0].confirmed_s < upload.confirmed_s - WINDOW_S:
             self._uploads.popleft()
         self._bytes_per_s = None
 
     def bytes_per_s(self) -> float | None:
-        """Return the estimate, or None before the first upload."""
+        """Return the estimate, or None before the first upload that is large enough."""
         if self._bytes_per_s is None and self._uploads:
             spans = self._spans()
             self._bytes_per_s = max(_best_rate(start_s, spans) for _, start_s, _ in spans)

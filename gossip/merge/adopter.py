@@ -7,6 +7,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.all_reduce import AllReduce
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.host import MergeHost
 from gossamer.gossip.merge.member import MergeMember
@@ -21,6 +22,15 @@ BYTES_PER_S_MIN = 1 << 16
 """The slowest download rate that the timeout allows for."""
 UPDATES_RETAINED = 8
 """Number of merges whose updates members retain. A node at most this far behind need not download the full state."""
+UPDATES_RETAINED_MAX, UPDATES_RETAINED_BYTES = 64, 64 << 20
+"""If merges are frequent, members retain more updates, within both of these limits."""
+PREFETCHED_AT_ONCE = 2
+
+
+def updates_retained(shape: MergeShape) -> int:
+    """Return the number of merges whose updates members retain."""
+    fitting = UPDATES_RETAINED_BYTES // sum(shape.updates) if shape.is_frequent else 0
+    return max(UPDATES_RETAINED, min(fitting, UPDATES_RETAINED_MAX))
 
 
 class Adopter:
@@ -35,7 +45,7 @@ class Adopter:
         all_reduce: AllReduce,
         member: MergeMember,
         rotation: ProposerRotation,
-        uses_updates: bool,
+        shape: MergeShape,
         changed: ChangeNotifier,
     ) -> None:
         self._swarm = swarm
@@ -44,7 +54,8 @@ class Adopter:
         self._all_reduce = all_reduce
         self._member = member
         self._rotation = rotation
-        self._uses_updates = uses_updates
+        self._uses_updates = bool(shape.updates)
+        self._replayed_max = updates_retained(shape)
         self._changed = changed
         self.adopted = chain.head
         """Hash of the record that the host adopted last."""
@@ -66,8 +77,15 @@ class Adopter:
         self.adopted, self.height = self._chain.head, self._chain.current_round.height - 1
 
     async def run(self) -> None:
+        async with trio.open_nursery() as nursery:
+            if self._replayed_max > UPDATES_RETAINED:
+                nursery.start_soon(self._prefetch_updates)
+            await self._adopt_all()
+
+    async def _adopt_all(self) -> None:
         while True:
-            committed, digest = self._next_to_adopt()
+            digest = next(iter(self._replay_path()), self._chain.head)
+            committed = self._chain.get(digest)
             if committed is None or self.adopted == digest:
                 await self._changed.wait()
                 continue
@@ -80,21 +98,37 @@ class Adopter:
                 with trio.move_on_after(ADOPT_RETRY_S):
                     await self._changed.wait()
 
-    def _next_to_adopt(self) -> tuple[CommittedRecord | None, bytes]:
-        """Return the record after the adopted one if retained updates lead from there to the head, else the head.
+    def _replay_path(self) -> list[bytes]:
+        """Return the records from the adopted one (exclusive) to the head, or none if retained updates do not suffice.
 
         Merges continue while a newcomer downloads the full state. Without replaying updates it would download
         one full state after another.
         """
-        digest = self._chain.head
+        path = [self._chain.head]
         if self._uses_updates and not self._skip_to_head and self._host.holds_global_weights(self.adopted):
-            for _ in range(UPDATES_RETAINED):
-                if (candidate := self._chain.get(digest)) is None:
+            while len(path) <= self._replayed_max and path[-1] != self.adopted:
+                if (committed := self._chain.get(path[-1])) is None:
                     break
-                if candidate.record.parent == self.adopted:
-                    return candidate, digest
-                digest = candidate.record.parent
-        return self._chain.head_record, self._chain.head
+                path.append(committed.record.parent)
+        return path[-2::-1] if path[-1] == self.adopted else []
+
+    async def _prefetch_updates(self) -> None:
+        """Fetch the updates of later merges while an earlier one is adopted, which may have to wait for a long step."""
+        tried: set[bytes] = set()
+        while True:
+            later = self._replay_path()[1:]
+            tried.intersection_update(later)
+            if not (batch := [digest for digest in later if digest not in tried][:PREFETCHED_AT_ONCE]):
+                await self._changed.wait()
+                continue
+            tried.update(batch)
+            async with trio.open_nursery() as nursery:
+                for committed in filter(None, map(self._chain.get, batch)):
+                    nursery.start_soon(self._prefetch, committed)
+
+    async def _prefetch(self, committed: CommittedRecord) -> None:
+        holders = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
+        await self._all_reduce.prefetch_updates(committed.record, holders, self._swarm.limits.chunk_timeout_s)
 
     async def _adopt(self, committed: CommittedRecord, digest: bytes) -> None:
         record = committed.record

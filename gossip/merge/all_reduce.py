@@ -123,6 +123,21 @@ class AllReduce:
         with trio.CancelScope() as self._prefetch_scope, contextlib.suppress(GossamerError):
             await self.obtain(record, (), timeout_s)
 
+    async def prefetch_updates(
+        self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float
+    ) -> None:
+        """Fetch the updates of a committed record without applying them. Failures are left to ``obtain``."""
+        others = [peer for peer in holders if peer != self._local]
+
+        async def fetch_one(partition: int, update: BlobRef) -> None:
+            async with self._result_locks.setdefault(record.results[partition], trio.Lock()):
+                with contextlib.suppress(GossamerError):
+                    await self._fetch(update, others, timeout_s, volatile=True, pushed=False)
+
+        async with trio.open_nursery() as nursery:
+            for partition, update in zip(record.moved, record.updates, strict=False):
+                nursery.start_soon(fetch_one, partition, update)
+
     async def verify_and_obtain(
         self, record: MergeRecord, disputed: Collection[int], holders: Sequence[PeerId], timeout_s: float
     ) -> None:

@@ -30,7 +30,8 @@ class MergeShape:
 
     ``shared_init`` is true if all members start from the same weights, so that even the first merge can use
     updates. ``turns`` lists the partitions of each streaming turn in ascending order, and is empty
-    without streaming. ``points`` is the number of scheduled merge points.
+    without streaming. ``points`` is the number of scheduled merge points. ``is_frequent`` is true if merges may
+    be less than a second apart, so that windows counted in merges must be longer.
     """
 
     weights: tuple[int, ...]
@@ -39,6 +40,7 @@ class MergeShape:
     shared_init: bool = False
     turns: tuple[tuple[int, ...], ...] = ()
     points: int = 0
+    is_frequent: bool = False
 
     @property
     def partitions(self) -> int:

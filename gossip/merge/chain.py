@@ -16,6 +16,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.record import MergeRound, genesis_hash, outranks, record_hash
+from gossamer.gossip.notifier import ChangeNotifier
 
 RECORDS = "merges/records"
 DIGEST_BYTES = 32
@@ -34,6 +35,8 @@ class MergeChain:
         """Hash of the newest record, or of genesis."""
         self.current_round = self._genesis
         """The undecided round after the head."""
+        self.extended = ChangeNotifier()
+        """Notified after records were added."""
         self.lost: set[bytes] = set()
         """Hashes of records whose files are damaged. The files stay until the records are fetched again, so
         that a node that restarts in between still knows that the chain advanced.
@@ -88,6 +91,7 @@ class MergeChain:
             for committed in branch:
                 await self.add(committed)
             await self._prune()
+            self.extended.notify()
             return self.head != before
 
     def __len__(self) -> int:

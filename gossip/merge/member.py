@@ -72,6 +72,8 @@ ABSENT_PERIODS_CONFIRMED = 2.0
 """The same threshold for acceptors. It is lower because heartbeats reach members at different times."""
 ADOPTED_WAIT_S = 1.0
 """How long a call waits for the previous merge to be adopted. Merges may follow each other closely."""
+COMMIT_WAIT_S = 0.5
+"""How long a call for the next round waits for the commit that it has overtaken."""
 
 
 class MergeMember:
@@ -238,9 +240,13 @@ class MergeMember:
         raise CallRefused("unknown", f"unsupported request: {type(request).__name__}")
 
     async def _on_call(self, peer: PeerId, request: MergeCall) -> MergeOffer | Nack | WrongParent:
+        if self._shape.is_frequent:
+            await self._await_parent(peer, request)
         round_ = self._chain.current_round
         if request.parent != round_.parent:
             return self._wrong_parent(peer, request.parent)
+        if self._is_catching_up():
+            raise CallRefused("behind", "this member is still catching up with earlier merges")
         require(peer == request.ballot.proposer, "malformed", "a call under another peer's ballot")
         require(
             request.height == round_.height and request.point >= round_.point,
@@ -257,6 +263,20 @@ class MergeMember:
         if isinstance(reply, Nack):
             return reply
         return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=reply)
+
+    async def _await_parent(self, peer: PeerId, call: MergeCall) -> None:
+        """Wait briefly for the parent of ``call`` if only that record is missing, so as not to miss the merge."""
+        if call.height == self._chain.current_round.height + 1:
+            self._merger.hint(peer, call.parent)
+            with trio.move_on_after(COMMIT_WAIT_S):
+                while self._chain.current_round.height < call.height:
+                    await self._chain.extended.wait()
+
+    def _is_catching_up(self) -> bool:
+        """Return whether this node has several merges to adopt, in a run whose merges are too frequent to wait."""
+        head = self._chain.head_record
+        is_behind = head is not None and self._adopted not in (self._chain.head, head.record.parent)
+        return is_behind and self._shape.is_frequent
 
     async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Nack | WrongParent:
         round_ = self._chain.current_round
@@ -369,8 +389,9 @@ class MergeMember:
             raise CallRefused("early", f"no other member is near merge point {point}")
 
     def _check_keeping_up(self) -> None:
-        """Raise CallRefused if this node is slow and behind. It would have to download the full results to vote."""
-        if self._merger.is_behind and self._local in self._merger.participation.slow_members():
+        """Raise CallRefused if this node is slow and behind, or catching up. It would need the full results."""
+        is_slow = self._merger.is_behind and self._local in self._merger.participation.slow_members()
+        if is_slow or self._is_catching_up():
             raise CallRefused("behind", "this member has not adopted the previous merge yet")
 
     def _check_absent(self, absent: list[str]) -> None:

@@ -162,7 +162,7 @@ class Merger:
             all_reduce=self._all_reduce,
             member=self.member,
             rotation=self._rotation,
-            uses_updates=bool(rules.shape.updates),
+            shape=rules.shape,
             changed=self._changed,
         )
         self._attempts = 0

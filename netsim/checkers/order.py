@@ -16,7 +16,7 @@ from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.node.persistent_state import PATH as NODE_STATE
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.weights.recovery import WRITTEN_EVERY
+from gossamer.node.weights.recovery import WRITTEN_EVERY_MAX
 from gossamer.p2p.transport import PeerId
 
 ROUNDS_TRACKED = 32
@@ -197,7 +197,7 @@ class Agreement(BaseChecker):
             missing
             and step is not None
             and step.updates
-            and len(updates) < WRITTEN_EVERY * len(record.updates)
+            and len(updates) < WRITTEN_EVERY_MAX * len(record.updates)
         ):
             updates += step.updates
             before = None if chain is None else chain.get(step.parent)

@@ -19,7 +19,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
 from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.gossip.merge.adopter import UPDATES_RETAINED
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED_MAX
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
@@ -162,7 +162,7 @@ class MergeReplay:
     ) -> OuterState | None:
         """Return the state of one partition of ``count`` values after ``record``, or None if it cannot be rebuilt."""
         state = await self._read(record.results[partition], lambda data: decode_state(data, count))
-        if state is not None or steps == UPDATES_RETAINED:
+        if state is not None or steps == UPDATES_RETAINED_MAX:
             return state
         before, optimizer = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
         if before is None or optimizer is None or not record.updates:

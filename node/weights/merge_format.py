@@ -32,6 +32,8 @@ class MergeFormat:
     error_feedback: bool
     """True if owners add their residuals to their sums. False with replicas, whose sums must be bit-identical."""
     variance_correction: bool = False
+    is_frequent: bool = False
+    """True if merges may be less than a second apart."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -43,6 +45,7 @@ class MergeFormat:
             points=len(Schedule.of(spec).merge_points),
             error_feedback=spec.merge.replicas == 1,
             variance_correction=is_variance_corrected(spec.outer),
+            is_frequent=spec.schedule.preset == "adaptive",
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:
@@ -57,4 +60,5 @@ class MergeFormat:
             shared_init=self.shared_init,
             turns=partitions.by_fragment if self.streaming else (),
             points=self.points,
+            is_frequent=self.is_frequent,
         )

@@ -31,6 +31,7 @@ from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
 from gossamer.gossip.merge.record import genesis_hash
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.status import WeightsDownload
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_values import (
@@ -96,7 +97,8 @@ class NodeMergeHost:
         self.values = values
         self._cancel_mixes = cancel_mixes
         self._is_far_ahead = is_far_ahead
-        self._adoptions_in, self.adoptions = trio.open_memory_channel[Adoption](ADOPTIONS_WAITING_MAX)
+        self._adoptions_in, self._adoptions = trio.open_memory_channel[Adoption](ADOPTIONS_WAITING_MAX)
+        self._adoption_taken = ChangeNotifier()
         self.pending: dict[bytes, PendingContribution] = {}
         """Keyed by the parent hash of their round."""
         self._taking = trio.Lock()
@@ -299,6 +301,9 @@ class NodeMergeHost:
 
         ``pending`` is this node's contribution if it is in the average.
         """
+        # A node that replays many merges may be faster than their reports.
+        while self._adoptions.statistics().current_buffer_used >= ADOPTIONS_WAITING_MAX:
+            await self._adoption_taken.wait()
         state = await self.values.assemble(record)
         if isinstance(state, RejectedValues):
             raise GossamerError(f"invalid merge result: {state.text}", why="it would ruin the model")
@@ -379,6 +384,11 @@ class NodeMergeHost:
 
     def adopted(self, adoption: Adoption) -> None:
         self._adoptions_in.send_nowait(adoption)
+
+    async def next_adoption(self) -> Adoption:
+        adoption = await self._adoptions.receive()
+        self._adoption_taken.notify()
+        return adoption
 
     def snapshot(self) -> Callable[[], torch.Tensor]:
         """Start a lazy copy of the live weights for a contribution. Call this on the training worker."""

@@ -177,7 +177,7 @@ class MergeTracker:
 
     async def _report_next(self) -> None:
         """Wait for an adoption and report it. Its model-sized tensors are released before the slow disk writes."""
-        point, is_new = await self._report_adoption(await self._host.adoptions.receive())
+        point, is_new = await self._report_adoption(await self._host.next_adoption())
         await self._host.values.compute_residuals()
         if is_new:
             await self._settled()

@@ -1,7 +1,7 @@
 """Crash-recovery state: the newest full result on disk, plus the updates of later merges.
 
-A result is twice the size of the model. For large models only every few merges are written in full, because
-merges may be seconds apart and disks wear out. The blobs stay pinned for as long as recovery needs them.
+A result is twice the size of the model. For large models and frequent merges, only some results are written in
+full, because disks are slow and wear out. The blobs stay pinned for as long as recovery needs them.
 """
 
 from __future__ import annotations
@@ -9,21 +9,31 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
 
 LARGE_BYTES = 64 << 20
-"""Merges with smaller results are always written in full."""
+"""Smaller results are always written in full, unless merges are frequent."""
 WRITTEN_EVERY = 6
 """One in this many large merges is written in full, so a restart replays fewer updates than this."""
+WRITTEN_EVERY_MAX = 32
+"""Frequent merges are written in full once their updates add up to the size of a result, or after this many."""
+
+
+def written_every(shape: MergeShape) -> int:
+    """Return the number of merges from one full write of the results to the next."""
+    if shape.is_frequent:
+        return max(WRITTEN_EVERY, min(sum(shape.states) // sum(shape.updates), WRITTEN_EVERY_MAX))
+    return WRITTEN_EVERY if sum(shape.states) >= LARGE_BYTES else 1
 
 
 class RecoveryState:
-    """Keeps the last merge recoverable after a power loss. ``results_bytes`` is the size of one merge's results."""
+    """Keeps the last merge recoverable after a power loss."""
 
-    def __init__(self, store: BlobStore, results_bytes: int) -> None:
+    def __init__(self, store: BlobStore, shape: MergeShape) -> None:
         self._store = store
-        self.every = WRITTEN_EVERY if results_bytes >= LARGE_BYTES else 1
+        self.every = written_every(shape)
         self._newest = b""
         """Hash of the newest recoverable record."""
         self._since = 0
@@ -36,6 +46,8 @@ class RecoveryState:
 
     async def write(self, record: MergeRecord, record_hash: bytes) -> None:
         """Make the stored results of ``record`` recoverable. Raises BlobMissing, StoreFull or OSError."""
+        if self.can_recover(record_hash):
+            return
         follows = self.can_recover(record.parent) and len(record.updates) == len(record.results)
         if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)

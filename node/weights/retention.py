@@ -18,18 +18,20 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.gossip.merge.adopter import UPDATES_RETAINED
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED, updates_retained
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.merge_values import MergeValues
-from gossamer.node.weights.recovery import WRITTEN_EVERY, RecoveryState
+from gossamer.node.weights.recovery import WRITTEN_EVERY_MAX, RecoveryState
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
 MERGES_RETAINED = 3
 """Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
+FREQUENT_MERGES_RETAINED, FREQUENT_RESULTS_BYTES = 6, 64 << 20
+"""The limits if merges are frequent. A newcomer needs a second or two to learn of a merge and ask for its results."""
 MERGES_RETAINED_MAX = 8
-"""The same limit while a peer fetches the oldest result and the store has space. A slow download spans merges."""
+"""The limit including older results that peers are fetching, while the store has space. A download spans merges."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
 WRITE_AHEAD_BYTES_MIN = 1 << 18
@@ -45,8 +47,10 @@ class ResultRetention:
         self._store = store
         self._values = values
         self._initial = initial
-        self._recovery = RecoveryState(store, sum(values.shape.states))
-        self._pinned_results: deque[str] = deque()
+        self._recovery = RecoveryState(store, values.shape)
+        self._adoptions = 0
+        self._pinned_results: list[tuple[int, str]] = []
+        """The number of the adoption and the pin owner of each retained merge, oldest first."""
         self._pinned_updates: deque[str] = deque()
         self._accepted: deque[tuple[int, str]] = deque()
         """The height and pin owner of each accepted record that may still be decided."""
@@ -87,22 +91,41 @@ class ResultRetention:
     async def retain(self, record_hash: bytes, record: MergeRecord) -> None:
         """Pin the results of an adopted merge for members that are catching up, and release the oldest."""
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
-        # Large results are not all written to disk, and unwritten ones occupy memory.
-        results_kept = MERGES_RETAINED if self._recovery.every == 1 else 1
-        for kind, refs, pinned, count_max in (
-            ("anchor", record.results, self._pinned_results, results_kept),
-            ("updates", record.updates, self._pinned_updates, UPDATES_RETAINED),
+        self._adoptions += 1
+        self._pinned_results.append(
+            (self._adoptions, self._pin(f"anchor/{record_hash.hex()}", record.results))
+        )
+        self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", record.updates))
+        # Newest first, so that the results that no peer wants make space for a download in progress.
+        for entry in reversed(self._pinned_results[: -self._results_retained()]):
+            if not self._is_being_fetched(*entry):
+                self._pinned_results.remove(entry)
+                await self.release(entry[1])
+        while len(self._pinned_updates) > UPDATES_RETAINED and (
+            len(self._pinned_updates) > updates_retained(self._values.shape)
+            or not self._store.has_spare_capacity()
         ):
-            owner = f"{kind}/{record_hash.hex()}"
-            for ref in refs:
-                self._store.pin(ref, owner)
-            pinned.append(owner)
-            while len(pinned) > count_max and (
-                len(pinned) > MERGES_RETAINED_MAX
-                or not self._store.in_demand(pinned[0])
-                or not self._store.has_spare_capacity()
-            ):
-                await self.release(pinned.popleft())
+            await self.release(self._pinned_updates.popleft())
+
+    def _pin(self, owner: str, refs: Sequence[BlobRef]) -> str:
+        for ref in refs:
+            self._store.pin(ref, owner)
+        return owner
+
+    def _results_retained(self) -> int:
+        """Return the number of newest merges whose results stay pinned. Unwritten results occupy memory."""
+        shape = self._values.shape
+        if shape.is_frequent and self._store.has_spare_capacity():
+            return max(1, min(FREQUENT_RESULTS_BYTES // sum(shape.states), FREQUENT_MERGES_RETAINED))
+        return MERGES_RETAINED if self._recovery.every == 1 else 1
+
+    def _is_being_fetched(self, adoption: int, owner: str) -> bool:
+        """Return whether to keep old results for a peer. They are of use only while the later updates are retained."""
+        is_useful = self._adoptions - adoption < max(
+            MERGES_RETAINED_MAX, updates_retained(self._values.shape)
+        )
+        has_space = len(self._pinned_results) <= MERGES_RETAINED_MAX and self._store.has_spare_capacity()
+        return is_useful and has_space and self._store.in_demand(owner)
 
     async def release(self, owner: str) -> None:
         # A failed deletion is no reason to repeat the whole adoption.
@@ -152,7 +175,7 @@ class ResultRetention:
         records: list[MergeRecord] = []
         before: MergeRecord | None = record
         while before is not None and not self._holds(before.results):
-            if len(records) == WRITTEN_EVERY or not before.updates or not self._holds(before.updates):
+            if len(records) == WRITTEN_EVERY_MAX or not before.updates or not self._holds(before.updates):
                 return
             records.append(before)
             committed = find(before.parent)

@@ -33,6 +33,7 @@ wait_s_max = 10
 period_s = 15
 """)
 """At 0.1 s per step, this gives one merge a minute for ten minutes."""
+PROBLEM = QuadraticProblem()
 STEP_S = 0.1
 SAMPLE_S = 2.0
 PROBLEM = QuadraticProblem()

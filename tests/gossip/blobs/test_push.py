@@ -150,7 +150,8 @@ async def push_to_all(sender, receivers, size):
 async def test_pushes_measure_the_uplink_despite_a_slow_reader(autojump_clock, bytes_per_s, size):
     async with peers(4) as (network, sender, *receivers):
         network.set_bandwidth(sender.id, up_bytes_per_s=bytes_per_s)
-        assert sender.server.uplink_bytes_per_s() is None
+        await push_to_all(sender, receivers, 100)
+        assert sender.server.uplink_bytes_per_s() is None, "tiny uploads say nothing about the line"
         await push_to_all(sender, receivers, size)
         assert sender.server.uplink_bytes_per_s() == pytest.approx(bytes_per_s, rel=0.1)
         network.set_bandwidth(receivers[0].id, down_bytes_per_s=bytes_per_s / 10)

@@ -17,7 +17,6 @@ from gossamer.netsim.world.attackers import CorruptingStore
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.model import last_result
 from gossamer.node.status import WeightsDownload
 from gossamer.node.weights import retention
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
@@ -54,7 +53,7 @@ kind = "nesterov"
 
 @pytest.fixture(autouse=True)
 def retain_few_updates(monkeypatch: pytest.MonkeyPatch) -> None:
-    for module in (adopter, retention, last_result):
+    for module in (adopter, retention):
         monkeypatch.setattr(module, "UPDATES_RETAINED", UPDATES_RETAINED)
 
 

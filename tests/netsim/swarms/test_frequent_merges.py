@@ -1,0 +1,99 @@
+"""Small merges that follow each other back to back: their fixed cost, and members that fall many merges behind."""
+
+from __future__ import annotations
+
+import pytest
+import trio
+
+from benchmarks.merge.latency import LATENCY_S, Case, measure
+from gossamer.gossip.blobs.manifests import FOLDER
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED
+from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.node.weights.recovery import WRITTEN_EVERY
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.checked_world import simulate
+from tests.netsim.world.test_world import until
+
+SPEC = parse_run_spec("""
+name = "frequent"
+init = "shared"
+[train]
+steps = 4000
+[exchange]
+every_steps = 2
+[schedule]
+preset = "adaptive"
+[merge]
+period_s = 30
+[outer]
+kind = "nesterov"
+wire = "nf2"
+momentum = 0.3
+rate = 1.0
+""")
+PROBLEM = QuadraticProblem(dimension=1 << 14, noise=0.0, learning_rate=0.002)
+STATE_BYTES = 8 * PROBLEM.dimension
+
+
+def height(machine):
+    last = machine.weights_node and machine.weights_node.mode.merges.last
+    return last.height if last else 0
+
+
+async def contributes(world, machine, *, within_s):
+    """Wait until ``machine`` is in a new merge."""
+    before = max(map(height, world.machines))
+    await until(
+        lambda: height(machine) > before and machine.weights_node.mode.merges.last.contributed,
+        seconds=within_s,
+    )
+
+
+async def start(world, members, *, merges):
+    for number in range(members):
+        await world.start(number, bootstrap=0 if number else None)
+    await until(lambda: min(map(height, world.machines[:members])) >= merges, seconds=60)
+
+
+def test_pushes_save_three_trips_and_send_nothing_twice():
+    case = Case(members=3, values=50_000, step_s=0.02, merges=4)
+    pushed, fetched = measure(case, "adaptive"), measure(case, "every")
+    assert pushed.delay_s < fetched.delay_s - 2.5 * LATENCY_S
+    assert pushed.sent_bytes < fetched.sent_bytes + pushed.contribution_bytes / 4
+    assert pushed.written_bytes < fetched.written_bytes / 4
+
+
+@pytest.mark.heavy
+def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
+    async def script(world):
+        await start(world, 3, merges=2 * WRITTEN_EVERY)
+        first, _, away = world.machines
+        sizes = [len(data) for data in away.disk.files_in(FOLDER).values()]
+        assert sizes.count(STATE_BYTES) == 1, "only the first merge is written in full"
+        left_at = height(away)
+        world.power_cut(2)
+        await until(lambda: height(first) > left_at + 2 * UPDATES_RETAINED + 4, seconds=120)
+        node = await world.start(2)
+        await contributes(world, away, within_s=15)
+        assert sum(node.fetcher.bytes_fetched.values()) < STATE_BYTES / 20 * (height(away) - left_at)
+
+    assert simulate(script, machines=3, spec=SPEC, problem=PROBLEM) == []
+
+
+@pytest.mark.heavy
+def test_newcomer_whose_download_spans_many_merges_joins_without_delaying_them():
+    download_s = 6.0
+
+    async def script(world):
+        await start(world, 2, merges=70)
+        first, _, newcomer = world.machines
+        before = height(first)
+        await trio.sleep(download_s)
+        usual, before = height(first) - before, height(first)
+        world.network.set_bandwidth(newcomer.peer, down_bytes_per_s=STATE_BYTES / download_s * 2)
+        await world.start(2, bootstrap=0)
+        await trio.sleep(download_s)
+        assert height(first) - before > 0.7 * usual > UPDATES_RETAINED
+        await contributes(world, newcomer, within_s=30)
+
+    assert simulate(script, machines=3, spec=SPEC, problem=PROBLEM) == []
