@@ -6,6 +6,7 @@ These commands never start a node or download weights.
 from __future__ import annotations
 
 import contextlib
+import os
 import re
 import shlex
 from collections.abc import Sequence
@@ -24,8 +25,10 @@ from gossamer.cli.inputs.data_files import (
     inspect_data,
     is_labelled_file,
     labelled_run,
+    resolve_data_path,
 )
 from gossamer.cli.inputs.invites import RUN_ID
+from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
@@ -33,7 +36,9 @@ from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
+    from gossamer.cli.length.plan import Length
     from gossamer.node.model.inspection import ModelInfo
+    from gossamer.node.model.past_runs import PastRun
     from gossamer.training.data.documents import Document, Encoder
     from gossamer.training.inner.memory_plan import Workload
     from gossamer.training.spec.run_spec import RunSpec
@@ -77,10 +82,8 @@ NewFile = Annotated[
     Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
 ]
 
-BYTES_PER_TOKEN = 4
 STEPS_MIN = 20
-MERGES_MIN = 5
-"""Even a short run merges this often, so that members learn from each other before the end."""
+"""The default length of a fine-tune on very little data."""
 
 DEFERRED_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
 """Keys of a Hugging Face model that are left out of the file and filled in when the run starts."""
@@ -90,6 +93,7 @@ DEFERRED_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
 def new(
     common: CommandContext,
     file: NewFile,
+    asked: LengthOptions,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="Name of the run. Defaults to the file name.")
     ] = None,
@@ -123,16 +127,19 @@ def new(
         ),
     ] = False,
 ) -> None:
-    """Write a commented run spec for a model and your data."""
+    """Write a commented run spec for a model and your data.
+
+    It prints how much of the data the run covers and about how long it takes on this machine.
+    """
     if lora and model is None:
         raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
     check_not_exists(file)
     run_name = name or re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
-    if data is not None and model is None and is_labelled_file(data):
-        _write_labelled(common, file, run_name, data, public=public)
-        return
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
-        result, lines = _write_new(common, file, run_name, model, data, lora=lora, public=public)
+        if data is not None and model is None and is_labelled_file(data):
+            result, lines = _write_labelled(file, run_name, data, asked, public=public)
+        else:
+            result, lines = _write_new(common, file, run_name, model, data, asked, lora=lora, public=public)
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
@@ -142,11 +149,13 @@ def _write_new(
     run_name: str,
     model: str | None,
     data: Path | None,
+    asked: LengthOptions,
     *,
     lora: bool,
     public: bool,
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
+    from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.training.inner.memory_plan import workload_of
 
     data_info = None if data is None else inspect_data(data)
@@ -154,7 +163,6 @@ def _write_new(
     if model_info is not None:
         _warn_of_unused_gpu(common)
     spec = _spec(run_name, model_info, data_info, lora=lora)
-    write_run(file, spec, public=public)
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     if model_info is not None:
@@ -167,6 +175,13 @@ def _write_new(
     if data_info is not None:
         result["source"] = data_info.source
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
+    directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
+    length = plan_length(spec, asked, data, find_local_model(spec, directory))
+    if model is not None and data is not None and not asked.is_given:
+        length = _limit_to_one_epoch(length)
+    write_run(file, length.spec, public=public)
+    result |= length.facts()
+    lines += length.lines()
     flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
@@ -174,27 +189,36 @@ def _write_new(
     return result, lines
 
 
-def _write_labelled(common: CommandContext, file: Path, name: str, data: Path, *, public: bool) -> None:
-    spec = labelled_run(name, data)
+def _write_labelled(
+    file: Path, name: str, data: Path, asked: LengthOptions, *, public: bool
+) -> tuple[dict[str, object], list[str]]:
+    from gossamer.cli.length.plan import plan_length
+
+    length = plan_length(labelled_run(name, data), asked, data, None)
+    spec = length.spec
     assert isinstance(spec.model, MlpSpec)
     write_run(file, spec, public=public)
     description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
     lines = [
         f'data     {description}: source = "npz"',
+        *length.lines(),
         *next_step_lines(file, ["--data", str(data)], alone=False),
     ]
-    result = {"file": str(file), "name": name, "source": "npz"}
-    common.print(result, escape(common.target.adapt("\n".join(lines))))
+    return {"file": str(file), "name": name, "source": "npz", **length.facts()}, lines
 
 
 @command(train_app, "continue")
 def continue_last(
     common: CommandContext,
     file: NewFile,
-    steps: Annotated[
-        int | None,
+    asked: LengthOptions,
+    data: Annotated[
+        Path | None,
         typer.Option(
-            "--steps", min=1, help="Number of additional steps. Defaults to the steps of the earlier run."
+            "--data",
+            metavar="PATH",
+            help="Data that the new run will train on, to measure an epoch. Defaults to the setting data_path.",
+            parser=parse_path,
         ),
     ] = None,
     learning_rate: Annotated[
@@ -211,6 +235,7 @@ def continue_last(
     """Write a run spec that continues training from the result of an earlier run.
 
     The node must be stopped. The result is a new run, so the other members need a new invite.
+    By default, it is as long as the earlier run.
     """
     import trio
 
@@ -234,20 +259,46 @@ def continue_last(
             why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
             fix="stop it: gossamer stop",
         )
+    with common.activity("measuring the data"):
+        length = _continued_length(common, past, asked, data)
     with home.lock(), home.translate_errors():
-        spec = trio.run(partial(continue_run, home, past, steps=steps, learning_rate=learning_rate))
+        spec = trio.run(partial(continue_run, home, past, length.spec, learning_rate=learning_rate))
     write_run(file, spec)
     taken = min(past.step, past.spec.train.steps)
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
-    data = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", "PATH"]
-    result = {"file": str(file), "name": spec.name, "start": spec.start, "continues": past.id.hex()}
+    flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
+    result = {
+        "file": str(file),
+        "name": spec.name,
+        "start": spec.start,
+        "continues": past.id.hex(),
+        **length.facts(),
+    }
     lines = [
         f"from     {before}",
+        *length.lines(),
         f"written  {file}: {spec.train.steps:,} more steps",
-        f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *data])}",
+        f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
         "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
     common.print(result, escape(common.target.adapt("\n".join(lines))))
+
+
+def _continued_length(
+    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None
+) -> Length:
+    from gossamer.cli.length.plan import find_local_model, plan_length
+    from gossamer.node.home.config_file import load_config
+    from gossamer.node.model.files import FOLDER
+
+    common.show_log()
+    if data is not None:
+        resolve_data_path(past.spec, data, {})
+    else:
+        with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
+            data = load_config(common.home.config_file, os.environ).config.data_path
+    model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
+    return plan_length(past.spec, asked, data, model)
 
 
 def check_not_exists(file: Path) -> None:
@@ -366,27 +417,19 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
         lora=LoraSpec() if lora else UNSET,
         context=defaults.tuning_context(model_info.config_info.positions, accelerated=accelerated),
     )
-    spec = defaults.fine_tuning_run(
+    return defaults.fine_tuning_run(
         name,
         model=model,
         source="text" if data_info is None else data_info.source,
         parameters=model_info.config_info.parameters,
         accelerated=accelerated,
     )
-    return spec if data_info is None else _limit_to_one_epoch(spec, data_info)
 
 
-def _limit_to_one_epoch(spec: RunSpec, data_info: DataSummary) -> RunSpec:
-    """Cap the steps at one epoch (but at least STEPS_MIN), and schedule at least MERGES_MIN merges."""
-    assert isinstance(spec.model, HuggingFaceSpec)
-    step_bytes = BYTES_PER_TOKEN * spec.model.context * spec.train.batch
-    steps = min(spec.train.steps, max(STEPS_MIN, data_info.bytes // step_bytes))
-    every = min(spec.exchange.every_steps, max(1, steps // MERGES_MIN))
-    return msgspec.structs.replace(
-        spec,
-        train=msgspec.structs.replace(spec.train, steps=steps),
-        exchange=msgspec.structs.replace(spec.exchange, every_steps=every),
-    )
+def _limit_to_one_epoch(length: Length) -> Length:
+    """Cap the steps at one epoch, but at no fewer than STEPS_MIN. Data that cannot be measured is too small."""
+    epoch_steps = 0 if length.epochs is None else length.steps_for_epochs(1)
+    return length.with_steps(min(length.spec.train.steps, max(STEPS_MIN, epoch_steps)))
 
 
 def _warn_of_unused_gpu(common: CommandContext) -> None:

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 from dataclasses import dataclass
-from itertools import chain, islice
+from itertools import islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Literal
 
@@ -40,13 +40,11 @@ class DataSummary:
     """The value for ``data.source`` in a run spec."""
     description: str
     sample: tuple[Document, ...]
-    bytes: int
-    """The text size of the counted documents."""
 
 
 def inspect_data(path: Path) -> DataSummary:
     """Detect whether ``path`` holds text or structured examples, and count them. Raises DataError for neither."""
-    from gossamer.training.data.documents import DataError, document_bytes
+    from gossamer.training.data.documents import DataError
     from gossamer.training.data.read_report import ReadReport, printable_name
     from gossamer.training.data.structured_files import StructuredFiles, format_of
     from gossamer.training.data.text_files import TextFiles, find_files
@@ -65,11 +63,7 @@ def inspect_data(path: Path) -> DataSummary:
     reader = StructuredFiles(path, files) if source == "jsonl" else TextFiles(path, files)
     documents = reader.documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
-    sizes = [
-        len(document_bytes(document))
-        for document in chain(sample, islice(documents, COUNTED_MAX + 1 - len(sample)))
-    ]
-    count = len(sizes)
+    count = len(sample) + sum(1 for _ in islice(documents, COUNTED_MAX + 1 - len(sample)))
     singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
     remarks = list(report.remarks())
@@ -78,7 +72,7 @@ def inspect_data(path: Path) -> DataSummary:
             f"read as plain text, because most of the data is not structured: {printable_name(structured[0])}"
         )
     description = f"{number} {singular if count == 1 else plural} in {printable_name(path)}"
-    return DataSummary(source, "; ".join([description, *remarks]), sample, sum(sizes))
+    return DataSummary(source, "; ".join([description, *remarks]), sample)
 
 
 def is_labelled_file(path: Path) -> bool:

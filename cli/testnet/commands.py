@@ -8,6 +8,7 @@ import sys
 import threading
 import time
 from collections.abc import Callable, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -25,6 +26,7 @@ from gossamer.cli.inputs.data_files import (
     labelled_run,
     resolve_data_path,
 )
+from gossamer.cli.length.options import PANEL, EpochsOption, LengthOptions
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
@@ -34,6 +36,7 @@ from gossamer.node.status import pluralize
 from gossamer.training.spec.models import HuggingFaceSpec
 
 if TYPE_CHECKING:
+    from gossamer.cli.length.plan import Length
     from gossamer.node.params import Params
     from gossamer.training.spec.run_spec import RunSpec
 
@@ -71,8 +74,12 @@ def up(
         int | None, typer.Option("--seed", min=0, help="Override the seed in the run spec.")
     ] = None,
     steps: Annotated[
-        int | None, typer.Option("--steps", min=1, help="Override the number of steps in the run spec.")
+        int | None,
+        typer.Option(
+            "--steps", min=1, help="Override the number of steps in the run spec.", rich_help_panel=PANEL
+        ),
     ] = None,
+    epochs: EpochsOption = None,
     alone: Annotated[
         int,
         typer.Option(
@@ -115,6 +122,7 @@ def up(
         raise typer.BadParameter(
             "--alone cannot exceed --nodes, because each baseline node trains on one swarm node's data"
         )
+    asked = LengthOptions(steps=steps, epochs=epochs, members=nodes)
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
     with common.activity("preparing the run"):
         common.show_log()
@@ -129,6 +137,7 @@ def up(
             ("--run", run and run.resolve()),
             ("--seed", seed),
             ("--steps", steps),
+            ("--epochs", epochs),
             ("--base", base and base.resolve()),
             ("--data", data_path),
         ]:
@@ -142,6 +151,9 @@ def up(
     from gossamer.cli.testnet.report import check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
 
+    with common.activity("measuring the data"):
+        length = _length(spec, asked, base, data_path)
+    spec = length.spec
     if run is None and not fresh:
         spec = with_legacy_defaults(folder, spec)
     plan = LaunchPlan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
@@ -149,6 +161,11 @@ def up(
     err.print(
         f"{pluralize(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"
         + plan.adapt("    logs: gossamer testnet logs -f"),
+        soft_wrap=True,
+    )
+    err.print(
+        f"{'the node covers' if nodes == 1 else 'together they cover'} {length.coverage()}",
+        markup=False,
         soft_wrap=True,
     )
     supervisor = Supervisor(
@@ -286,6 +303,7 @@ def _spec(
     nodes: int,
     data: Path | None = None,
 ) -> RunSpec:
+    from gossamer.cli.length.plan import with_warmup_for
     from gossamer.training.spec.defaults import default_run
     from gossamer.training.spec.run_spec import check_startable, load_run_spec
     from gossamer.training.spec.schedules import check_fan_out
@@ -300,7 +318,9 @@ def _spec(
         spec = load_run_spec(run)
     if seed is not None:
         spec = msgspec.structs.replace(spec, seed=seed)
-    if steps is not None:
+    if steps is not None and run is None:
+        spec = with_warmup_for(spec, steps)
+    elif steps is not None:
         spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
     if spec.start and base is None:
         raise GossamerError(
@@ -312,6 +332,13 @@ def _spec(
     check_startable(spec)
     check_fan_out(spec, nodes)
     return spec
+
+
+def _length(spec: RunSpec, asked: LengthOptions, base: Path | None, data: Path | None) -> Length:
+    """Apply ``--epochs`` and measure the coverage. Steps are not timed, because the nodes share this machine."""
+    from gossamer.cli.length.plan import find_local_model, plan_length
+
+    return plan_length(spec, replace(asked, steps=None), data, find_local_model(spec, base), timed=False)
 
 
 def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:

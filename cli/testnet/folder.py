@@ -27,8 +27,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec, run_id, spec_as_toml
-from gossamer.training.spec.sections import MergeSpec, ScheduleSpec
+from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.sections import ScheduleSpec
 
 
 class TestnetError(GossamerError):
@@ -71,6 +71,7 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
         for number, port in enumerate(ports[: plan.nodes], start=1)
     ]
     swarm[0].measure = ["own"] if plan.alone else _losses_of_first_node(plan.spec)
+    swarm[0].measure = [*swarm[0].measure, "curve"]
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     return swarm, alone
 
@@ -145,13 +146,16 @@ def lock_folder(folder: Path) -> Iterator[None]:
 
 
 def with_legacy_defaults(folder: Path, spec: RunSpec) -> RunSpec:
-    """Return the built-in ``spec``, with the old merge defaults if an earlier release started it in ``folder``."""
-    earlier = msgspec.structs.replace(spec, merge=MergeSpec())
+    """Return the built-in ``spec``, or the one in ``folder`` if an earlier release wrote it for the same options."""
     try:
-        claimed = json.loads((folder / "testnet.json").read_text())["run_id"]
-    except (OSError, ValueError, KeyError, TypeError):
+        stored = load_run_spec(folder / "run.toml")
+    except SpecError:
         return spec
-    return earlier if claimed == run_id(earlier).hex() else spec
+
+    def chosen(run: RunSpec) -> tuple[object, ...]:
+        return run.name, run.seed, run.train.steps, run.model, run.data, run.start
+
+    return stored if chosen(stored) == chosen(spec) else spec
 
 
 def claim_folder(plan: LaunchPlan) -> None:

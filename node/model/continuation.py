@@ -16,22 +16,16 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
 
 
-async def continue_run(
-    home: Home, run: PastRun, *, steps: int | None, learning_rate: float | None
-) -> RunSpec:
-    """Return the spec of ``run``, changed to start from its weights in ``home``. None leaves a value unchanged.
+async def continue_run(home: Home, run: PastRun, spec: RunSpec, *, learning_rate: float | None) -> RunSpec:
+    """Return ``spec``, changed to start from the weights of ``run`` in ``home``, and to ``learning_rate`` if given.
 
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
     weights, _ = await last_checkpoint(home, run)
     store = await open_store(home, run)
     start = await store.put(FP32.encode(weights), owner="start", sync=True)
-    spec = run.spec
     optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)
-    train = msgspec.structs.replace(spec.train, steps=steps or spec.train.steps)
-    return msgspec.structs.replace(
-        spec, init="shared", start=start.root.hex(), optimizer=optimizer, train=train
-    )
+    return msgspec.structs.replace(spec, init="shared", start=start.root.hex(), optimizer=optimizer)
 
 
 def with_learning_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:

@@ -177,6 +177,12 @@ def test_continue_starts_from_the_last_weights(
     copy_base_from_past_runs(home, spec)
 
 
+def test_continue_for_epochs(gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path) -> None:
+    result = gossamer("train", "continue", "more.toml", "--epochs", "0.5", "--members", "2")
+    assert "about 50% of the data, when 2 members" in result.out, result.err
+    assert load_run_spec(tmp_path / "more.toml").train.steps > SPEC.train.steps
+
+
 def test_continue_does_not_overwrite_a_file(
     gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path
 ) -> None:

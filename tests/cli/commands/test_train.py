@@ -12,6 +12,7 @@ import pytest
 from gossamer.cli.commands.node import resolve_base_model
 from gossamer.cli.commands.train import DEFERRED_KEYS
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.length.step_time import StepTime
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _spec
 from gossamer.node.home.config import NodeConfig
@@ -22,6 +23,11 @@ from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.node.model.hub_mock import COMMIT, NAME, open_hub
 from tests.training.tiny_models import CHATML, save_model
+
+
+@pytest.fixture(autouse=True)
+def _skip_timing(monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr("gossamer.cli.length.plan.step_time", lambda *_: StepTime(0.5, "cpu", is_timed=True))
 
 
 def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> None:
@@ -74,7 +80,9 @@ def test_invalid_name_writes_nothing(tmp_path: Path) -> None:
 def test_json_output(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     file = tmp_path / "run.toml"
     main(["--json", "train", "new", str(file)])
-    assert json.loads(capsys.readouterr().out) == {"file": str(file), "name": "run"}
+    result = json.loads(capsys.readouterr().out)
+    assert (result["file"], result["name"], result["steps"], result["step_s"]) == (str(file), "run", 600, 0.5)
+    assert 0 < result["epochs"] < 1
 
 
 # --- pretrained models ------------- ----------------------------------------------------------------------------------
@@ -123,9 +131,9 @@ def test_hub_model_is_pinned_without_downloading_weights(
     assert spec.model.lora == LoraSpec()
     assert isinstance(spec.data, JsonlDataSpec)
     assert "3 conversations" in out
-    assert (spec.train.steps, spec.exchange.every_steps) == (20, 4), (
-        "little data gives the minimum number of steps"
-    )
+    assert spec.train.steps == 20, "little data gives the minimum number of steps"
+    assert spec.exchange.every_steps <= 4
+    assert "covers   unknown: the text is too short" in out
     assert re.search(r"[\d,]+ of [\d,]+ parameters", out)
     assert f"gossamer testnet up --run {file} --data {chats} --alone 1" in out
     assert f"gossamer run --run {file} --data {chats}" in out

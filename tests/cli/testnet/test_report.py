@@ -221,6 +221,24 @@ def test_shared_losses_are_measured_once(tmp_path: Path) -> None:
         assert measured.count("start") == 1
         assert measured.count("own") == 3 + alone
         assert "merged" not in measured
+        assert [node.name for node in (*swarm, *baseline) if "curve" in node.measure] == ["node-1"]
+
+
+RELEASED_SPEC = """
+name = "testnet"
+init = "shared"
+schedule.preset = "every"
+exchange.every_steps = 15
+outer = { kind = "nesterov", rate = 1.0, momentum = 0.6, warmup = 0.3, wire = "nf2" }
+[optimizer]
+kind = "muon"
+learning_rate = 0.04
+adamw_learning_rate = 6e-3
+warmup_steps = 100
+momentum = 0.9
+weight_decay = 0.02
+beta2 = 0.99
+"""
 
 
 def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) -> None:
@@ -228,6 +246,9 @@ def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) ->
     assert with_legacy_defaults(tmp_path, spec) == spec
     released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
     (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
+    (tmp_path / "run.toml").write_text(RELEASED_SPEC)
+    shorter = _spec(None, None, 30, None, 4)
+    assert with_legacy_defaults(tmp_path, shorter) == shorter
     claim_folder(
         LaunchPlan(
             tmp_path, with_legacy_defaults(tmp_path, spec), 4, 0, keep=False, kill_demo=False, fresh=False

@@ -1,0 +1,155 @@
+"""Measures how many sequences one epoch of a run's data has.
+
+The text is split as a node would split it. For a Hugging Face model, a random sample then goes through the
+node's own tokenization and packing, and the result is scaled to the whole text.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import heapq
+import json
+from collections.abc import Iterable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+
+from blake3 import blake3
+
+from gossamer.training.data.corpus import DataLocation, UserData, standard_library
+from gossamer.training.data.documents import Completion, Conversation, Document, Text, document_bytes
+from gossamer.training.data.held_out import Split
+from gossamer.training.data.labelled import LabelledData
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.inner.language_task import source_of
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
+from gossamer.training.tokens.dataset import TokenData
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+READ_DOCUMENTS_MAX, READ_BYTES_MAX = 300_000, 256 << 20
+"""Reading stops here, after some seconds, unless the exact size is needed."""
+SAMPLE_DOCUMENTS_MIN, SAMPLE_DOCUMENTS_MAX, SAMPLE_BYTES_MAX = 20, 2000, 1 << 20
+PIECE_CHARACTERS = 16 << 10
+"""Longer texts are sampled in pieces."""
+SAMPLE_SPEC = JsonlDataSpec(held_out_bytes=4096)
+"""The data section under which a saved sample is read."""
+
+
+@dataclass(frozen=True, slots=True)
+class Epoch:
+    sequences: float
+    """Training sequences, or labelled examples."""
+    held_out_bytes: int = 0
+    is_partial: bool = False
+    """True if only the beginning of the data was read, so that an epoch is longer."""
+
+
+def measure_epoch(
+    spec: RunSpec, data: Path | None, pretrained: Pretrained | None, folder: Path, *, read_all: bool
+) -> Epoch:
+    """Measure ``data``. For a Hugging Face model, leave a sample at ``sample_in(folder)``. Raises DataError."""
+    model = spec.model
+    if isinstance(model, MlpSpec):
+        return Epoch(len(LabelledData.load(data, inputs=model.inputs, classes=model.classes).train))
+    sample = _Sample()
+    source = source_of(spec.data)
+    if source == "stdlib":
+        train, held_out = standard_library()
+        train_bytes, held_out_bytes, is_partial = sum(map(len, train)), sum(map(len, held_out)), False
+        for unit in train if isinstance(model, HuggingFaceSpec) else ():
+            sample.offer(Text(unit.decode(errors="replace")))
+    else:
+        documents = UserData(source, DataLocation(data), ReadReport()).documents(ReadReport())
+        split = Split.of(sample.reading(documents, read_all=read_all))
+        train_bytes, held_out_bytes = (
+            int(split.sizes[split.train].sum()),
+            int(split.sizes[split.held_out].sum()),
+        )
+        is_partial = next(documents, None) is not None
+        if isinstance(model, GptSpec) and source == "jsonl":
+            train_bytes += int(split.train.sum())  # A newline follows each example.
+    if isinstance(model, GptSpec):
+        return Epoch(train_bytes / model.context, held_out_bytes, is_partial)
+    assert pretrained is not None
+    sequences = train_bytes * _sequences_per_byte(sample.documents(), pretrained, model.context, folder)
+    return Epoch(sequences, held_out_bytes, is_partial)
+
+
+def sample_in(folder: Path) -> DataLocation:
+    return DataLocation(folder / "sample.jsonl", cache=folder / "tokens")
+
+
+def save_sample(documents: Iterable[Document], folder: Path) -> DataLocation:
+    location = sample_in(folder)
+    assert location.path is not None
+    location.path.write_text("".join(json.dumps(_example(document)) + "\n" for document in documents))
+    return location
+
+
+def _sequences_per_byte(
+    documents: list[Document], pretrained: Pretrained, context: int, folder: Path
+) -> float:
+    location = save_sample(documents, folder)
+    with contextlib.closing(ModelEncoder(pretrained)) as encoder:
+        tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
+    split = Split.of(documents)
+    return len(tokens.batches(part=None, context=context, batch=1, seed=b"")) / int(
+        split.sizes[split.train].sum()
+    )
+
+
+def _example(document: Document) -> dict[str, object]:
+    match document:
+        case Text(text):
+            return {"text": text}
+        case Completion(prompt, completion):
+            return {"prompt": prompt, "completion": completion}
+        case Conversation(messages):
+            return {"messages": [message._asdict() for message in messages]}
+
+
+class _Sample:
+    """A uniform sample of bounded size: the distinct documents with the highest hashes."""
+
+    def __init__(self) -> None:
+        self._documents: dict[bytes, Document] = {}
+        self._heap: list[tuple[bytes, int]] = []
+        self._bytes = 0
+        self._floor = b""
+        """The highest hash that was dropped."""
+
+    def documents(self) -> list[Document]:
+        return list(self._documents.values())
+
+    def reading(self, documents: Iterator[Document], *, read_all: bool) -> Iterator[Document]:
+        """Yield ``documents`` and sample them. Unless ``read_all`` is set, stop at the limits."""
+        size = 0
+        for count, document in enumerate(documents, start=1):
+            size += self.offer(document)
+            yield document
+            if not read_all and (count >= READ_DOCUMENTS_MAX or size >= READ_BYTES_MAX):
+                return
+
+    def offer(self, document: Document) -> int:
+        """Consider ``document`` for the sample, and return its size in bytes."""
+        if isinstance(document, Text) and len(document.text) > PIECE_CHARACTERS:
+            starts = range(0, len(document.text), PIECE_CHARACTERS)
+            return sum(self.offer(Text(document.text[at : at + PIECE_CHARACTERS])) for at in starts)
+        text = document_bytes(document)
+        key = blake3(text).digest(length=8)
+        if key > self._floor and key not in self._documents:
+            self._documents[key] = document
+            self._bytes += len(text)
+            heapq.heappush(self._heap, (key, len(text)))
+            self._trim()
+        return len(text)
+
+    def _trim(self) -> None:
+        while len(self._heap) > (
+            SAMPLE_DOCUMENTS_MIN if self._bytes > SAMPLE_BYTES_MAX else SAMPLE_DOCUMENTS_MAX
+        ):
+            self._floor, size = heapq.heappop(self._heap)
+            del self._documents[self._floor]
+            self._bytes -= size

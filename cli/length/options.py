@@ -1,0 +1,102 @@
+"""The command-line options that set the length of a run."""
+
+from __future__ import annotations
+
+import math
+import re
+from dataclasses import dataclass
+from typing import Annotated
+
+import typer
+
+STEPS_MAX = 100_000_000
+"""The limit of ``train.steps``."""
+MEMBERS_MAX = 10_000
+PANEL = "Length"
+
+_UNITS = {
+    1: "s sec secs second seconds",
+    60: "m min mins minute minutes",
+    3600: "h hr hrs hour hours",
+    86400: "d day days",
+    7 * 86400: "w week weeks",
+}
+_UNIT_S = {name: seconds for seconds, names in _UNITS.items() for name in names.split()}
+_TERM = r"([0-9]{1,9}(?:\.[0-9]{1,9})?|\.[0-9]{1,9}) ?([a-z]{1,7}) ?"
+
+
+def parse_time_s(text: str) -> float:
+    """Convert a time such as ``90m``, ``1h30m``, ``1.5 hours`` or ``2d`` to seconds. Raises BadParameter."""
+    plain = " ".join(text.lower().split())
+    terms = re.findall(_TERM, plain) if re.fullmatch(f"(?:{_TERM}){{1,5}}", plain) else []
+    if not terms or any(unit not in _UNIT_S for _, unit in terms):
+        raise typer.BadParameter(f"{text!r} is not a time; give each number a unit, as in 90m, 1h30m or 2d")
+    seconds = sum(float(number) * _UNIT_S[unit] for number, unit in terms)
+    if not seconds:
+        raise typer.BadParameter("the time must be more than zero, such as 90m")
+    return seconds
+
+
+def parse_epochs(text: str) -> float:
+    """Convert a number of epochs such as ``2``, ``0.5`` or ``50%``. Raises BadParameter."""
+    plain = text.strip()
+    try:
+        epochs = float(plain.removesuffix("%")) / (100 if plain.endswith("%") else 1)
+    except ValueError:
+        epochs = math.nan
+    if not 0 < epochs < math.inf:
+        raise typer.BadParameter(f"{text!r} is not a number of epochs above zero, such as 2, 0.5 or 50%")
+    return epochs
+
+
+EpochsOption = Annotated[
+    float | None,
+    typer.Option(
+        "--epochs",
+        metavar="NUMBER",
+        parser=parse_epochs,
+        help="Passes over the data, by all members together, such as 2 or 0.5.",
+        rich_help_panel=PANEL,
+    ),
+]
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class LengthOptions:
+    """At most one of ``steps``, ``epochs`` and ``time_s`` is set."""
+
+    steps: Annotated[
+        int | None,
+        typer.Option("--steps", min=1, help="Steps that each member takes.", rich_help_panel=PANEL),
+    ] = None
+    epochs: EpochsOption = None
+    time_s: Annotated[
+        float | None,
+        typer.Option(
+            "--for",
+            metavar="TIME",
+            parser=parse_time_s,
+            help="As many steps as this machine takes in this time, such as 90m, 1h30m or 2d.",
+            rich_help_panel=PANEL,
+        ),
+    ] = None
+    members: Annotated[
+        int,
+        typer.Option(
+            "--members",
+            min=1,
+            max=MEMBERS_MAX,
+            help="Number of members that will hold this same data and divide each epoch between them.",
+            rich_help_panel=PANEL,
+        ),
+    ] = 1
+
+    def __post_init__(self) -> None:
+        values = {"--steps": self.steps, "--epochs": self.epochs, "--for": self.time_s}
+        given = [name for name, value in values.items() if value is not None]
+        if len(given) > 1:
+            raise typer.BadParameter(f"{' and '.join(given)} each set the length of the run; give only one")
+
+    @property
+    def is_given(self) -> bool:
+        return (self.steps, self.epochs, self.time_s) != (None, None, None)

@@ -1,0 +1,245 @@
+"""Turns the length that a user asked for into steps, and describes what those steps cover and cost."""
+
+from __future__ import annotations
+
+import math
+import tempfile
+from dataclasses import dataclass, replace
+from pathlib import Path
+
+import msgspec
+from msgspec import UNSET
+
+from gossamer.cli.length.epoch import Epoch, measure_epoch
+from gossamer.cli.length.options import STEPS_MAX, LengthOptions
+from gossamer.cli.length.step_time import CAREFUL, QUICK, LocalModel, StepTime, step_time
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.model import hub
+from gossamer.node.status import pluralize, rough_duration
+from gossamer.node.time_remaining import evaluation_steps, sequences_per_step
+from gossamer.training.data.documents import DataError
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec, SpecError
+from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec
+
+WARMUP_SHARE_MAX = 1 / 3
+MERGES_MIN = 5
+"""Even a short run merges this often, so that members learn from each other before the end."""
+EVALUATIONS = 3
+"""A node measures the held-out loss of the initial weights, its own final weights and the final merge."""
+
+
+@dataclass(frozen=True, slots=True)
+class Length:
+    """A run's length in steps, epochs and time. What could not be measured is replaced by the reason."""
+
+    spec: RunSpec
+    members: int
+    epoch: Epoch | GossamerError
+    step: StepTime | GossamerError | None
+    """None if the time was not asked for."""
+
+    @property
+    def epochs(self) -> float | None:
+        """The passes over the data that all members make together."""
+        if not isinstance(self.epoch, Epoch):
+            return None
+        return self.members * self.spec.train.steps * sequences_per_step(self.spec) / self.epoch.sequences
+
+    @property
+    def duration_s(self) -> float | None:
+        if not isinstance(self.step, StepTime):
+            return None
+        return (self.spec.train.steps + self._evaluation_steps()) * self.step.seconds
+
+    def steps_for_epochs(self, epochs: float) -> int:
+        """Return the steps in which all members together cover ``epochs``. Raises GossamerError if unknown."""
+        if not isinstance(self.epoch, Epoch):
+            raise self.epoch
+        steps = epochs * self.epoch.sequences / (self.members * sequences_per_step(self.spec))
+        return max(1, math.ceil(round(min(steps, STEPS_MAX + 1), 6)))
+
+    def steps_for_time(self, time_s: float) -> int:
+        """Return the steps that fit in ``time_s``. Raises GossamerError if that is unknown, or none fits."""
+        assert self.step is not None
+        if not isinstance(self.step, StepTime):
+            raise self.step
+        steps = int(time_s / self.step.seconds - self._evaluation_steps())
+        if steps < 1:
+            shortest_s = (1 + self._evaluation_steps()) * self.step.seconds
+            raise SpecError(
+                f"no run fits in {rough_duration(time_s)} on this machine",
+                why=f"one step and measuring the held-out loss take about {rough_duration(shortest_s)}",
+                fix=f"allow more time: --for {rough_duration(4 * shortest_s)}    or set the steps: --steps 20",
+            )
+        return steps
+
+    def with_steps(self, steps: int) -> Length:
+        """Return this length changed to ``steps``, with a warm-up and a merge interval that fit."""
+        spec = with_warmup_for(self.spec, steps)
+        if spec.schedule.preset in ("every", "adaptive"):
+            every = min(spec.exchange.every_steps, max(1, steps // MERGES_MIN))
+            spec = msgspec.structs.replace(
+                spec, exchange=msgspec.structs.replace(spec.exchange, every_steps=every)
+            )
+        return replace(self, spec=spec)
+
+    def facts(self) -> dict[str, object]:
+        """Return the keys that ``--json`` prints."""
+        step = self.step if isinstance(self.step, StepTime) else None
+        return {
+            "steps": self.spec.train.steps,
+            "members": self.members,
+            "epochs": self.epochs,
+            "epochs_is_upper_bound": isinstance(self.epoch, Epoch) and self.epoch.is_partial,
+            "duration_s": self.duration_s,
+            "step_s": None if step is None else step.seconds,
+            "step_is_timed": step is not None and step.is_timed,
+        }
+
+    def lines(self) -> list[str]:
+        steps = f"{pluralize(self.spec.train.steps, 'step')} of {_step_size(self.spec)} per member"
+        lines = [f"length   {steps}; set it with --epochs, --for or --steps"]
+        if not isinstance(self.epoch, Epoch):
+            lines.append(f"covers   unknown: {self.epoch.what}")
+        elif self.members == 1:
+            lines.append(f"covers   {self.coverage()} per member")
+            lines.append(
+                "         N members with the same data cover N times as much; plan for it with --members N"
+            )
+        else:
+            lines.append(
+                f"covers   {self.coverage()}, when {self.members} members with the same data divide it"
+            )
+            lines.append(f"         one member alone covers {replace(self, members=1).coverage()}")
+        return [*lines, f"time     {self._time_text()}"]
+
+    def coverage(self) -> str:
+        """Describe how much of the data all members read together."""
+        if not isinstance(self.epoch, Epoch):
+            return f"an unknown share of the data ({self.epoch.what})"
+        assert self.epochs is not None
+        about = "less than" if self.epoch.is_partial else "about"
+        if self.epochs < 0.995:
+            return f"{about} {_two_digits(100 * self.epochs)}% of the data"
+        epochs = _two_digits(self.epochs)
+        return f"{about} {epochs} {'epoch' if epochs == '1' else 'epochs'} of the data"
+
+    def _time_text(self) -> str:
+        assert self.step is not None
+        if not isinstance(self.step, StepTime):
+            return f"unknown: {self.step.what}"
+        assert self.duration_s is not None
+        here = f"{rough_duration(self.duration_s)} on this machine ({self.step.device})"
+        step = f"{_two_digits(self.step.seconds)} s per step"
+        if self.step.is_timed:
+            return f"about {here}, timed at {step}"
+        return f"roughly {here}; {step} is estimated from the model's size, not timed"
+
+    def _evaluation_steps(self) -> float:
+        if isinstance(self.spec.data, NpzDataSpec):
+            return 0.0
+        held_out_bytes = self.spec.data.held_out_bytes
+        if isinstance(self.epoch, Epoch):
+            held_out_bytes = min(held_out_bytes, self.epoch.held_out_bytes)
+        return EVALUATIONS * evaluation_steps(self.spec, held_out_bytes)
+
+
+def plan_length(
+    spec: RunSpec, options: LengthOptions, data: Path | None, model: LocalModel | None, *, timed: bool = True
+) -> Length:
+    """Apply ``options`` to ``spec``. Raises GossamerError if they need something that cannot be measured."""
+    with tempfile.TemporaryDirectory(prefix="gossamer-length-") as scratch:
+        folder = Path(scratch)
+        ACTIVITY.set("measuring the data")
+        epoch = _epoch(spec, data, model, folder, read_all=options.epochs is not None)
+        length = Length(spec, options.members, epoch, None)
+        if options.epochs is not None:
+            length = length.with_steps(length.steps_for_epochs(options.epochs))
+        elif options.steps is not None:
+            length = length.with_steps(options.steps)
+        if timed:
+            length = replace(length, step=_step(spec, data, model, folder, options))
+    return length if options.time_s is None else length.with_steps(length.steps_for_time(options.time_s))
+
+
+def with_warmup_for(spec: RunSpec, steps: int) -> RunSpec:
+    """Return ``spec`` with ``steps`` steps, and a warm-up that leaves most of them. Raises SpecError if too many."""
+    if steps > STEPS_MAX:
+        raise SpecError(
+            f"this run would have more than {STEPS_MAX:,} steps",
+            why="that is the limit of train.steps",
+            fix="ask for a shorter run, and extend it later: gossamer train continue",
+        )
+    optimizer = spec.optimizer
+    if spec.one_byte is UNSET:
+        warmup_steps = min(optimizer.warmup_steps, round(steps * WARMUP_SHARE_MAX))
+        optimizer = msgspec.structs.replace(optimizer, warmup_steps=warmup_steps)
+    return msgspec.structs.replace(
+        spec, optimizer=optimizer, train=msgspec.structs.replace(spec.train, steps=steps)
+    )
+
+
+def find_local_model(spec: RunSpec, folder: Path | None) -> LocalModel | None:
+    """Return the Hugging Face model of ``spec`` from ``folder`` or the hub's cache, or None if neither has it."""
+    model = spec.model
+    if not isinstance(model, HuggingFaceSpec):
+        return None
+    cached = hub.downloaded(model.name, model.revision or None) if model.name else None
+    for candidate in filter(None, (folder, cached)):
+        try:
+            return LocalModel(Pretrained.read(candidate), candidate)
+        except PretrainedError:
+            continue
+    return None
+
+
+def _epoch(
+    spec: RunSpec, data: Path | None, model: LocalModel | None, folder: Path, *, read_all: bool
+) -> Epoch | GossamerError:
+    if data is None and not isinstance(spec.data, StdlibDataSpec):
+        return DataError(
+            "the size of the data is not known without --data PATH",
+            why="the number of steps in an epoch depends on it",
+            fix="name the data that you will train on: --data PATH",
+        )
+    if model is None and isinstance(spec.model, HuggingFaceSpec):
+        return _no_model()
+    try:
+        return measure_epoch(spec, data, model.pretrained if model else None, folder, read_all=read_all)
+    except GossamerError as error:
+        return error
+
+
+def _step(
+    spec: RunSpec, data: Path | None, model: LocalModel | None, folder: Path, options: LengthOptions
+) -> StepTime | GossamerError:
+    if model is None and isinstance(spec.model, HuggingFaceSpec):
+        return _no_model()
+    try:
+        return step_time(spec, data, model, folder, QUICK if options.time_s is None else CAREFUL)
+    except GossamerError as error:
+        return error
+
+
+def _no_model() -> GossamerError:
+    return PretrainedError(
+        "the model's config and tokenizer are not on this machine",
+        why="they determine the size of an epoch and the time of a step",
+        fix="set the length in steps: --steps 300",
+    )
+
+
+def _step_size(spec: RunSpec) -> str:
+    if isinstance(spec.model, MlpSpec):
+        return pluralize(sequences_per_step(spec), "example")
+    unit = "byte" if isinstance(spec.model, GptSpec) else "token"
+    return pluralize(sequences_per_step(spec) * spec.model.context, unit)
+
+
+def _two_digits(value: float) -> str:
+    """Format ``value`` with two significant digits and no exponent."""
+    return f"{float(f'{value:.2g}'):,.9f}".rstrip("0").removesuffix(".")
