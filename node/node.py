@@ -34,7 +34,7 @@ from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
 from gossamer.node.mode import Mode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.time_remaining import Forecast, SwarmPace
+from gossamer.node.time_remaining import Forecast, SwarmSpeeds
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.inner.learner import Learner
 from gossamer.training.one_byte.learner import ProbeLearner
@@ -126,7 +126,7 @@ class Node(Generic[M]):
         self.steps_per_s = 0.0
         self.stepped_s = trio.current_time()
         """When the last step ended."""
-        self._speeds = SwarmPace(spec.train.steps)
+        self._speeds = SwarmSpeeds(spec.train.steps)
         self.mode = build_mode(self)
 
     @property

@@ -38,7 +38,7 @@ class _Sample(NamedTuple):
     at_s: float
 
 
-class Pace:
+class SpeedMeter:
     """One member's recent speed."""
 
     def __init__(self, steps_total: int) -> None:
@@ -80,13 +80,13 @@ class Forecast(NamedTuple):
         return max(0.0, step - self.step) / self.steps_per_s
 
 
-class SwarmPace:
+class SwarmSpeeds:
     """The speeds of this node and of the other live members."""
 
     def __init__(self, steps_total: int) -> None:
-        self.own = Pace(steps_total)
+        self.own = SpeedMeter(steps_total)
         self._steps_total = steps_total
-        self._others: dict[PeerId, Pace] = {}
+        self._others: dict[PeerId, SpeedMeter] = {}
 
     def forecasts(self, step: int, stepped_s: float, others: Heartbeats, now_s: float) -> list[Forecast]:
         """Return a forecast for this node and then one per member, or none while this node's speed is unknown.
@@ -95,7 +95,7 @@ class SwarmPace:
         """
         # A member advertises no speed until the first step after it has started or restarted.
         self._others = {
-            peer: self._others.get(peer) or Pace(self._steps_total)
+            peer: self._others.get(peer) or SpeedMeter(self._steps_total)
             for peer, beat, _ in others
             if beat.steps_per_s > STEPS_PER_S_MIN
         }
@@ -109,11 +109,22 @@ class SwarmPace:
         return [own, *(self._forecast(peer, beat, age_s, speed) for peer, beat, age_s in others)]
 
     def _forecast(self, peer: PeerId, beat: Heartbeat, age_s: float, own_speed: float) -> Forecast:
+        step = beat.step + steps_skipped(beat)
         if peer not in self._others:
-            return Forecast(beat.step, own_speed)
+            return Forecast(step, own_speed)
         speed = self._others[peer].steps_per_s(WINDOW_STEPS_MIN) or beat.steps_per_s
         # On average, a heartbeat is sent halfway through a step.
-        return Forecast(beat.step + 0.5 + speed * age_s, speed)
+        return Forecast(step + 0.5 + speed * age_s, speed)
+
+
+def steps_skipped(beat: Heartbeat | None) -> int:
+    """Return the steps that a member of an adaptive run has skipped to keep up with the run."""
+    return 0 if beat is None or beat.pace is UNSET else beat.pace.steps_skipped
+
+
+def until_half_reach(members: Sequence[Forecast], step: float) -> float:
+    """Return the seconds until at least half of ``members`` have reached ``step``, which ends an adaptive run."""
+    return sorted(member.seconds_to(step) for member in members)[(len(members) - 1) // 2]
 
 
 def until_all_reach(members: Sequence[Forecast], step: float) -> float:

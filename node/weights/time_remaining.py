@@ -8,7 +8,7 @@ import trio
 
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.time_remaining import evaluation_steps, until_last_point
+from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
 from gossamer.node.weights.merges import MergeTracker
 from gossamer.node.weights.schedule import NodeSchedule
 
@@ -39,6 +39,10 @@ def remaining_s(
         return left_s if left_s > 0 else None
     if is_final:
         return closing_s or None
+    if spec.schedule.preset == "adaptive":
+        own, *others = members
+        own = own._replace(step=own.step + steps_skipped(node.heartbeat_of(node.contact.local)))
+        return (until_half_reach([own, *others], spec.train.steps) + closing_s) or None
     points_left = schedule.merge_points[schedule.points_passed :]
     unmerged_s = math.inf if merges.last_s is None else trio.current_time() - merges.last_s
     return (until_last_point(members, spec, points_left, unmerged_s) + closing_s) or None

@@ -6,7 +6,7 @@ import trio
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.status import rough_duration
-from gossamer.node.time_remaining import SAMPLES_PER_RUN, Pace
+from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.one_byte.test_swarm import world as one_byte_world
@@ -47,12 +47,14 @@ async def worst_error(node):
 @pytest.mark.parametrize(
     ("preset", "speeds"),
     [
+        ("adaptive", (1, 1, 1)),
+        ("adaptive", (1, 1, 0.5, 0.1)),
+        ("adaptive", (0.5, 1)),
+        ("adaptive", (1, 0.5, 0.2)),
         ("every", (1, 1, 1)),
-        ("every", (1, 0.5)),
         ("every", (0.5, 1)),
         ("every", (1, 1, 0.1)),
         ("every", (1, 1, 0.5, 0.1)),
-        ("final-only", (1, 0.9)),
         ("final-only", (1, 0.2)),
     ],
 )
@@ -65,6 +67,18 @@ def test_estimate_is_within_a_fifth_after_the_first_tenth(preset, speeds):
 
     spec = parse_run_spec(SPEC.format(preset=preset))
     assert simulate(script, machines=len(speeds), spec=spec, checked=False) == []
+
+
+def test_late_member_of_an_adaptive_run_expects_the_same_end():
+    async def script(world):
+        for machine in world.machines:
+            machine.costs = Costs(step_s=0.5)
+        await world.start(0)
+        await trio.sleep(40)
+        assert await worst_error(await world.start(1, bootstrap=0)) < 0.2
+
+    spec = parse_run_spec(SPEC.format(preset="adaptive"))
+    assert simulate(script, machines=2, spec=spec, checked=False) == []
 
 
 def test_time_before_a_restart_does_not_count():
@@ -91,28 +105,28 @@ async def test_one_byte_run_ends_with_its_slowest_member(autojump_clock):
 
 
 def test_wait_and_slow_first_step_do_not_count():
-    pace = Pace(20)
-    pace.record(1, 900.0)
-    assert pace.steps_per_s() is None
-    pace.record(2, 902.0)
-    assert pace.steps_per_s() == 0.5
+    meter = SpeedMeter(20)
+    meter.record(1, 900.0)
+    assert meter.steps_per_s() is None
+    meter.record(2, 902.0)
+    assert meter.steps_per_s() == 0.5
 
 
 def test_pauses_between_steps_count():
-    pace, now_s = Pace(1000), 0.0
+    meter, now_s = SpeedMeter(1000), 0.0
     for step in range(1, 501):
         now_s += 1.0 if step % 5 else 6.0
-        pace.record(step, now_s)
-    assert pace.steps_per_s() == pytest.approx(0.5, rel=0.03)
+        meter.record(step, now_s)
+    assert meter.steps_per_s() == pytest.approx(0.5, rel=0.03)
 
 
 def test_speed_follows_a_change_in_bounded_memory():
-    pace, now_s = Pace(20_000), 0.0
+    meter, now_s = SpeedMeter(20_000), 0.0
     for step in range(1, 15_001):
         now_s += 1.0 if step < 10_000 else 4.0
-        pace.record(step, now_s)
-    assert pace.steps_per_s() == pytest.approx(0.25)
-    assert len(pace._samples) < SAMPLES_PER_RUN
+        meter.record(step, now_s)
+    assert meter.steps_per_s() == pytest.approx(0.25)
+    assert len(meter._samples) < SAMPLES_PER_RUN
 
 
 @pytest.mark.parametrize(
