@@ -25,6 +25,7 @@ from gossamer.node.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
+from gossamer.node.weights.merge_log import MergeLog
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.schedule import Finished, NodeSchedule, Train
 from gossamer.training.outer.averaging import weights_hash
@@ -68,6 +69,7 @@ class MergeTracker:
         """When it was adopted, on trio's clock. Also None for a merge that was recovered after a restart."""
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
+        self._log = MergeLog(live.trainer.spec)
         self._is_saved = True
         self.problem = ""
 
@@ -197,13 +199,8 @@ class MergeTracker:
         tokens = sum(contribution.weight for contribution in adoption.record.contributors)
         self._memory.state = replace(self._memory.state, tokens_merged=self.tokens + tokens)
         self.last_s = trio.current_time()
-        log.info(
-            "merged",
-            height=self.last.height,
-            peers=len(self.last.contributors),
-            record=self.last.record[:16],
-            weights=self.last.weights_hash[:16],
-        )
+        is_final = adoption.record.point >= len(self._schedule.merge_points)
+        self._log.merged(self.last, self.last_s, is_final=is_final)
         return adoption.record.point, True
 
     async def _write_global_weights(self) -> None:
