@@ -108,6 +108,7 @@ def spec_of(merges: int, *, nodes: int, layers: int, width: int, wire: str) -> R
             "model": msgspec.to_builtins(GptSpec(layers=layers, width=width, heads=width // 64, context=64)),
             "train": {"steps": every_steps * (merges + WARM_UP_MERGES + 2), "batch": 1},
             "data": {"source": "stdlib", "held_out_bytes": 4096},
+            "schedule": {"preset": "every"},
             "exchange": {"every_steps": every_steps},
             "outer": msgspec.to_builtins(spec.outer) | {"wire": wire},
         },

@@ -40,6 +40,7 @@ def spec_of(layers: int, width: int) -> RunSpec:
             "model": msgspec.to_builtins(GptSpec(layers=layers, width=width, heads=width // 64, context=64)),
             "train": {"steps": EVERY_STEPS * MERGES, "batch": 1},
             "data": {"source": "stdlib", "held_out_bytes": 4096},
+            "schedule": {"preset": "every"},
             "exchange": {"every_steps": EVERY_STEPS},
             "optimizer": {"kind": "adamw"},
         },

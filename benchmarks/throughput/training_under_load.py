@@ -39,7 +39,6 @@ from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.spec.defaults import EVERY_STEPS
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 RATE_BYTES_PER_S = 100_000_000
@@ -168,7 +167,7 @@ async def _train_for(trainer: Trainer, compute: ThreadCompute, seconds: float) -
     began_s, tokens, steps = trio.current_time(), 0, 1
     while trio.current_time() - began_s < seconds:
         slice_began_s = trio.current_time()
-        report = await live.train(min(steps, EVERY_STEPS), EVERY_STEPS)
+        report = await live.train(steps, trainer.spec.train.steps)
         tokens += report.tokens
         steps = max(1, round(SLICE_S * report.steps / (trio.current_time() - slice_began_s)))
     took_s = trio.current_time() - began_s

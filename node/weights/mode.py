@@ -112,7 +112,8 @@ class WeightsMode:
         schedule = Schedule.of(spec)
         self.schedule = NodeSchedule(
             steps_total=spec.train.steps,
-            every_steps=spec.exchange.every_steps,
+            # The adaptive schedule has no reason to end a slice of steps at a merge point.
+            every_steps=spec.train.steps if spec.schedule.preset == "adaptive" else spec.exchange.every_steps,
             fragments=trainer.layout.fragments,
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,

@@ -26,6 +26,9 @@ MOMENTUM_MIN = 1e-30
 
 EPSILON = 1e-8
 
+USUAL_MAGNITUDE = 0.02
+"""The root mean square of a typical transformer's weight matrices."""
+
 _DECAYED = ("weight", "embedding")
 
 
@@ -219,6 +222,15 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
     progress = min(1.0, (step - spec.warmup_steps) / max(1, steps - spec.warmup_steps))
     cosine = 0.5 * (1 + math.cos(math.pi * progress))
     return spec.learning_rate * (spec.min_rate_fraction + (1 - spec.min_rate_fraction) * cosine)
+
+
+def rate_factor_for(weight_magnitude: float) -> float:
+    """Return the learning-rate factor of ``optimizer.scale_with_weights``.
+
+    AdamW's steps have the same size whatever the weights' magnitude, so larger weights need a higher rate to change
+    as much. The exponent is below 1 because an adapter is a product of two trained matrices.
+    """
+    return min(max(math.pow(weight_magnitude / USUAL_MAGNITUDE, 0.75), 1 / 4), 4.0)
 
 
 def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int]) -> float:

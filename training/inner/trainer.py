@@ -36,13 +36,16 @@ from gossamer.training.inner.execution import checkpoint_layers, micro_batches, 
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.optimizers import build_optimizer, rate_in_run
+from gossamer.training.inner.optimizers import build_optimizer, rate_factor_for, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.pretrained_weights import typical_magnitude
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import AdamWSpec
 
 CHECKPOINT_FORMAT = "2"
 LARGE_WEIGHTS_BYTES = 128 << 20
@@ -119,6 +122,7 @@ class Trainer:
         self._gradient = torch.zeros_like(self._live)
         self._bind()
         self._optimizer = build_optimizer(spec.optimizer, self.layout, self._live, self._gradient)
+        self._model_rate_factor = _model_rate_factor(spec, self.task)
         self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._rows = plan.rows if plan else None
@@ -187,7 +191,7 @@ class Trainer:
         self._clip()
         self._before_update()
         rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
-        self._optimizer.take_step(self.rate_factor * rate)
+        self._optimizer.take_step(self._model_rate_factor * self.rate_factor * rate)
         self.step += 1
         return loss, targets_count
 
@@ -347,6 +351,19 @@ class Trainer:
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}
+
+
+def _model_rate_factor(spec: RunSpec, task: Task) -> float:
+    """Return the learning-rate factor for the base model's weights, which is 1 unless the spec asks for it."""
+    if not isinstance(spec.optimizer, AdamWSpec) or spec.optimizer.scale_with_weights is not True:
+        return 1.0
+    if not isinstance(task, TunedModel) or task.folder is None:
+        return 1.0  # No weights are loaded yet, so this trainer only evaluates weights that it is given.
+    factor = rate_factor_for(typical_magnitude(task.pretrained.weights_in(task.folder)))
+    log.info(
+        "learning rate scaled for this model", rate=float(f"{factor * spec.optimizer.learning_rate:.2g}")
+    )
+    return factor
 
 
 def resolve_device(name: str) -> torch.device:

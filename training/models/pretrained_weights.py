@@ -9,6 +9,8 @@ from __future__ import annotations
 
 import contextlib
 import json
+import math
+import statistics
 from collections.abc import Sequence
 from pathlib import Path
 from typing import Any
@@ -29,6 +31,7 @@ WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
 
 INDEX_BYTES_MAX = 64 << 20
+SAMPLED_ROWS = 128
 
 CPU = torch.device("cpu")
 
@@ -75,6 +78,18 @@ def stored_dtype(files: Sequence[Path]) -> torch.dtype:
             dtype = _DTYPES[part.get_dtype()]
             sizes[dtype] = sizes.get(dtype, 0) + torch.Size(part.get_shape()).numel()
     return max(sizes, key=lambda dtype: sizes[dtype], default=torch.float32)
+
+
+def typical_magnitude(files: Sequence[Path]) -> float:
+    """Return the median root mean square of the matrices in ``files``, or 0 if there are none.
+
+    Reads only the first rows of each matrix. Raises PretrainedError.
+    """
+    with contextlib.ExitStack() as opened:
+        matrices = [part for part in _opened(files, opened).values() if len(part.get_shape()) == 2]
+        samples = (part[: min(SAMPLED_ROWS, part.get_shape()[0])].double() for part in matrices)
+        magnitudes: list[float] = [sample.square().mean().sqrt().item() for sample in samples]
+    return statistics.median([value for value in magnitudes if math.isfinite(value)] or [0.0])
 
 
 def load(

@@ -1,8 +1,9 @@
 """The run specs that ``gossamer testnet up`` and ``gossamer train new`` generate.
 
 There is one for training from scratch and one for fine-tuning. Both use DiLoCo (arXiv 2311.08105): all
-members start from the same weights, train locally, and every few steps average their pseudo-gradients and
-apply the same outer optimizer step.
+members start from the same weights, train locally, and average their pseudo-gradients as often as their
+connections allow. Learning rates are those of a single machine, because the node scales them with the swarm.
+docs/QUALITY.md has the measurements behind these values.
 """
 
 from __future__ import annotations
@@ -26,8 +27,10 @@ from gossamer.training.spec.sections import (
     TrainSpec,
 )
 
-EVERY_STEPS = 15
-"""Inner steps between merges. With 2-bit pseudo-gradients, four nodes send under 1/200 of data-parallel's bytes."""
+ADAPTIVE = ScheduleSpec(preset="adaptive")
+
+EXCHANGE = ExchangeSpec(every_steps=2)
+"""The shortest interval between merges. Each doubling costs the swarm some of its advantage over one machine."""
 
 WARMUP_STEPS = 100
 """With only 20 warm-up steps, most models of this size permanently lose the ability to copy from their
@@ -38,23 +41,24 @@ MUON_MOMENTUM = 0.9
 """Below the single-node optimum, because merges make older gradients stale."""
 
 SMALL_PARAMETERS = 500_000_000
-"""Models below this size tolerate higher learning rates. The small-model rates are the best of three measured
-with distilgpt2 (docs/QUALITY.md); the large-model rates are common defaults.
+"""Models below this size tolerate higher learning rates, which were measured. The rates for larger models are
+common defaults.
 """
 
-ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 1e-3
-"""Learning rates for adapters, which are trained from scratch."""
+ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 4e-4
+"""Learning rates for adapters. The one for small models is scaled with the magnitude of their weights."""
 
 FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 5e-5
 """Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
-
-TUNING_EVERY_STEPS = 30
 
 TUNING_STEPS = 300
 TUNING_STEPS_MIN = 20
 
 TUNING_WARMUP_STEPS = 10
 """Enough for AdamW to estimate the scale of the gradients."""
+
+TUNING_BETA1 = 0.5
+"""Short momentum suits short runs on one machine, and gets each gradient into the next merge."""
 
 TUNING_BETA2 = 0.999
 """Small batches give noisy gradients, so the second moment is averaged over many steps."""
@@ -71,8 +75,10 @@ CPU_WORK_BUDGET = 3_000_000_000_000
 TUNING_HELD_OUT_BYTES = 32 << 10
 """Small enough that a CPU evaluates a small model in seconds."""
 
-TUNING_OUTER = NesterovSpec(rate=1.0, momentum=0.3, warmup=0.5, wire="e3m0")
-"""Starts as plain averaging, which measured best early on. Longer outer steps help once the rate has decayed."""
+TUNING_OUTER = NesterovSpec(
+    rate=1.0, momentum=0.0, wire="nf2", variance_correction=True, scale_with_swarm=True
+)
+"""Variance correction lengthens the averaged step enough. Outer momentum on top of it overshoots."""
 
 MERGE = MergeSpec(period_s=30.0)
 """A crashed member is dropped from the quorum after three periods, so merges resume within two minutes."""
@@ -87,24 +93,27 @@ _DATA: dict[str, type[StdlibDataSpec | TextDataSpec | JsonlDataSpec]] = {
 def default_run(name: str) -> RunSpec:
     """Return the spec of a new run that trains a model from scratch.
 
-    A 2-bit codec allows twice as many merges as a 4-bit one for the same traffic, which suits Muon. The outer
-    momentum is warmed up because it hurts early in training.
+    A 2-bit codec allows twice as many merges as a 4-bit one on the same connection. The outer momentum, which
+    matters if merges are far apart, is warmed up because it hurts early in training.
     """
     return RunSpec(
         name=name,
         init="shared",
         optimizer=MuonSpec(
-            learning_rate=0.04,
-            adamw_learning_rate=6e-3,
+            learning_rate=0.02,
+            adamw_learning_rate=3e-3,
             warmup_steps=WARMUP_STEPS,
             momentum=MUON_MOMENTUM,
             weight_decay=0.02,
             beta2=0.99,
         ),
-        schedule=ScheduleSpec(preset="every"),
-        exchange=ExchangeSpec(every_steps=EVERY_STEPS),
+        train=TrainSpec(sampling="disjoint"),
+        schedule=ADAPTIVE,
+        exchange=EXCHANGE,
         merge=MERGE,
-        outer=NesterovSpec(rate=1.0, momentum=0.6, warmup=0.3, wire="nf2"),
+        outer=NesterovSpec(
+            rate=1.0, momentum=0.6, warmup=0.3, wire="nf2", variance_correction=True, scale_with_swarm=True
+        ),
     )
 
 
@@ -140,11 +149,13 @@ def fine_tuning_run(
             learning_rate=full_rate if model.lora is UNSET else adapter_rate,
             warmup_steps=TUNING_WARMUP_STEPS,
             weight_decay=0.0,
+            beta1=TUNING_BETA1,
             beta2=TUNING_BETA2,
+            scale_with_weights=True if small and model.lora is not UNSET else UNSET,
         ),
-        train=TrainSpec(steps=steps, batch=max(1, tokens // model.context)),
-        schedule=ScheduleSpec(preset="every"),
-        exchange=ExchangeSpec(every_steps=TUNING_EVERY_STEPS),
+        train=TrainSpec(steps=steps, batch=max(1, tokens // model.context), sampling="disjoint"),
+        schedule=ADAPTIVE,
+        exchange=EXCHANGE,
         merge=MERGE,
         outer=TUNING_OUTER,
     )

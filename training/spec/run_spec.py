@@ -114,6 +114,11 @@ class RunSpec(Section, frozen=True):
             raise ValueError(
                 'this run starts from existing weights: set init = "shared" at the top of the file'
             )
+        scales_with_weights = (
+            isinstance(self.optimizer, AdamWSpec) and self.optimizer.scale_with_weights is True
+        )
+        if scales_with_weights and not isinstance(self.model, HuggingFaceSpec):
+            raise ValueError("optimizer.scale_with_weights needs a Hugging Face model: remove it")
         if self.exchange.fragments > self.model.layers:
             raise ValueError(
                 f"exchange.fragments ({self.exchange.fragments}) must not exceed the layers of the model "

@@ -83,6 +83,11 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
     """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
+    scale_with_weights: bool | UnsetType = UNSET
+    """For a Hugging Face model: multiply the learning rate by (r / 0.02) ^ 0.75, within a factor of 4, where r is
+    the typical root mean square of the model's weight matrices. Small models differ sevenfold in r, and their best
+    rates follow it. The node logs the resulting rate. Off if omitted.
+    """
 
 
 class SgdSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="sgd"):

@@ -21,6 +21,10 @@ from gossamer.p2p.transport import PeerId
 
 OVERHEAD_BYTES_PER_PEER = 8 << 10
 """The records, manifests and heartbeats that one merge costs, for each other member."""
+INTERVAL_S_PER_MEMBER = 0.08
+"""The shortest interval, per member. On a fast network, the messages of a merge would otherwise keep the event
+loop busy, and it shares the interpreter with training.
+"""
 STEPS_PER_MERGE = 2
 """A merge waits for a member's current step twice: to take its snapshot, and to rebase its weights."""
 SLOW_FACTOR = 2.0
@@ -103,6 +107,7 @@ class SwarmPace:
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
         slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
         interval_s = max(member.interval_s for peer, member in members.items() if peer not in slow)
+        interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(members))
         return cls(progress, interval_s, tolerated_s, slow)
 
 

@@ -15,6 +15,7 @@ from gossamer.training.inner.optimizers import (
     Optimizer,
     build_optimizer,
     learning_rate,
+    rate_factor_for,
     rate_in_run,
 )
 from gossamer.training.layout import ParameterLayout
@@ -187,3 +188,8 @@ def test_faster_and_slower_members_follow_the_swarm_after_their_warm_up() -> Non
     assert rate_in_run(spec, 100, 3, (40, 50)) == learning_rate(spec, 100, 3)
     # A member that joins late does not warm up beyond the swarm's current rate.
     assert rate_in_run(spec, 100, 9, (98, 99)) == learning_rate(spec, 100, 98)
+
+
+@pytest.mark.parametrize(("magnitude", "factor"), [(0.02, 1), (0.04, 2**0.75), (0.0, 0.25), (1e9, 4)])
+def test_rate_follows_the_magnitude_of_the_weights_within_bounds(magnitude, factor):
+    assert rate_factor_for(magnitude) == pytest.approx(factor)
