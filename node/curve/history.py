@@ -99,11 +99,11 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
         if self.lowest is None or not self.is_rising:
             return ""
         lowest, last = self.lowest.point, self.points[-1]
-        export = "export the best merge: gossamer export --which best --out best    " if self.best else ""
+        export = " To export the best merge: gossamer export --which best --out best" if self.best else ""
         return (
             f"the held-out loss has risen from {lowest.loss:.4f} at step {lowest.step:,} to {last.loss:.4f} at step"
-            f" {last.step:,}: the model is overfitting, or the learning rate is too high; {export}"
-            "in the next run, use more data or fewer steps"
+            f" {last.step:,}: the model is overfitting, or the learning rate is too high. In the next run, use"
+            f" more data or fewer steps.{export}"
         )
 
     def summary(self) -> HeldOutCurve | None:
