@@ -32,8 +32,11 @@ class DataSharing:
         self._batch = train.batch * (train.accumulate or 1)
         self.step_share = 1.0
         """The share of its steps that this node trains on."""
-        self._credit = 0.5
-        """Each step adds ``step_share``, and each step that is trained on costs 1."""
+        self._credit = 1.0 - contact.swarm.rng.random()
+        """Each step adds ``step_share``, and each step that is trained on costs 1.
+
+        It starts at random, so that small members do not all train before the same merge and outvote the others.
+        """
 
     def claim(self) -> DataClaim:
         state = self._reader.state()

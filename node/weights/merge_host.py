@@ -200,7 +200,11 @@ class NodeMergeHost:
     ) -> PartitionResult:
         state, own = self._base_of(parent), self._reference_weights(parent, partition)
         warming_up = self._is_warming_up()
-        far_ahead = frozenset(peer for peer, _, _ in inputs if warming_up and self._is_far_ahead(peer))
+        far_ahead = frozenset(
+            peer
+            for peer, _, _ in inputs
+            if self._is_mostly_idle() or (warming_up and self._is_far_ahead(peer))
+        )
         self._results.track_attempt(parent, (ref for _, ref, _ in inputs))
         result = await self.values.sum(
             state, SumInputs(partition, inputs, own, self.local, warming_up, far_ahead)
@@ -333,7 +337,10 @@ class NodeMergeHost:
             if pending is None:
                 log.info("caught up", height=record.height)
             else:
-                self.tokens_at_last_merge += pending.weight
+                # A contribution without new tokens has the weight 1, which must not count as a token.
+                self.tokens_at_last_merge = min(
+                    self.tokens_at_last_merge + pending.weight, self._trainer.tokens
+                )
         self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
         await self._results.retain(record_hash, record)
@@ -375,12 +382,13 @@ class NodeMergeHost:
 
     def _is_warming_up(self) -> bool:
         """Return whether this node is too little trained to check others' weights against its own."""
-        if self._trainer.idle_steps:
-            # A node that skips steps stays close to the global weights, so what counts is how far those have come.
-            point = 0 if self._head_record is None else self._head_record.point
-            return point < WARMING_UP_TOKENS_SHARE * self.values.form.points
         early = self._trainer.step < WARMING_UP_TOKENS_SHARE * self._trainer.spec.train.steps
-        return early and self.tokens_at_last_merge == 0 and self._head == self.genesis
+        is_new = early and self.tokens_at_last_merge == 0 and self._head == self.genesis
+        return is_new or self._is_mostly_idle()
+
+    def _is_mostly_idle(self) -> bool:
+        """Return whether this node has skipped most of its steps, so that any member may be far ahead of it."""
+        return 2 * self._trainer.idle_steps > self._trainer.step
 
     def adopted(self, adoption: Adoption) -> None:
         self._adoptions_in.send_nowait(adoption)

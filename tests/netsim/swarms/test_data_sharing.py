@@ -182,7 +182,11 @@ def test_members_that_all_have_little_data_take_all_their_steps():
     assert [node.tokens for node in nodes] == [node.step * BATCH for node in nodes]
 
 
-def test_a_member_that_skips_steps_accepts_weights_far_larger_than_its_own():
-    spec = SPEC.replace("learning_rate = 0.01", "learning_rate = 0.3").replace('"every"', '"final-only"')
+@pytest.mark.parametrize("every_steps", [STEPS // 4, STEPS])
+def test_a_member_that_skips_steps_accepts_weights_far_larger_than_its_own(every_steps):
+    spec = SPEC.replace("learning_rate = 0.01", "learning_rate = 0.05")
+    spec = spec.replace("every_steps = 20", f"every_steps = {every_steps}")
     nodes, *_ = Swarm([data_of(20_000), data_of(4, seed=2)], spec=spec).run(finish)
     assert [len(node.mode.merges.last.contributors) for node in nodes] == [2, 2]
+    assert [node.contact.refusals() for node in nodes] == [{}, {}]
+    assert nodes[1].mode.merge_host.tokens_at_last_merge == nodes[1].tokens

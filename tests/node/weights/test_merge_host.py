@@ -68,8 +68,8 @@ class OneWeight:
         self.live = filled(value)
         self.layout = LAYOUT
         self.device = torch.device("cpu")
-        self.tokens, self.step = 100, 50
-        self.spec = SimpleNamespace(train=SimpleNamespace(steps=100))
+        self.tokens, self.step, self.idle_steps = 100, 50, 0
+        self.spec = SimpleNamespace(train=SimpleNamespace(steps=100), outer=None)
 
     def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()
