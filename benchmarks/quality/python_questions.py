@@ -10,13 +10,18 @@ from __future__ import annotations
 import importlib
 import inspect
 import json
+import os
 import random
 import re
 import sys
+import tempfile
 import types
 import warnings
 from collections.abc import Iterator
+from functools import cache
 from pathlib import Path
+
+from blake3 import blake3
 
 MODULES = """
     abc argparse array ast base64 bisect calendar cmath codecs collections configparser contextlib copy csv dataclasses
@@ -87,10 +92,28 @@ def _shortened(doc: str) -> str:
     return answer[:ANSWER_CHARS_MAX]
 
 
+@cache
+def cached_file() -> Path:
+    """Return a JSON Lines file of the conversations, which is written to the temporary folder on first use."""
+    text = _as_json_lines(conversations())
+    file = (
+        Path(tempfile.gettempdir()) / f"gossamer-questions-{blake3(text.encode()).hexdigest(length=8)}.jsonl"
+    )
+    if not file.exists():
+        temporary = file.with_suffix(f".{os.getpid()}")
+        temporary.write_text(text)
+        temporary.replace(file)
+    return file
+
+
+def _as_json_lines(chats: list[list[dict[str, str]]]) -> str:
+    return "".join(json.dumps({"messages": messages}) + "\n" for messages in chats)
+
+
 def main(file: Path) -> None:
     """Write the conversations to ``file`` as JSON Lines."""
     chats = conversations()
-    file.write_text("".join(json.dumps({"messages": messages}) + "\n" for messages in chats))
+    file.write_text(_as_json_lines(chats))
     print(f"{file}: {len(chats):,} conversations")
 
 

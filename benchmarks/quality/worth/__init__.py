@@ -1,0 +1,1 @@
+"""How many machines a swarm is worth. See ``__main__`` for the command."""

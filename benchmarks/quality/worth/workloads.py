@@ -1,0 +1,240 @@
+"""The models and data sets of the table, and the tasks that train on them.
+
+Nothing here depends on Gossamer's default recipes, so the baselines stay valid when a default changes.
+"""
+
+from __future__ import annotations
+
+import tempfile
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import torch
+import trio
+from msgspec import UNSET
+from torch import Tensor
+
+from benchmarks.quality import python_questions
+from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.untrained_model import TINY, model_folder
+from benchmarks.quality.worth.reduced_task import ReducedTask
+from gossamer.netsim.run.trained_swarm import MeasuredTrainer
+from gossamer.node.model import hub
+from gossamer.node.model.base import spec_based_on
+from gossamer.training.data.corpus import Corpus, DataLocation
+from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.tasks import Task, TaskData, build_task
+from gossamer.training.inner.trainer import init_generator
+from gossamer.training.models import huggingface
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import AdamWSpec, JsonlDataSpec, MuonSpec, StdlibDataSpec, TrainSpec
+
+CPU = torch.device("cpu")
+BATCH = 2
+HELD_OUT_BYTES = 1 << 20
+"""The held-out text that evaluations sample from. It is large so that the sample covers many documents."""
+COUNTED_SEQUENCES = 4096
+"""The training sequences in which token frequencies are counted."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    """A model and a data set."""
+
+    name: str
+    title: str
+    model: HuggingFaceSpec | GptSpec
+    source: Literal["stdlib", "jsonl"]
+    steps: int
+    """The steps of each member."""
+    lengths: tuple[int, ...]
+    """The lengths of the single machine's runs, as multiples of ``steps``."""
+    first_rate: float
+    """The learning rate at which the sweep starts."""
+    vocabulary: int = 2048
+    """The number of tokens that a pretrained model predicts."""
+    evaluated_bytes: int = 64 << 10
+
+
+def _pythia(size: str, revision: str, *, lora: bool) -> HuggingFaceSpec:
+    name = f"EleutherAI/pythia-{size}"
+    return HuggingFaceSpec(name=name, revision=revision, lora=LoraSpec() if lora else UNSET, context=64)
+
+
+_14M, _70M = "cf967c0a9a04383db6f7b1108d86b2962634b4ac", "a39f36b100fe8a5377810d56c3f4789b9c53ac42"
+CODE_14M = Workload(
+    name="14m-code",
+    title="pythia-14m, LoRA, code",
+    model=_pythia("14m", _14M, lora=True),
+    source="stdlib",
+    steps=200,
+    lengths=(1, 2, 4, 8),
+    first_rate=5e-4,
+)
+# The conversations last for a little over 800 steps, so a longer run would repeat them.
+CHAT_14M = replace(
+    CODE_14M, name="14m-chat", title="pythia-14m, LoRA, conversations", source="jsonl", lengths=(1, 2, 4)
+)
+CODE_70M = replace(
+    CODE_14M,
+    name="70m-code",
+    title="pythia-70m, LoRA, code",
+    model=_pythia("70m", _70M, lora=True),
+    lengths=(1, 2, 4),
+    first_rate=3.5e-4,
+    evaluated_bytes=40 << 10,
+)
+CHAT_70M = replace(CODE_70M, name="70m-chat", title="pythia-70m, LoRA, conversations", source="jsonl")
+FULL = replace(
+    CODE_14M,
+    name="full",
+    title="pythia-14m, all weights, code",
+    model=_pythia("14m", _14M, lora=False),
+    lengths=(1, 2, 4),
+    first_rate=1e-4,
+)
+SCRATCH = Workload(
+    name="scratch",
+    title="0.37M GPT from scratch, code",
+    model=GptSpec(layers=3, width=96, heads=3, context=128),
+    source="stdlib",
+    steps=300,
+    lengths=(1, 2, 4),
+    first_rate=0.02,
+)
+
+
+def miniature(workload: Workload) -> Workload:
+    """Return a tiny version of ``workload`` that needs no download, to validate stored results."""
+    model: HuggingFaceSpec | GptSpec = GptSpec(layers=2, width=24, heads=3, context=16)
+    if isinstance(workload.model, HuggingFaceSpec):
+        model = HuggingFaceSpec(lora=workload.model.lora, context=TINY.context)
+    return Workload(
+        name="miniature",
+        title="",
+        model=model,
+        source="jsonl" if isinstance(model, HuggingFaceSpec) else "stdlib",
+        steps=24,
+        lengths=(1, 2),
+        first_rate=1e-2,
+        vocabulary=TINY.vocabulary // 2,
+        evaluated_bytes=2048,
+    )
+
+
+def baseline_spec(workload: Workload, *, steps: int, batch: int, seed: int) -> RunSpec:
+    """Return the spec of a run without a swarm, before its learning rate and momentum are set."""
+    optimizer: AdamWSpec | MuonSpec = AdamWSpec(warmup_steps=10, weight_decay=0.0, beta2=0.999)
+    if isinstance(workload.model, GptSpec):
+        optimizer = MuonSpec(
+            learning_rate=0.04, adamw_learning_rate=6e-3, warmup_steps=100, weight_decay=0.02, beta2=0.99
+        )
+    data = StdlibDataSpec if workload.source == "stdlib" else JsonlDataSpec
+    return RunSpec(
+        name="worth",
+        seed=seed,
+        init="shared",
+        model=workload.model,
+        data=data(held_out_bytes=HELD_OUT_BYTES),
+        optimizer=optimizer,
+        train=TrainSpec(steps=steps, batch=batch),
+    )
+
+
+def sized(recipe: RunSpec, workload: Workload, seed: int) -> RunSpec:
+    """Return ``recipe`` with the workload's model, length, batch size and held-out data."""
+    sizes = [f"train.steps={workload.steps}", f"train.batch={BATCH}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
+    return with_overrides(msgspec.structs.replace(recipe, model=workload.model, seed=seed), sizes)
+
+
+class WorthTrainer(MeasuredTrainer):
+    """The production trainer, evaluated only when its run is over."""
+
+    evaluated_bytes: int
+
+    def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
+        """Return a placeholder: nodes only report this value."""
+        return 1.0
+
+    def evaluate_fully(self, values: Tensor | None = None) -> float:
+        return super().evaluate(values, bytes_max=self.evaluated_bytes)
+
+
+def trainer_of(workload: Workload, spec: RunSpec, task: Task, *, peer: str = "") -> WorthTrainer:
+    trainer = WorthTrainer(spec, data_of(workload), run=b"", peer=peer, part=None, device="cpu", task=task)
+    trainer.evaluated_bytes = workload.evaluated_bytes
+    return trainer
+
+
+def task_of(workload: Workload, spec: RunSpec, *, seed: bytes) -> Task:
+    """Build a task on all of the workload's data. ``seed`` determines the order of the batches."""
+    data = data_of(workload)
+    if isinstance(data, Corpus):
+        return build_task(spec, data, part=None, seed=seed, generator=init_generator(spec, ""), device=CPU)
+    # bf16 pays off only in large layers, and only with hardware support.
+    bf16 = parameters_of(workload) > 50e6 and detect_capabilities(CPU).fast_bf16
+    return _language_task(ReducedTask, workload, spec, seed, vocabulary=_frequent_tokens(workload), bf16=bf16)
+
+
+def data_of(workload: Workload) -> TaskData:
+    if isinstance(workload.model, GptSpec):
+        return _standard_library()
+    cache_folder = Path(tempfile.gettempdir()) / "gossamer-worth-tokens"
+    return DataLocation(
+        python_questions.cached_file() if workload.source == "jsonl" else None, cache=cache_folder
+    )
+
+
+def parameters_of(workload: Workload) -> int:
+    """Return the size of the model before it is reduced."""
+    model = workload.model
+    return model.parameters if isinstance(model, GptSpec) else _base_of(model)[0].parameters
+
+
+@cache
+def _standard_library() -> Corpus:
+    return Corpus.load("stdlib", None)
+
+
+@cache
+def _frequent_tokens(workload: Workload) -> Tensor:
+    spec = baseline_spec(workload, steps=1, batch=COUNTED_SEQUENCES, seed=1)
+    _, targets = _language_task(LanguageTask, workload, spec, b"").batch(0)
+    counts = torch.bincount(targets[targets != IGNORE_INDEX], minlength=workload.vocabulary)
+    return counts.argsort(descending=True, stable=True)[: workload.vocabulary]
+
+
+def _language_task(
+    kind: type[LanguageTask], workload: Workload, spec: RunSpec, seed: bytes, **options: Any
+) -> LanguageTask:
+    location = data_of(workload)
+    assert isinstance(workload.model, HuggingFaceSpec)
+    assert isinstance(location, DataLocation)
+    model, pretrained, folder = _base_of(workload.model)
+    spec = msgspec.structs.replace(spec, model=model)
+    return kind(spec, pretrained, location, part=None, seed=seed, device=CPU, folder=folder, **options)
+
+
+@cache
+def _base_of(model: HuggingFaceSpec) -> tuple[HuggingFaceSpec, Pretrained, Path]:
+    """Return ``model`` with its hashes, its files and their folder. A model without a name is the tiny one."""
+    huggingface.libraries()  # Turns progress bars off.
+    spec = RunSpec(name="worth", init="shared", model=model)
+    if model.name is UNSET:
+        folder: Path | None = model_folder(TINY, 1)
+    else:
+        assert isinstance(model.revision, str)
+        if hub.downloaded(model.name, model.revision) is None:
+            trio.run(spec_based_on, spec, None)
+        folder = hub.downloaded(model.name, model.revision)
+    assert folder is not None
+    based = trio.run(spec_based_on, spec, folder).model
+    assert isinstance(based, HuggingFaceSpec)
+    return based, Pretrained.read(folder), folder
