@@ -47,6 +47,24 @@ def base_spec(steps: int, seed: int, changes: dict[str, Any]) -> RunSpec:
     return msgspec.convert(fields, RunSpec)
 
 
+def muon_recipe() -> dict[str, Any]:
+    """Return the spec sections of DiLoCo with Muon and a 2-bit merge every 15 steps."""
+    return {
+        "optimizer": {
+            "kind": "muon",
+            "learning_rate": 0.04,
+            "adamw_learning_rate": 6e-3,
+            "warmup_steps": 100,
+            "momentum": 0.9,
+            "weight_decay": 0.02,
+            "beta2": 0.99,
+        },
+        "schedule": {"preset": "every"},
+        "exchange": {"every_steps": 15},
+        "outer": {"kind": "nesterov", "rate": 1.0, "momentum": 0.6, "warmup": 0.3, "wire": "nf2"},
+    }
+
+
 def shortened(spec: RunSpec, steps: int, *model: str) -> RunSpec:
     """Return a miniature ``spec`` for ``benchmarks.stored_results``.
 

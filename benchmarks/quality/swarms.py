@@ -5,6 +5,8 @@ Real nodes train in virtual time over home links. Traffic is counted as it enter
 
 from __future__ import annotations
 
+import statistics
+
 import torch
 
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, STEP_S, Trial, TrialResult, trainer_of
@@ -12,16 +14,20 @@ from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, StartCh
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.data.corpus import Corpus
 
+LOCALS_EXAMINED = 3
+"""The number of nodes whose local models are evaluated."""
+
 
 def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None) -> TrialResult:
     """Train a swarm. If given, ``start`` is the initial state of every node, from ``trials.initial_state``."""
     torch.set_num_threads(1)
+    trainers = [
+        trainer_of(MeasuredTrainer, trial, corpus, number, peer=machine_peer(seed, number))
+        for number in range(trial.nodes)
+    ]
     result = train_swarm(
         trial.spec,
-        [
-            trainer_of(MeasuredTrainer, trial, corpus, number, peer=machine_peer(seed, number))
-            for number in range(trial.nodes)
-        ],
+        trainers,
         LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S),
         seed=seed,
         step_s=STEP_S,
@@ -35,5 +41,7 @@ def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None
         peak_bytes_per_s=result.peak_bytes_per_s,
         time_s=result.time_s,
         merges=result.merges,
-        local_loss=result.local_loss,
+        local_loss=statistics.fmean(
+            trainer.evaluate_fully(trainer.final_local_weights) for trainer in trainers[:LOCALS_EXAMINED]
+        ),
     )

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import random
-import statistics
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
@@ -28,8 +27,8 @@ INTERIM_EVAL_BYTES = 4096
 STUCK_S, STUCK_STEPS, STUCK_PASSES = 600.0, 20, 20
 """A swarm is stuck after no progress for STUCK_S plus STUCK_STEPS steps plus STUCK_PASSES transfers of the weights."""
 DISK_BYTES_MIN = 1 << 30
-LOCALS_EXAMINED = 3
-"""The number of nodes whose local models are evaluated."""
+ASSEMBLY_S_MAX, ASSEMBLY_POLL_S = 60.0, 0.1
+"""Training starts once all members see each other, or after ASSEMBLY_S_MAX."""
 
 
 class MeasuredTrainer(Trainer):
@@ -77,12 +76,13 @@ class SwarmResult:
     time_s: float
     """The virtual time from the first step until all nodes hold the result."""
     merges: int
-    local_loss: float
-    """The mean loss of a few nodes' models before the last merge, or after it for a node that was too slow."""
     weights: torch.Tensor
     """The merged model's flat weights."""
     together: bool
-    """Whether all nodes ended with the same model, and all contributed to its last merge."""
+    """Whether all nodes ended with the same model, and all contributed to its last merge.
+
+    Under the adaptive schedule, a slow member may sit out the last merge, so any merge counts.
+    """
 
 
 def train_swarm(
@@ -140,36 +140,84 @@ async def _train(
 async def _run_to_end(
     world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, progress: Callable[[int], None]
 ) -> SwarmResult:
+    nodes = await _assemble(world)
+    began_s = trio.current_time()
+    traffic = _PeakTraffic(world.machines)
+    async with trio.open_nursery() as nursery:
+
+        async def watch() -> None:
+            await _watch_until_stuck(nodes, traffic, timeout_s, progress)
+            nursery.cancel_scope.cancel()
+
+        nursery.start_soon(watch)
+        for node in nodes:
+            node.release_training()
+        for node in nodes:
+            await node.mode.wait_finished()
+        nursery.cancel_scope.cancel()
+    time_s = trio.current_time() - began_s
+    traffic.sample()
+    progress(sum(node.step for node in nodes))
+    weights, merges, together = _majority_model(nodes)
+    return SwarmResult(
+        loss=trainers[0].evaluate_fully(weights),
+        bytes_per_node=sum(traffic.sent) / len(nodes),
+        peak_bytes_per_s=float(traffic.peak),
+        time_s=time_s,
+        merges=merges,
+        weights=weights,
+        together=together,
+    )
+
+
+class _HoldTraining:
+    """An observer that keeps new nodes from training until they are released."""
+
+    def started(self, machine: SimMachine) -> None:
+        assert machine.node is not None
+        machine.node.hold_training()
+
+    def stopped(self, machine: SimMachine, how: str) -> None:
+        """Do nothing."""
+
+
+async def _assemble(world: World) -> list[WeightsNode]:
+    """Start the nodes with their training held, and wait until they have found each other."""
+    world.observers.append(_HoldTraining())
     await world.start_all()
     nodes = [machine.weights_node for machine in world.machines if machine.weights_node]
-    began_s = progressed_s = trio.current_time()
-    sent, peak, reached = [0] * len(nodes), 0.0, (0, 0)
-    while not all(node.phase == "finished" for node in nodes):
+    with trio.move_on_after(ASSEMBLY_S_MAX):
+        while any(len(node.contact.swarm.alive()) < len(nodes) for node in nodes):  # noqa: ASYNC110 - no event
+            await trio.sleep(ASSEMBLY_POLL_S)
+    return nodes
+
+
+class _PeakTraffic:
+    """Tracks the most bytes that one machine sent between two samples."""
+
+    def __init__(self, machines: Sequence[SimMachine]) -> None:
+        self._machines = machines
+        self.sent = [machine.bytes_sent for machine in machines]
+        self.peak = 0
+
+    def sample(self) -> None:
+        before, self.sent = self.sent, [machine.bytes_sent for machine in self._machines]
+        self.peak = max(self.peak, *(now - earlier for now, earlier in zip(self.sent, before, strict=True)))
+
+
+async def _watch_until_stuck(
+    nodes: Sequence[WeightsNode], traffic: _PeakTraffic, timeout_s: float, progress: Callable[[int], None]
+) -> None:
+    """Sample traffic and report progress every second. Returns after ``timeout_s`` without a step or a merge."""
+    progressed_s, reached = trio.current_time(), (0, 0)
+    while trio.current_time() - progressed_s <= timeout_s:
         await trio.sleep(1.0)
-        now = [machine.bytes_sent for machine in world.machines]
-        peak = max(peak, *(after - before for after, before in zip(now, sent, strict=True)))
-        sent = now
+        traffic.sample()
         before = reached
         reached = sum(node.step for node in nodes), sum(node.mode.merges.count for node in nodes)
         progress(reached[0])
         if reached != before:
             progressed_s = trio.current_time()
-        elif trio.current_time() - progressed_s > timeout_s:
-            break
-    time_s = trio.current_time() - began_s
-    weights, merges, together = _majority_model(nodes)
-    return SwarmResult(
-        loss=trainers[0].evaluate_fully(weights),
-        bytes_per_node=sum(sent) / len(nodes),
-        peak_bytes_per_s=float(peak),
-        time_s=time_s,
-        merges=merges,
-        local_loss=statistics.fmean(
-            trainer.evaluate_fully(trainer.final_local_weights) for trainer in trainers[:LOCALS_EXAMINED]
-        ),
-        weights=weights,
-        together=together,
-    )
 
 
 def _majority_model(nodes: Sequence[WeightsNode]) -> tuple[torch.Tensor, int, bool]:
@@ -177,9 +225,12 @@ def _majority_model(nodes: Sequence[WeightsNode]) -> tuple[torch.Tensor, int, bo
     head, holders = Counter(node.mode.merge_host.head for node in nodes).most_common(1)[0]
     holder = next(node for node in nodes if node.mode.merge_host.head == head)
     global_weights, last = holder.mode.merge_host.global_weights, holder.mode.merges.last
-    together = holders == len(nodes) and last is not None and len(last.contributors) == len(nodes)
+    if holder.spec.schedule.preset == "adaptive":
+        all_contributed = all(node.mode.merge_host.tokens_at_last_merge for node in nodes)
+    else:
+        all_contributed = last is not None and len(last.contributors) == len(nodes)
     return (
         holder.mode.trainer.read() if global_weights is None else global_weights,
         holder.mode.merger.head_height,
-        together,
+        holders == len(nodes) and all_contributed,
     )

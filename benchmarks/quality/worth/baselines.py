@@ -11,18 +11,16 @@ from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 
-import msgspec
-from blake3 import blake3
 from torch import Tensor
 
 from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.worth.store import Outcome, Trials
+from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import BATCH, Workload, baseline_spec, miniature, task_of, trainer_of
 from benchmarks.stored_results import probe_digest
 from gossamer.netsim.run.worth import descend, with_learning_rate
 from gossamer.training.inner.tasks import Task
 from gossamer.training.spec.models import GptSpec
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
+from gossamer.training.spec.run_spec import RunSpec
 
 RATE_GRID = range(-10, 11)
 """The learning rates to search, as powers of the square root of 2 times the workload's first rate."""
@@ -115,11 +113,6 @@ class Baselines:
         key = trial_key(workload, spec, probe_digest(_probe, miniature(workload)))
         description = f"{workload.name}, {method}, {setting}, seed {seed}"
         return self._trials.outcome(key, description, partial(_train, workload, spec)).loss
-
-
-def trial_key(workload: Workload, spec: RunSpec, *more: object) -> str:
-    fields = (canonical_bytes(spec), workload.vocabulary, workload.evaluated_bytes, *more)
-    return blake3(msgspec.msgpack.encode(fields)).hexdigest()
 
 
 def _probe(tiny: Workload) -> float:

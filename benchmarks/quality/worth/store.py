@@ -10,8 +10,11 @@ from collections.abc import Callable
 from pathlib import Path
 
 import msgspec
+from blake3 import blake3
 
+from benchmarks.quality.worth.workloads import Workload
 from benchmarks.stored_results import ResultStore, StoredRow
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
 DIVERGED_LOSS = 1e9
 """Stored in place of a loss that is not finite, which JSON cannot represent."""
@@ -58,6 +61,12 @@ class Trials:
             self._store = ResultStore(self._file, TrialRow)
             row = self._store.get(key) or self._store.add(run_trial(key, description, run))
         return row.outcome
+
+
+def trial_key(workload: Workload, spec: RunSpec, *more: object) -> str:
+    """Return the key of a trial. ``more`` is whatever else determines its outcome, such as a probe's digest."""
+    fields = (canonical_bytes(spec), workload.vocabulary, workload.evaluated_bytes, *more)
+    return blake3(msgspec.msgpack.encode(fields)).hexdigest()
 
 
 def run_trial(key: str, description: str, run: Callable[[], Outcome]) -> TrialRow:

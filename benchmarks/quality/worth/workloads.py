@@ -148,9 +148,9 @@ def baseline_spec(workload: Workload, *, steps: int, batch: int, seed: int) -> R
     )
 
 
-def sized(recipe: RunSpec, workload: Workload, seed: int) -> RunSpec:
-    """Return ``recipe`` with the workload's model, length, batch size and held-out data."""
-    sizes = [f"train.steps={workload.steps}", f"train.batch={BATCH}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
+def sized(recipe: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunSpec:
+    """Return ``recipe`` with the workload's model, batch size and held-out data."""
+    sizes = [f"train.steps={steps}", f"train.batch={BATCH}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
     return with_overrides(msgspec.structs.replace(recipe, model=workload.model, seed=seed), sizes)
 
 
@@ -168,7 +168,9 @@ class WorthTrainer(MeasuredTrainer):
 
 
 def trainer_of(workload: Workload, spec: RunSpec, task: Task, *, peer: str = "") -> WorthTrainer:
-    trainer = WorthTrainer(spec, data_of(workload), run=b"", peer=peer, part=None, device="cpu", task=task)
+    # The run's id would give every recipe another order of the data, and add noise to comparisons.
+    run = b"%d" % spec.seed
+    trainer = WorthTrainer(spec, data_of(workload), run=run, peer=peer, part=None, device="cpu", task=task)
     trainer.evaluated_bytes = workload.evaluated_bytes
     return trainer
 

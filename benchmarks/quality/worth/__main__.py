@@ -1,0 +1,108 @@
+"""Measure how many machines a swarm is worth, and write the tables to docs/QUALITY.md.
+
+    python -m benchmarks.quality.worth [--rows PATTERN ...] [--seeds N ...] [--only baselines|swarms]
+        [--set KEY=VALUE ...] [--page FILE] [--kept FILE]
+
+A swarm's worth is the time that one tuned machine needs to reach the swarm's held-out loss, divided by the
+swarm's time. Results are stored in docs/quality/worth.jsonl (``benchmarks.stored_results``), so an interrupted
+run resumes, and several processes can work on different rows. The page is written only by a run of all rows.
+The exit code is 1 if a row misses its target.
+"""
+
+from __future__ import annotations
+
+import argparse
+import contextlib
+import sys
+from collections.abc import Sequence
+from fnmatch import fnmatchcase
+from pathlib import Path
+
+import torch
+
+from benchmarks.quality.methods import set_up_process
+from benchmarks.quality.worth import swarms
+from benchmarks.quality.worth.baselines import Baseline, Baselines
+from benchmarks.quality.worth.report import RowResult, baseline_table, missed_targets, worth_table
+from benchmarks.quality.worth.rows import ROWS, Row
+from benchmarks.quality.worth.store import NotMeasured, Trials
+from benchmarks.sim.experiments import replace_section
+
+PAGE = Path("docs/QUALITY.md")
+RESULTS_FILE = Path("docs/quality/worth.jsonl")
+SEEDS = (1, 2)
+
+
+def main(argv: Sequence[str] | None = None) -> int:
+    arguments = _parse(argv)
+    set_up_process()
+    torch.set_flush_denormal(True)
+    trials = Trials(arguments.kept, run_missing=True)
+    skips_baselines = arguments.only == "swarms" or bool(arguments.set)
+    baseline_trials = Trials(arguments.kept, run_missing=not skips_baselines)
+    results, all_baselines = [], {}
+    for row in arguments.selected:
+        baselines = _baselines_of(row, baseline_trials, sorted({*SEEDS, *arguments.seeds}))
+        all_baselines.update(baselines)
+        if arguments.only != "baselines":
+            outcomes = [
+                swarms.outcome_with(row, seed, arguments.set)
+                if arguments.set
+                else swarms.stored_outcome(row, seed, trials)
+                for seed in arguments.seeds
+            ]
+            results.append(RowResult(row, outcomes, baselines))
+    sections = {"worth": worth_table(results), "worth-baselines": baseline_table(all_baselines)}
+    print("\n\n".join(sections.values()), flush=True)
+    if not (arguments.rows or arguments.only or arguments.set):
+        page = arguments.page.read_text(encoding="utf-8")
+        for name, section in sections.items():
+            page = replace_section(page, name, section, by="make worth")
+        arguments.page.write_text(page, encoding="utf-8")
+    missed = list(missed_targets(results))
+    for message in missed:
+        print(message, file=sys.stderr)
+    return 1 if missed else 0
+
+
+def _baselines_of(row: Row, trials: Trials, seeds: Sequence[int]) -> dict[Baseline, list[float]]:
+    """Return the row's baselines, leaving out a method whose trials are not all stored and may not be run."""
+    baselines, losses = Baselines(row.workload, trials), {}
+    with contextlib.suppress(NotMeasured):
+        losses.update({best: baselines.losses(best, seeds) for best in baselines.alone()})
+        if row.has_data_parallel:
+            best = baselines.data_parallel(len(row.speeds))
+            losses[best] = baselines.losses(best, seeds)
+    return losses
+
+
+def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
+    parser = argparse.ArgumentParser(
+        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
+    )
+    names = ", ".join(row.name for row in ROWS)
+    parser.add_argument(
+        "--rows", nargs="+", metavar="PATTERN", help=f"such as '14m-*/4'. The rows are: {names}"
+    )
+    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS, metavar="N")
+    parser.add_argument("--only", choices=("baselines", "swarms"), help="run only these trials")
+    parser.add_argument(
+        "--set",
+        nargs="+",
+        default=[],
+        metavar="KEY=VALUE",
+        help="spec keys to change in the swarms, as TOML; runs no baseline and stores nothing",
+    )
+    parser.add_argument("--page", type=Path, default=PAGE)
+    parser.add_argument("--kept", type=Path, default=RESULTS_FILE, help="the file of stored results")
+    arguments = parser.parse_args(argv)
+    patterns = arguments.rows or ["*"]
+    for pattern in patterns:
+        if not any(fnmatchcase(row.name, pattern) for row in ROWS):
+            parser.error(f"no row matches {pattern}. The rows are: {names}")
+    arguments.selected = [row for row in ROWS if any(fnmatchcase(row.name, pattern) for pattern in patterns)]
+    return arguments
+
+
+if __name__ == "__main__":
+    sys.exit(main())

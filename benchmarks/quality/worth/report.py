@@ -1,0 +1,113 @@
+"""Computes the worth of each row, checks it against its target, and formats the tables."""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass
+
+from benchmarks.quality.worth.baselines import Baseline
+from benchmarks.quality.worth.rows import Row
+from benchmarks.quality.worth.store import Outcome
+from benchmarks.sim.experiments import as_markdown
+from gossamer.netsim.run.worth import Worth, worth_of
+
+BaselineLosses = Mapping[Baseline, Sequence[float]]
+"""The loss of each seed, for the tuned baselines of one workload."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowResult:
+    """A row's outcome for each seed. The worths are None if the baselines that they need are missing."""
+
+    row: Row
+    outcomes: Sequence[Outcome]
+    baselines: BaselineLosses
+
+    def mean(self, field: str) -> float:
+        return statistics.fmean(getattr(outcome, field) for outcome in self.outcomes)
+
+    @property
+    def worth(self) -> Worth | None:
+        return self.worth_of(self.mean("loss"), self.mean("time_s"))
+
+    @property
+    def data_parallel_worth(self) -> Worth | None:
+        for baseline, losses in self.baselines.items():
+            if self.row.has_data_parallel and baseline.machines == len(self.row.speeds):
+                return self.worth_of(statistics.fmean(losses), baseline.steps * self.row.step_s)
+        return None
+
+    def worth_of(self, loss: float, time_s: float) -> Worth | None:
+        alone = {
+            baseline.steps * self.row.step_s: statistics.fmean(losses)
+            for baseline, losses in self.baselines.items()
+            if baseline.machines == 1
+        }
+        return worth_of(loss, time_s, alone) if alone else None
+
+
+def missed_targets(results: Sequence[RowResult]) -> Iterator[str]:
+    """Yield a message for each row that is not known to reach its target, or is worse than the previous recipe."""
+    previous = {result.row.workload: result.worth for result in results if result.row.previous_recipe}
+    for result in results:
+        row, worth = result.row, result.worth
+        targets = [_target(result)]
+        if row.variant == "4" and (before := previous.get(row.workload)):
+            targets.append(before.machines)
+        target = max(targets)
+        if worth and target and (worth.machines < target or worth.bound == "upper"):
+            yield f"{row.name} is worth {worth.text(2)}, but its target is {target:.2f}"
+
+
+def _target(result: RowResult) -> float:
+    row = result.row
+    targets = [] if row.worth_min is None else [row.worth_min]
+    if row.data_parallel_share_min is not None and (data_parallel := result.data_parallel_worth):
+        targets.append(row.data_parallel_share_min * data_parallel.machines)
+    return min(targets, default=0.0)
+
+
+def worth_table(results: Sequence[RowResult]) -> str:
+    header = ["model and data", "swarm", "worth", "by seed", "data-parallel"]
+    lines = [[*header, "held-out loss", "seconds", "merges", "MB sent per member"]]
+    for result in results:
+        by_seed = (result.worth_of(outcome.loss, outcome.time_s) for outcome in result.outcomes)
+        lines.append(
+            [
+                result.row.workload.title,
+                result.row.title,
+                f"**{_text(result.worth)}**",
+                ", ".join(map(_text, by_seed)),
+                _text(result.data_parallel_worth),
+                _with_spread([outcome.loss for outcome in result.outcomes]),
+                f"{result.mean('time_s'):.1f}",
+                f"{result.mean('merges'):.0f}",
+                f"{result.mean('bytes_per_member') / 1e6:,.1f}",
+            ]
+        )
+    return as_markdown(lines)
+
+
+def baseline_table(baselines: BaselineLosses) -> str:
+    lines = [["model and data", "method", "steps", "best rate", "best momentum", "held-out loss"]]
+    lines += [
+        [
+            baseline.workload.title,
+            "one machine" if baseline.machines == 1 else f"data-parallel, {baseline.machines} machines",
+            f"{baseline.steps:,}",
+            f"{baseline.rate:g}",
+            f"{baseline.momentum:g}",
+            _with_spread(losses),
+        ]
+        for baseline, losses in baselines.items()
+    ]
+    return as_markdown(lines)
+
+
+def _text(worth: Worth | None) -> str:
+    return "-" if worth is None else worth.text(2)
+
+
+def _with_spread(losses: Sequence[float]) -> str:
+    return f"{statistics.fmean(losses):.4f} ± {(max(losses) - min(losses)) / 2:.4f}"

@@ -1,0 +1,143 @@
+"""The swarms of the table, their recipes, and the worth that each should reach."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass, replace
+
+import msgspec
+from msgspec import UNSET
+
+from benchmarks.quality.spec import muon_recipe
+from benchmarks.quality.worth.workloads import (
+    CHAT_14M,
+    CHAT_70M,
+    CODE_14M,
+    CODE_70M,
+    FULL,
+    SCRATCH,
+    Workload,
+    baseline_spec,
+    parameters_of,
+    sized,
+)
+from gossamer.training.spec.defaults import default_run, fine_tuning_run
+from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import AdamWSpec, ExchangeSpec, MergeSpec, NesterovSpec, ScheduleSpec
+
+ADAPTER_VALUES_8B = 41_943_040
+"""Rank-16 adapters on all linear layers of Llama 3 8B."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Row:
+    """A swarm. Its target is the lower of ``worth_min`` and ``data_parallel_share_min``, if either is set."""
+
+    workload: Workload
+    variant: str
+    title: str
+    speeds: tuple[float, ...] = (1.0,) * 4
+    """One per member, relative to the single machine."""
+    step_s: float = 0.1
+    """The duration of a step at speed 1."""
+    length: int = 1
+    """The run's steps, as a multiple of the workload's."""
+    merged_values: int = 0
+    """Merges are padded to the size that they have with this many trained parameters."""
+    previous_recipe: bool = False
+    worth_min: float | None = None
+    data_parallel_share_min: float | None = None
+
+    @property
+    def name(self) -> str:
+        return f"{self.workload.name}/{self.variant}"
+
+    @property
+    def has_data_parallel(self) -> bool:
+        """Whether data-parallel training is measured for this row. Each swarm size needs a sweep of its own."""
+        return self.speeds == (1.0,) * 4
+
+    def spec(self, seed: int) -> RunSpec:
+        recipe = _previous_recipe(self.workload) if self.previous_recipe else _default_recipe(self.workload)
+        return sized(recipe, self.workload, steps=self.length * self.workload.steps, seed=seed)
+
+
+def _default_recipe(workload: Workload) -> RunSpec:
+    if isinstance(workload.model, GptSpec):
+        return default_run("worth")
+    return fine_tuning_run(
+        "worth",
+        model=workload.model,
+        source=workload.source,
+        parameters=parameters_of(workload),
+        accelerated=True,
+    )
+
+
+def _previous_recipe(workload: Workload) -> RunSpec:
+    """Return the fixed-interval recipe that ``gossamer train new`` wrote before the adaptive schedule existed."""
+    plain = baseline_spec(workload, steps=1, batch=1, seed=1)
+    spec = msgspec.structs.replace(plain, merge=MergeSpec(period_s=30.0))
+    if isinstance(workload.model, GptSpec):
+        return msgspec.convert(msgspec.to_builtins(spec) | muon_recipe(), RunSpec)
+    rate = 5e-5 if workload.model.lora is UNSET else 1e-3
+    return msgspec.structs.replace(
+        spec,
+        optimizer=AdamWSpec(learning_rate=rate, warmup_steps=10, weight_decay=0.0, beta1=0.9, beta2=0.999),
+        schedule=ScheduleSpec(preset="every"),
+        exchange=ExchangeSpec(every_steps=30),
+        outer=NesterovSpec(rate=1.0, momentum=0.3, warmup=0.5, wire="e3m0"),
+    )
+
+
+def _four(workload: Workload) -> Row:
+    # The reduced model trains fewer parameters than the whole one.
+    merged_values = 14_067_712 if workload is FULL else 0
+    return Row(workload=workload, variant="4", title="4 members", merged_values=merged_values)
+
+
+def _previous(workload: Workload) -> Row:
+    return replace(
+        _four(workload), variant="previous", title="4 members, previous recipe", previous_recipe=True
+    )
+
+
+def _alone(workload: Workload) -> Row:
+    # At twice the length, the tuned machine's runs bracket a worth between 0.5 and 2.
+    return replace(_four(workload), variant="1", title="1 member, twice the steps", speeds=(1.0,), length=2)
+
+
+def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
+    return (
+        _alone(workload),
+        Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
+        replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9),
+    )
+
+
+UNEVEN_SPEEDS = (1.0, 1.0, 0.5, 0.1)
+ROWS = (
+    *_adapter_rows(CODE_14M),
+    _previous(CODE_14M),
+    Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
+    Row(
+        workload=CODE_14M,
+        variant="8b",
+        title="4 members, merges and steps of an 8B model",
+        step_s=2.0,
+        merged_values=ADAPTER_VALUES_8B,
+        data_parallel_share_min=0.8,
+    ),
+    Row(
+        workload=CODE_14M,
+        variant="uneven",
+        title="4 members of speeds 1, 1, 0.5 and 0.1",
+        speeds=UNEVEN_SPEEDS,
+        worth_min=0.75 * sum(UNEVEN_SPEEDS),
+    ),
+    *_adapter_rows(CHAT_14M),
+    _previous(CHAT_14M),
+    *_adapter_rows(CODE_70M),
+    *_adapter_rows(CHAT_70M),
+    *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),
+)
