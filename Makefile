@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit conformance processes bench experiments one-byte-learning quality fine-tuning campaign homes clean
+.PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit conformance processes bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -93,8 +93,8 @@ quality: $(READY)  ## compare each method with data-parallel training over home 
 	$(BIN)/python -m benchmarks.quality.uneven_members
 	$(BIN)/python -m benchmarks.quality.larger_model
 
-fine-tuning: $(READY)  ## compare fine-tuning in a swarm with data-parallel training; resumable
-	$(BIN)/python -m benchmarks.quality.fine_tuning
+worth: $(READY)  ## how many tuned machines a swarm is worth; resumable. Options: ARGS=--help
+	$(BIN)/python -m benchmarks.quality.worth $(ARGS)
 
 homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network namespaces; needs root. Options: ARGS=--help
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)

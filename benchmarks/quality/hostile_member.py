@@ -2,7 +2,7 @@
 
 Real nodes train on the standard library's source in the simulator, over home links. The eighth joins and
 trains normally, but negates what it sends and scales it to just below the norm limit. It attacks its merge
-contributions in a default run, and its snapshots in a run with exchanges. The baseline is the same swarm with
+contributions in a run with merges, and its snapshots in a run with exchanges. The baseline is the same swarm with
 an honest eighth member.
 
 Usage: python -m benchmarks.quality.hostile_member
@@ -20,8 +20,7 @@ import torch
 import trio
 
 from benchmarks.harness import Figure
-from benchmarks.quality.methods import default_sections
-from benchmarks.quality.spec import base_spec
+from benchmarks.quality.spec import base_spec, muon_recipe
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, STEP_S, Trial, trainer_of
 from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.netsim.world.attackers import ATTACKERS
@@ -46,7 +45,7 @@ PULLS: dict[str, Any] = {
     "exchange": {"every_steps": EVERY_STEPS},
 }
 """Each exchange pulls from two members, and the whole swarm merges halfway and at the end."""
-ATTACKS = (("turned-inputs", default_sections()), ("turned-fragments", PULLS))
+ATTACKS = (("turned-inputs", muon_recipe()), ("turned-fragments", PULLS))
 
 
 @dataclass(slots=True)
@@ -101,7 +100,7 @@ async def _run_and_watch(world: World, attacker: SimMachine, offence: str | None
     assert global_weights is not None
     trainer = honest[0].mode.trainer
     assert isinstance(trainer, MeasuredTrainer)
-    return AttackResult(trainer.evaluate_fully(global_weights), rounds)
+    return AttackResult(trainer.evaluate(global_weights), rounds)
 
 
 def main() -> None:

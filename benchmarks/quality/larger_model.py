@@ -22,13 +22,12 @@ from typing import Any, cast
 import msgspec
 from blake3 import blake3
 
-from benchmarks.quality.fine_tuning import InterleavedTask
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.methods import (
     BEST_ADAMW,
+    BEST_MUON,
     DATA_PARALLEL,
     DATA_PARALLEL_MUON,
-    DEFAULT_METHOD,
     Method,
     TrainingMode,
     set_up_process,
@@ -41,6 +40,7 @@ from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.netsim.run.comparison import Comparison, ComparisonSetup
 from gossamer.netsim.run.trained_swarm import LinkSpec
 from gossamer.training.data.corpus import Corpus, DataLocation
+from gossamer.training.data.windows import Batch
 from gossamer.training.inner.tasks import Task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
@@ -48,7 +48,7 @@ from gossamer.training.spec.sections import AdamWSpec
 
 PAGE = Path("docs/QUALITY.md")
 RESULTS_FILE = Path("docs/quality/larger-model.jsonl")
-METHODS = (DATA_PARALLEL_MUON, DEFAULT_METHOD, DATA_PARALLEL, BEST_ADAMW)
+METHODS = (DATA_PARALLEL_MUON, BEST_MUON, DATA_PARALLEL, BEST_ADAMW)
 """From best to worst, as ranked with the small model."""
 NODES, STEPS, SEEDS = 4, 150, 3
 SHAPE = Shape(vocabulary=8192, context=256, width=288, layers=8, tokenizer_bytes=4 << 20)
@@ -88,6 +88,22 @@ def spec_of(method: Method, seed: int, steps: int, changes: Sequence[str]) -> Ru
     if isinstance(spec.optimizer, AdamWSpec):
         overrides.append(f"optimizer.learning_rate={ADAMW_RATE}")
     return with_overrides(with_overrides(spec, overrides), changes)
+
+
+class InterleavedTask:
+    """A task that interleaves the batches of several tasks.
+
+    With one gradient accumulation step per task, each optimizer step uses one batch from every task.
+    """
+
+    def __init__(self, tasks: list[Task]) -> None:
+        self._tasks = tasks
+
+    def __getattr__(self, name: str) -> Any:
+        return getattr(self._tasks[0], name)
+
+    def batch(self, number: int) -> Batch:
+        return self._tasks[number % len(self._tasks)].batch(number // len(self._tasks))
 
 
 def data_parallel(comparison: Comparison, spec: RunSpec) -> Trainer:

@@ -33,19 +33,18 @@ import torch
 from blake3 import blake3
 
 from benchmarks.quality.plot import draw
-from benchmarks.quality.spec import TINY_GPT, base_spec, shortened
+from benchmarks.quality.spec import TINY_GPT, base_spec, muon_recipe, shortened
 from benchmarks.quality.swarms import swarm
 from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state
 from benchmarks.sim.experiments import as_markdown, replace_section
 from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.training.data.corpus import Corpus
-from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import canonical_bytes
 
 PAGE = Path("docs/QUALITY.md")
 RESULTS_FILE = Path("docs/quality/outcomes.jsonl")
 BASELINE = "data-parallel"
-DEFAULT = "the default"
+MUON_SWARM = "Muon, H = 15, NF2"
 MUON = "data-parallel, Muon"
 DILOCO = {"kind": "nesterov", "rate": 0.7, "momentum": 0.9, "wire": "fp32"}
 PROBE_NODES, PROBE_STEPS = 3, 40
@@ -75,7 +74,7 @@ class Table:
     steps: int
     start_step: int = 0
     seeds: int = 3
-    target_method: str = DEFAULT
+    target_method: str = MUON_SWARM
     """The method that must meet the targets."""
     gap_percent_max: Mapping[str, float] = field(default_factory=dict)
     """The largest allowed gap in held-out loss to each named data-parallel baseline, in percent."""
@@ -90,29 +89,23 @@ def every(steps: int, **more: Any) -> dict[str, Any]:
     return {"schedule": {"preset": "every"}, "exchange": {"every_steps": steps}} | more
 
 
-def default_sections() -> dict[str, Any]:
-    """Return the optimizer and merge sections that ``gossamer train new`` writes."""
-    chosen = msgspec.to_builtins(default_run("chosen"))
-    return {section: chosen[section] for section in ("optimizer", "schedule", "exchange", "outer")}
-
-
 DATA_PARALLEL = Method(BASELINE, mode="data-parallel")
 DATA_PARALLEL_MUON = Method(
     MUON,
     {
-        "optimizer": default_sections()["optimizer"]
+        "optimizer": muon_recipe()["optimizer"]
         | {"learning_rate": 0.02, "adamw_learning_rate": 3e-3, "momentum": 0.95, "weight_decay": 0.1}
     },
     mode="data-parallel",
 )
 """Uses the best hyperparameters for data-parallel training, which differ from those for a swarm."""
-DEFAULT_METHOD = Method(DEFAULT, default_sections())
+BEST_MUON = Method(MUON_SWARM, muon_recipe())
 BEST_ADAMW = Method("AdamW, H = 30, E3M0", every(30, outer=DILOCO | {"warmup": 0.3, "wire": "e3m0"}))
 """The best method with AdamW as the inner optimizer."""
-HALF_LENGTH = Method("the default, half as long", default_sections(), steps=960)
+HALF_LENGTH = Method(f"{MUON_SWARM}, half as long", muon_recipe(), steps=960)
 FROM_SCRATCH = (
     DATA_PARALLEL,
-    DEFAULT_METHOD,
+    BEST_MUON,
     BEST_ADAMW,
     Method("local only", mode="alone"),
     Method("final-only", {"schedule": {"preset": "final-only"}}),
@@ -148,7 +141,7 @@ FROM_SCRATCH = (
 TABLES = (
     Table(
         "eight-nodes",
-        (DATA_PARALLEL, DEFAULT_METHOD),
+        (DATA_PARALLEL, BEST_MUON),
         nodes=8,
         batch=4,
         steps=1000,
@@ -157,7 +150,7 @@ TABLES = (
     ),
     Table(
         "four-nodes",
-        (DATA_PARALLEL, DATA_PARALLEL_MUON, DEFAULT_METHOD, HALF_LENGTH, BEST_ADAMW),
+        (DATA_PARALLEL, DATA_PARALLEL_MUON, BEST_MUON, HALF_LENGTH, BEST_ADAMW),
         nodes=4,
         batch=8,
         steps=2000,
@@ -175,7 +168,9 @@ TABLES = (
         gap_percent_max={BASELINE: 0.5},
         traffic_reduction_min=200.0,
     ),
-    Table("methods", FROM_SCRATCH, nodes=8, batch=4, steps=1000, seeds=2, omitted_rows=(BASELINE, DEFAULT)),
+    Table(
+        "methods", FROM_SCRATCH, nodes=8, batch=4, steps=1000, seeds=2, omitted_rows=(BASELINE, MUON_SWARM)
+    ),
 )
 
 
@@ -425,7 +420,7 @@ def main() -> int:
         lines = rows(table.methods, outcomes)
         print(f"{as_markdown(lines)}\n\n{sentence}\n", flush=True)
         picture = arguments.page.parent / "quality" / f"{table.name}.png"
-        draw(outcomes, picture, baseline=baseline_of(outcomes), default=DEFAULT)
+        draw(outcomes, picture, baseline=baseline_of(outcomes), highlighted=MUON_SWARM)
         markdown = as_markdown([line for line in lines if line[0] not in table.omitted_rows])
         part = f"{table.nodes} nodes, {table.steps - table.start_step:,} steps"
         if table.start_step:

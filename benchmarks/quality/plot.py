@@ -15,7 +15,9 @@ from gossamer.netsim.report.plots import COLOURS, DPI
 INCHES = (32 / 3, 4.6)
 
 
-def draw(outcomes: Mapping[str, Sequence[TrialResult]], out: Path, *, baseline: str, default: str) -> None:
+def draw(
+    outcomes: Mapping[str, Sequence[TrialResult]], out: Path, *, baseline: str, highlighted: str
+) -> None:
     """Plot loss against traffic and against time. Error bars span the best and the worst seed."""
     figure = Figure(figsize=INCHES, dpi=DPI, layout="constrained")
     traffic_axes, time_axes = figure.subplots(1, 2, sharey=True)
@@ -39,8 +41,8 @@ def draw(outcomes: Mapping[str, Sequence[TrialResult]], out: Path, *, baseline: 
         bar = [[mean_loss - min(losses)], [max(losses) - mean_loss]]
         style = {
             "color": COLOURS[number % len(COLOURS)],
-            "marker": "*" if name == default else "os^DvP"[number // len(COLOURS) % 6],
-            "markersize": 12 if name == default else 6,
+            "marker": "*" if name == highlighted else "os^DvP"[number // len(COLOURS) % 6],
+            "markersize": 12 if name == highlighted else 6,
             "linestyle": "none",
             "label": name,
         }

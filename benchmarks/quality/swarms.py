@@ -42,6 +42,6 @@ def swarm(trial: Trial, corpus: Corpus, *, seed: int, start: bytes | None = None
         time_s=result.time_s,
         merges=result.merges,
         local_loss=statistics.fmean(
-            trainer.evaluate_fully(trainer.final_local_weights) for trainer in trainers[:LOCALS_EXAMINED]
+            trainer.evaluate(trainer.final_local_weights) for trainer in trainers[:LOCALS_EXAMINED]
         ),
     )

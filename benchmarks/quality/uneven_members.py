@@ -4,7 +4,7 @@
 
 Four simulated nodes train the model of ``benchmarks.quality.methods`` over home links. Each member also trains alone
 for about as long. Every model is evaluated on equal amounts of all four kinds of text. Results are stored in
-docs/quality/uneven-members.jsonl (``benchmarks.stored_results``). The exit code is 1 unless the default run has a
+docs/quality/uneven-members.jsonl (``benchmarks.stored_results``). The exit code is 1 unless the Muon swarm has a
 lower mean loss than every member alone and than the best method with AdamW.
 """
 
@@ -27,7 +27,7 @@ import torch
 from blake3 import blake3
 
 from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.methods import BEST_ADAMW, DEFAULT_METHOD, Method, set_up_process
+from benchmarks.quality.methods import BEST_ADAMW, BEST_MUON, Method, set_up_process
 from benchmarks.quality.spec import TINY_GPT, base_spec, shortened
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
 from benchmarks.sim.experiments import as_markdown, replace_section
@@ -98,7 +98,7 @@ def losses_by_kind(spec: RunSpec, weights: torch.Tensor) -> dict[str, float]:
     for name, corpus in texts().items():
         measured = corpus.limit_held_out(HELD_OUT_BYTES)
         evaluator = MeasuredTrainer(spec, measured, run=run_id(spec), peer="", part=None, device="cpu")
-        losses[name] = evaluator.evaluate_fully(weights)
+        losses[name] = evaluator.evaluate(weights)
     return losses
 
 
@@ -124,10 +124,8 @@ def alone(spec: RunSpec, kind: str, seed: int, seconds: float) -> tuple[dict[str
 
 
 def methods() -> dict[str, Method]:
-    members = [
-        replace(DEFAULT_METHOD, name=f"the member with {kind}, alone", mode="alone") for kind in STEP_S
-    ]
-    return {method.name: method for method in (DEFAULT_METHOD, BEST_ADAMW, *members)}
+    members = [replace(BEST_MUON, name=f"the member with {kind}, alone", mode="alone") for kind in STEP_S]
+    return {method.name: method for method in (BEST_MUON, BEST_ADAMW, *members)}
 
 
 def spec_of(method: Method, seed: int, changes: Sequence[str] = ()) -> RunSpec:
@@ -215,7 +213,7 @@ def main() -> int:
     arguments.page.write_text(
         replace_section(page, "uneven-members", table, by="make quality"), encoding="utf-8"
     )
-    return 0 if best == DEFAULT_METHOD.name else 1
+    return 0 if best == BEST_MUON.name else 1
 
 
 if __name__ == "__main__":

@@ -25,7 +25,6 @@ import torch
 import transformers
 
 from benchmarks.quality import python_questions
-from benchmarks.quality.fine_tuning import MODEL, PARAMETERS
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
@@ -39,6 +38,7 @@ from gossamer.training.spec.run_spec import RunSpec, load_run_spec, spec_as_toml
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
+MODEL, PARAMETERS = "distilbert/distilgpt2", 81_912_576
 WARM_UP_STEPS = 2
 """Steps that are not timed, because they include first allocations and the node's start-up work."""
 SPEED_MIN, MEMORY_MAX = 0.97, 1.2

@@ -20,7 +20,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
-    from gossamer.netsim.run.comparison import Comparison, ComparisonRow
+    from gossamer.netsim.run.comparison import Comparison, ComparisonRow, TunedRun
     from gossamer.training.spec.run_spec import RunSpec
 
 LATENCY_S = 0.03
@@ -75,7 +75,7 @@ def compare(
         int | None, typer.Option("--steps", min=1, help="Override the number of steps in the run specs.")
     ] = None,
 ) -> None:
-    """Train on your data in a simulated swarm, and recommend a merge schedule for your bandwidth."""
+    """Train on your data in a simulated swarm, and report its worth and the best merge schedule."""
     from gossamer.netsim.run.comparison import DISCOVERY_S, Comparison, ComparisonSetup, recommended, runs_of
     from gossamer.netsim.run.trained_swarm import LinkSpec
     from gossamer.training.data.corpus import DataLocation
@@ -92,15 +92,15 @@ def compare(
     common.show_log()
     setup = ComparisonSetup(DataLocation(data), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home)
     comparison = Comparison(setup, next(iter(compared.values())), step_s=step_s)
-    rows = _train_all(common, comparison, compared, nodes)
+    rows, tuned = _train_all(common, comparison, compared, nodes)
     best = recommended(rows[1:])
     if common.json:
         name = best.name if best else None
         result = {"best": name, "step_s": comparison.step_s, "loss_before": comparison.loss_before}
-        common.print(result | {"runs": rows}, "")
+        common.print(result | {"runs": rows, "tuned_machine": tuned}, "")
         return
     common.out().print(_table(rows, comparison.loss_before))
-    lines = []
+    lines = [_worth_note(tuned)]
     if max(row.time_s for row in rows) < DISCOVERY_S:
         lines.append(TOO_SHORT_NOTE)
     elif not all(row.together for row in rows):
@@ -118,8 +118,9 @@ def compare(
 
 def _train_all(
     common: CommandContext, comparison: Comparison, runs: Mapping[str, RunSpec], nodes: int
-) -> list[ComparisonRow]:
-    """Train one node alone and then a swarm for each of ``runs``, with a progress bar."""
+) -> tuple[list[ComparisonRow], list[TunedRun]]:
+    """Train one node alone, a swarm for each of ``runs`` and then the tuned machine, with a progress bar."""
+    from gossamer.netsim.run.comparison import with_worth
     from gossamer.netsim.world.node_errors import capture_logged_errors
 
     first = next(iter(runs.values()))
@@ -140,6 +141,12 @@ def _train_all(
     def progress(steps: int) -> None:
         bar.update(task, completed=done + steps)
 
+    def tuning_progress(spec: RunSpec, step: int) -> None:
+        if step == 1:
+            description = f"one machine, rate {spec.optimizer.learning_rate:g}"
+            bar.reset(task, total=spec.train.steps, description=description)
+        bar.update(task, completed=step)
+
     with bar, capture_logged_errors(lambda error: bar.console.print(error, markup=False)):
         rows = [comparison.alone(first, progress)]
         done += first.train.steps
@@ -147,7 +154,21 @@ def _train_all(
             bar.update(task, description=name)
             rows.append(comparison.swarm(name, spec, progress))
             done += nodes * spec.train.steps
-    return rows
+        lowest_loss = min(row.loss for row in rows if row.together)
+        tuned = comparison.tuned_alone(first, lowest_loss, tuning_progress)
+    return [with_worth(row, tuned) for row in rows], tuned
+
+
+def _worth_note(tuned: Sequence[TunedRun]) -> str:
+    lines = [
+        "worth    the time that one tuned machine with all the data needs for that loss / the run's time"
+    ]
+    for run in tuned:
+        label = "tuned" if run is tuned[0] else ""
+        rates = ", ".join(f"{rate:g}" for rate in run.rates_tried)
+        setting = f"learning rate {run.learning_rate:g} (tried {rates})"
+        lines.append(f"{label:9}{run.steps:,} steps reach {run.loss:.4f} at {setting}")
+    return "\n".join(lines)
 
 
 def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
@@ -161,13 +182,16 @@ def _check_comparable(spec: RunSpec, first: RunSpec) -> None:
 
 
 def _table(rows: Sequence[ComparisonRow], loss_before: float) -> Table:
-    columns = ("held-out loss", "sent by each", "busiest second", "time", "merges")
+    columns = ("held-out loss", "worth", "sent by each", "busiest second", "time", "merges")
     table = plain_table("", *columns, right=columns)
     table.add_row("before training", f"{loss_before:.4f}")
     for row in rows:
         sent = (_megabytes(row.bytes_per_node), _megabytes(row.peak_bytes_per_s)) if row.merges else ("", "")
         loss = f"{row.loss:.4f}" if row.together else "*"
-        table.add_row(row.name, loss, *sent, duration(row.time_s), str(row.merges) if row.merges else "")
+        worth = row.worth.text() if row.worth else ""
+        table.add_row(
+            row.name, loss, worth, *sent, duration(row.time_s), str(row.merges) if row.merges else ""
+        )
     return table
 
 

@@ -20,6 +20,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import manifest_of, path_of
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
+from gossamer.netsim.run.worth import Worth, descend, with_learning_rate, worth_of
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.node.home.folder import Home
 from gossamer.node.model import hub
@@ -35,6 +36,12 @@ from gossamer.training.spec.schedules import Schedule
 
 INTERVAL_FACTORS = (0.5, 1, 2, 4)
 """The merge intervals to try, as multiples of the run's own."""
+
+ADAPTIVE_INTERVAL_FACTORS = (1, 4, 16)
+"""The adaptive schedule's interval is only a minimum, so factors close to 1 would often give the same run."""
+
+RATE_DOUBLINGS_MAX = 4
+"""How far from the spec's learning rate the single machine's sweep may go, in either direction."""
 
 STEPS_TIMED = 3
 
@@ -72,23 +79,44 @@ class ComparisonRow(msgspec.Struct, frozen=True, kw_only=True):
     """The duration of a step on each machine."""
     together: bool = True
     """Whether all members ended with one model that they all contributed to. Slow links can split a swarm."""
+    worth: Worth | None = None
+    """None for a swarm that split."""
+
+
+class TunedRun(msgspec.Struct, frozen=True, kw_only=True):
+    """A run of one machine on all of the data, at the best of the learning rates that were tried."""
+
+    steps: int
+    learning_rate: float
+    rates_tried: tuple[float, ...]
+    loss: float
+    time_s: float
 
 
 StepCallback = Callable[[int], None]
 """Called with the total number of steps that all nodes have taken."""
+TuningCallback = Callable[[RunSpec, int], None]
+"""Called with the spec of the single machine's current run, and its step."""
 
 
 def schedules_of(spec: RunSpec) -> dict[str, RunSpec]:
     """Return variants of ``spec`` with shorter and longer merge intervals, omitting duplicate schedules."""
-    wanted = (round(spec.exchange.every_steps * times) for times in (1, *INTERVAL_FACTORS))
+    is_adaptive = spec.schedule.preset == "adaptive"
+    factors = ADAPTIVE_INTERVAL_FACTORS if is_adaptive else INTERVAL_FACTORS
+    wanted = (round(spec.exchange.every_steps * times) for times in (1, *factors))
     intervals: dict[tuple[tuple[float, ...], int], int] = {}
     for steps in (min(max(1, steps), spec.train.steps) for steps in wanted):
         schedule = Schedule.of(_with_interval(spec, steps))
         intervals.setdefault((schedule.merge_points, steps * schedule.exchanges), steps)
     return {
-        f"every {steps} steps" if steps > 1 else "every step": _with_interval(spec, steps)
+        _schedule_name(steps, is_adaptive=is_adaptive): _with_interval(spec, steps)
         for steps in sorted(intervals.values())
     }
+
+
+def _schedule_name(steps: int, *, is_adaptive: bool) -> str:
+    name = f"every {steps} steps" if steps > 1 else "every step"
+    return f"at most {name}" if is_adaptive else name
 
 
 def _with_interval(spec: RunSpec, every_steps: int) -> RunSpec:
@@ -114,6 +142,13 @@ def recommended(rows: Sequence[ComparisonRow]) -> ComparisonRow | None:
     )
 
 
+def with_worth(row: ComparisonRow, tuned: Sequence[TunedRun]) -> ComparisonRow:
+    if not row.together:
+        return row
+    worth = worth_of(row.loss, row.time_s, {run.time_s: run.loss for run in tuned})
+    return msgspec.structs.replace(row, worth=worth)
+
+
 class Comparison:
     """Trains runs one after another. They must share a model and data, but may differ in anything else."""
 
@@ -132,7 +167,7 @@ class Comparison:
         self._starts: dict[BlobRef, Tensor] = {}
         """A cache of the weights that runs continue from."""
         first = self.trainer(spec, 0)
-        self.loss_before = first.evaluate_fully()
+        self.loss_before = first.evaluate()
         self._first = spec
         self._local_step_times: dict[tuple[object, ...], float] = {}
         """The step times measured on this machine, keyed by ``_work_of``."""
@@ -152,13 +187,51 @@ class Comparison:
             progress(trainer.step)
         return ComparisonRow(
             name="one node alone",
-            loss=trainer.evaluate_fully(),
+            loss=trainer.evaluate(),
             bytes_per_node=0.0,
             peak_bytes_per_s=0.0,
             time_s=spec.train.steps * self.step_of(spec),
             merges=0,
             every_steps=None,
             step_s=self.step_of(spec),
+        )
+
+    def tuned_alone(self, spec: RunSpec, loss: float, progress: TuningCallback) -> list[TunedRun]:
+        """Train one machine on all of the data, in runs of doubling length, until one of them reaches ``loss``.
+
+        The longest run has as many steps as all members together. The shortest run's learning rate is swept in
+        factors of 2. Longer runs prefer lower rates, so each tries the previous best and half of it.
+        """
+        runs: list[TunedRun] = []
+        rate, grid = spec.optimizer.learning_rate, range(-RATE_DOUBLINGS_MAX, RATE_DOUBLINGS_MAX + 1)
+        nodes = self._setup.nodes
+        for length in sorted({min(2**doublings, nodes) for doublings in range(nodes.bit_length() + 1)}):
+            longer = with_learning_rate(with_steps(spec, length * spec.train.steps), rate)
+            runs.append(self._best_rate(longer, grid, progress))
+            if runs[-1].loss <= loss:
+                break
+            rate, grid = runs[-1].learning_rate, range(-1, 1)
+        return runs
+
+    def _best_rate(self, spec: RunSpec, doublings: range, progress: TuningCallback) -> TunedRun:
+        losses: dict[float, float] = {}
+
+        def loss_at(exponent: int) -> float:
+            rate = spec.optimizer.learning_rate * 2.0**exponent
+            trainer = self.trainer(self.with_pinned_model(with_learning_rate(spec, rate)), None)
+            while trainer.step < spec.train.steps:
+                trainer.run_slice(1)
+                progress(trainer.spec, trainer.step)
+            losses[rate] = trainer.evaluate()
+            return losses[rate]
+
+        best = spec.optimizer.learning_rate * 2.0 ** descend(loss_at, 0, doublings)
+        return TunedRun(
+            steps=spec.train.steps,
+            learning_rate=best,
+            rates_tried=tuple(sorted(losses)),
+            loss=losses[best],
+            time_s=spec.train.steps * self.step_of(spec),
         )
 
     def swarm(self, name: str, spec: RunSpec, progress: StepCallback) -> ComparisonRow:
@@ -194,20 +267,23 @@ class Comparison:
             self._local_step_times[work] = _measured_s(self.trainer(self.with_pinned_model(spec), 0))
         return self._local_step_times[work]
 
-    def trainer(self, spec: RunSpec, number: int) -> MeasuredTrainer:
-        setup, run, peer = self._setup, run_id(spec), machine_peer(self._setup.seed, number)
+    def trainer(self, spec: RunSpec, number: int | None) -> MeasuredTrainer:
+        """Return the trainer of node ``number`` on its part of the data, or for None, one on all of the data."""
+        setup, peer = self._setup, machine_peer(self._setup.seed, number or 0)
         data = load_data(spec, setup.data)
         make_task: Callable[..., Task] = partial(
             build_task, spec, data, pretrained=self._pretrained, folder=self._folder
         )
-        part = (number + 1, setup.nodes)
+        part = None if number is None else (number + 1, setup.nodes)
         task = make_task(
             part=part,
             seed=self._batch_seed + peer.encode(),
             generator=init_generator(spec, peer),
             device=torch.device("cpu"),
         )
-        trainer = MeasuredTrainer(spec, data, run=run, peer=peer, part=part, device="cpu", task=task)
+        trainer = MeasuredTrainer(
+            spec, data, run=self._batch_seed, peer=peer, part=part, device="cpu", task=task
+        )
         if (start := start_ref(spec, trainer.layout.total)) is not None:
             if start not in self._starts:
                 self._starts[start] = _load_start_weights(start, setup.home)

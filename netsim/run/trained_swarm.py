@@ -9,6 +9,7 @@ from dataclasses import dataclass
 
 import torch
 import trio
+from msgspec import UNSET
 
 from gossamer.netsim.scenario import WEIGHT_COPIES
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
@@ -22,8 +23,6 @@ from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec
 
-INTERIM_EVAL_BYTES = 4096
-"""The held-out bytes for the nodes' own evaluations. It is small because only the final loss is reported."""
 STUCK_S, STUCK_STEPS, STUCK_PASSES = 600.0, 20, 20
 """A swarm is stuck after no progress for STUCK_S plus STUCK_STEPS steps plus STUCK_PASSES transfers of the weights."""
 DISK_BYTES_MIN = 1 << 30
@@ -32,7 +31,7 @@ ASSEMBLY_S_MAX, ASSEMBLY_POLL_S = 60.0, 0.1
 
 
 class MeasuredTrainer(Trainer):
-    """The production trainer, with cheaper interim evaluations and a copy of its final local weights."""
+    """The production trainer, with a copy of its final local weights."""
 
     final_local_weights: torch.Tensor | None = None
     """The weights after the last step and before the last merge."""
@@ -42,12 +41,6 @@ class MeasuredTrainer(Trainer):
         if self.step == self.spec.train.steps:
             self.final_local_weights = self.read()
         return report
-
-    def evaluate(self, values: torch.Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        return super().evaluate(values, bytes_max=bytes_max or INTERIM_EVAL_BYTES)
-
-    def evaluate_fully(self, values: torch.Tensor | None = None) -> float:
-        return super().evaluate(values)
 
 
 @dataclass(frozen=True, slots=True)
@@ -122,6 +115,8 @@ async def _train(
         trio.open_nursery() as nursery,
     ):
         world = World(network, nursery, spec=spec, seed=seed, learners=learner)
+        # Only the final loss is reported, so nodes evaluate only if early stopping depends on it.
+        world.measures = () if spec.train.patience is UNSET else ("curve",)
         weights_bytes = 4 * trainers[0].layout.total
         timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / link.bytes_per_s
         for step_s in steps_s:
@@ -160,7 +155,7 @@ async def _run_to_end(
     progress(sum(node.step for node in nodes))
     weights, merges, together = _majority_model(nodes)
     return SwarmResult(
-        loss=trainers[0].evaluate_fully(weights),
+        loss=trainers[0].evaluate(weights),
         bytes_per_node=sum(traffic.sent) / len(nodes),
         peak_bytes_per_s=float(traffic.peak),
         time_s=time_s,

@@ -34,13 +34,15 @@ def worth_of(loss: float, time_s: float, alone: Mapping[float, float]) -> Worth:
     ``alone`` maps the duration of each of the single machine's runs to its final loss. The time at which it
     first reaches ``loss`` is interpolated linearly in the logarithm of the duration, and never extrapolated.
     """
-    runs = sorted(alone.items())
+    runs = sorted(run for run in alone.items() if math.isfinite(run[1]))
+    if not runs:
+        return Worth(max(alone) / time_s, "lower")
     first_s, first_loss = runs[0]
     if not loss < first_loss:
         return Worth(first_s / time_s, None if loss == first_loss else "upper")
     for (shorter_s, above), (longer_s, below) in pairwise(runs):
         if below <= loss:
-            fraction = (above - loss) / (above - below) if math.isfinite(above) else 1.0
+            fraction = (above - loss) / (above - below)
             return Worth(shorter_s * (longer_s / shorter_s) ** fraction / time_s)
     return Worth(runs[-1][0] / time_s, "lower")
 
@@ -48,7 +50,7 @@ def worth_of(loss: float, time_s: float, alone: Mapping[float, float]) -> Worth:
 def descend(loss_at: Callable[[int], float], start: int, grid: range) -> int:
     """Walk from ``start`` to a point of ``grid`` whose neighbours have no lower loss, and return it.
 
-    ``loss_at`` is called at most once per point. A loss that is NaN counts as infinite.
+    ``loss_at`` is called at most once per point. The walk continues past a loss that is NaN or infinite.
     """
     losses: dict[int, float] = {}
 
@@ -60,7 +62,7 @@ def descend(loss_at: Callable[[int], float], start: int, grid: range) -> int:
 
     best = start
     for direction in (-1, 1):
-        while best + direction in grid and loss(best) > loss(best + direction):
+        while best + direction in grid and (loss(best) > loss(best + direction) or loss(best) == math.inf):
             best += direction
     return best
 

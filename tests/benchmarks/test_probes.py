@@ -27,15 +27,16 @@ PRINT_KEYS = """
 from benchmarks.endurance import campaign
 from benchmarks.quality import methods as quality
 print(campaign.keys_of(campaign.load_scenario(campaign.SCENARIO), [0])[0])
-print(quality.digest(quality.trial_of(quality.TABLES[0], quality.CHOSEN, 1), "swarm"))
+print(quality.digest(quality.trial_of(quality.TABLES[0], quality.BEST_MUON, 1), "swarm"))
 """
 PRINT_OTHER_KEYS = """
 from benchmarks.one_byte import learning as one_byte_learning
-from benchmarks.quality import fine_tuning, larger_model, methods as quality, uneven_members
+from benchmarks.quality import larger_model, methods as quality, uneven_members
+from benchmarks.quality.worth import rows, swarms, workloads
 from benchmarks.stored_results import probe_digest
-print(uneven_members.key_of(uneven_members.spec_of(quality.CHOSEN, 1), None))
-print(larger_model.key_of(quality.CHOSEN, larger_model.spec_of(quality.CHOSEN, 1, 150, [])))
-print(fine_tuning.key_of(fine_tuning.spec_of("adapters", fine_tuning.CHOSEN, 1, 60, []), fine_tuning.CHOSEN))
+print(uneven_members.key_of(uneven_members.spec_of(quality.BEST_MUON, 1), None))
+print(larger_model.key_of(quality.BEST_MUON, larger_model.spec_of(quality.BEST_MUON, 1, 150, [])))
+print(swarms._probe_digest(rows.Row(workload=workloads.SCRATCH, variant="", title="")).hex())
 print(probe_digest(one_byte_learning.probe_tuning, "bytes", 4).hex())
 """
 

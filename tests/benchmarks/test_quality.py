@@ -11,12 +11,11 @@ import torch
 
 from benchmarks.quality import methods as quality
 from benchmarks.quality.methods import (
-    DEFAULT,
     FROM_SCRATCH,
     MUON,
+    MUON_SWARM,
     TABLES,
     Method,
-    default_sections,
     digest,
     rows,
     verdict,
@@ -27,7 +26,6 @@ from benchmarks.quality.swarms import swarm
 from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state, trainers
 from benchmarks.stored_results import ResultStore
 from gossamer.training.data.corpus import Corpus
-from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec
 from tests.netsim.world.test_world import small_corpus
@@ -75,7 +73,7 @@ def test_final_only_merge_sends_each_partition_about_twice(corpus: Corpus) -> No
 
 
 def test_trial_is_deterministic(corpus: Corpus) -> None:
-    trial = trial_of(DEFAULT)
+    trial = trial_of(MUON_SWARM)
     assert swarm(trial, corpus, seed=1) == swarm(trial, corpus, seed=1)
 
 
@@ -144,7 +142,7 @@ def test_stored_outcomes_are_not_recomputed(tmp_path: Path, monkeypatch: pytest.
 
 
 def test_stored_outcome_is_keyed_by_its_trial() -> None:
-    trial = trial_of(DEFAULT)
+    trial = trial_of(MUON_SWARM)
     digests = {
         digest(trial, "swarm"),
         digest(trial, "alone"),
@@ -177,28 +175,20 @@ def test_table_compares_with_data_parallel_training(tmp_path: Path) -> None:
     assert first[:6] == ["data-parallel", "2.0000 ± 0.0000", "+0.0", "3.0000", "100.0", "1 ×"]
     assert second[:6] == ["ours", "2.2000 ± 0.1000", "+10.0", "3.0000", "1.0", "100 ×"]
     assert len(head) == len(second)
-    draw(outcomes, tmp_path / "new" / "table.png", baseline="data-parallel", default="ours")
+    draw(outcomes, tmp_path / "new" / "table.png", baseline="data-parallel", highlighted="ours")
     assert (tmp_path / "new" / "table.png").read_bytes().startswith(b"\x89PNG")
 
 
 @pytest.mark.parametrize(
     ("loss", "sent", "met"), [(1.9, 1e6, True), (1.9, 2e6, False), (2.0, 1e6, False), (1.5, 1e6, True)]
 )
-def test_default_method_is_checked_against_its_target(loss: float, sent: float, met: bool) -> None:
+def test_target_method_is_checked_against_its_target(loss: float, sent: float, met: bool) -> None:
     table = next(table for table in TABLES if table.name == "four-nodes")
     outcomes = {
         "data-parallel": [outcome_with(2.0, 100e6)],
         MUON: [outcome_with(1.8, 100e6)],
-        DEFAULT: [outcome_with(loss, sent)],
+        MUON_SWARM: [outcome_with(loss, sent)],
     }
     result, sentence = verdict(table, outcomes)
     assert result is met
     assert sentence.startswith("**Shown:**" if met else "**Not shown:**")
-
-
-def test_default_method_matches_the_default_run() -> None:
-    chosen = default_run("chosen")
-    spec = base_spec(STEPS, 1, default_sections())
-    assert (spec.schedule, spec.exchange, spec.outer) == (chosen.schedule, chosen.exchange, chosen.outer)
-    assert spec.optimizer == chosen.optimizer
-    assert spec.init == chosen.init

@@ -35,8 +35,7 @@ SEEDS = (1, 2)
 
 def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parse(argv)
-    set_up_process()
-    torch.set_flush_denormal(True)
+    _set_up_process()
     trials = Trials(arguments.kept, run_missing=True)
     skips_baselines = arguments.only == "swarms" or bool(arguments.set)
     baseline_trials = Trials(arguments.kept, run_missing=not skips_baselines)
@@ -63,6 +62,11 @@ def main(argv: Sequence[str] | None = None) -> int:
     for message in missed:
         print(message, file=sys.stderr)
     return 1 if missed else 0
+
+
+def _set_up_process() -> None:
+    set_up_process()
+    torch.set_flush_denormal(True)  # Pythia's attention produces denormals, which CPUs process slowly.
 
 
 def _baselines_of(row: Row, trials: Trials, seeds: Sequence[int]) -> dict[Baseline, list[float]]:

@@ -124,7 +124,7 @@ def _train(workload: Workload, spec: RunSpec) -> Outcome:
     trainer = trainer_of(workload, spec, task)
     trainer.write(initial_weights)
     trainer.run_slice(spec.train.steps)
-    return Outcome(loss=trainer.evaluate_fully())
+    return Outcome(loss=trainer.evaluate())
 
 
 @lru_cache(maxsize=1)

@@ -155,16 +155,12 @@ def sized(recipe: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunS
 
 
 class WorthTrainer(MeasuredTrainer):
-    """The production trainer, evaluated only when its run is over."""
+    """The production trainer, evaluated on a fixed sample of the held-out data."""
 
     evaluated_bytes: int
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        """Return a placeholder: nodes only report this value."""
-        return 1.0
-
-    def evaluate_fully(self, values: Tensor | None = None) -> float:
-        return super().evaluate(values, bytes_max=self.evaluated_bytes)
+        return super().evaluate(values, bytes_max=bytes_max or self.evaluated_bytes)
 
 
 def trainer_of(workload: Workload, spec: RunSpec, task: Task, *, peer: str = "") -> WorthTrainer:

@@ -1,6 +1,7 @@
 """``gossamer sim compare`` trains each run, and recommends a schedule for the bandwidth."""
 
 import math
+import re
 from pathlib import Path
 from typing import Any
 
@@ -19,6 +20,7 @@ from gossamer.netsim.run.comparison import (
     schedules_of,
 )
 from gossamer.netsim.run.trained_swarm import LinkSpec
+from gossamer.netsim.run.worth import worth_of
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
@@ -78,6 +80,34 @@ def test_schedules_are_compared_with_a_single_node(gossamer: Gossamer, run: Path
     assert all(row["loss"] < result["loss_before"] for row in rows.values())
     assert rows["every 2 steps"]["bytes_per_node"] > rows["every 6 steps"]["bytes_per_node"] > 0
     assert result["best"] in rows
+    tuned = result["tuned_machine"]
+    assert [machine["steps"] for machine in tuned] in ([6], [6, 12])
+    assert len(tuned[0]["rates_tried"]) >= 3
+    alone = {machine["time_s"]: machine["loss"] for machine in tuned}
+    for row in rows.values():
+        assert row["worth"] == msgspec.to_builtins(worth_of(row["loss"], row["time_s"], alone))
+
+
+def test_adaptive_run_is_compared_at_longer_minimum_intervals(gossamer: Gossamer, run: Path) -> None:
+    run.write_text(RUN.replace('"every"', '"adaptive"').replace("every_steps = 3", "every_steps = 1"))
+    done = gossamer(
+        "sim", "compare", str(run), "--data", str(run.parent / "text"), "--nodes", "2", "--step-s", "2"
+    )
+    assert done.code == 0, done.err
+    for name in ("at most every step", "at most every 4 steps", "at most every 6 steps"):
+        assert re.search(rf"{name} +\d\.\d{{4}} +([<>] )?\d\.\d ", done.out)
+    assert re.search(r"tuned    6 steps reach \d\.\d{4} at learning rate \S+ \(tried ", done.out)
+
+
+@pytest.mark.parametrize(("loss", "steps"), [(100.0, [6]), (0.0, [6, 12, 18])])
+def test_tuned_machine_stops_at_the_loss_or_at_the_steps_of_all_members(run: Path, loss, steps) -> None:
+    spec = load_run_spec(run)
+    setup = ComparisonSetup(DataLocation(run.parent / "text"), None, 3, LinkSpec(1e6, 0.03))
+    tuned = Comparison(setup, spec, step_s=0.5).tuned_alone(spec, loss, lambda spec, step: None)
+    assert [machine.steps for machine in tuned] == steps
+    assert [machine.time_s for machine in tuned] == [count / 2 for count in steps]
+    # Six steps are all warm-up, so the spec's rate is far too low.
+    assert tuned[0].learning_rate > spec.optimizer.learning_rate
 
 
 def compared(gossamer: Gossamer, *files: Path, line: float = 20.0) -> dict[str, Any]:
@@ -96,6 +126,7 @@ def test_swarm_that_splits_is_not_recommended(
     result = compared(gossamer, run, line=0.01)
     assert [row["together"] for row in result["runs"]] == [True, False, False, False]
     assert result["best"] is None
+    assert [row["worth"] for row in result["runs"][1:]] == [None] * 3
     plan = ["--data", str(run.parent / "text"), "--nodes", "2", "--line", "0.01"]
     assert "did not end with one model" in gossamer("sim", "compare", str(run), *plan).out
 
@@ -135,8 +166,8 @@ def test_continued_run_starts_from_its_weights(gossamer: Gossamer, run: Path, ho
     uniform_loss = pytest.approx(math.log(256), abs=1e-3)
     for first in (continued, from_scratch):
         both = Comparison(place, first, step_s=1.0)
-        assert both.trainer(continued, 0).evaluate_fully() == uniform_loss
-        assert both.trainer(from_scratch, 0).evaluate_fully() != uniform_loss
+        assert both.trainer(continued, 0).evaluate() == uniform_loss
+        assert both.trainer(from_scratch, 0).evaluate() != uniform_loss
     done = gossamer("sim", "compare", str(run), "--data", str(run.parent / "text"), "--home", "elsewhere")
     assert "weights that this run" in done.err
     assert "--home PATH" in done.err
