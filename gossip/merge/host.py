@@ -83,6 +83,9 @@ class Participation(Protocol):
     def slow_members(self) -> frozenset[PeerId]:
         """Return the slow members, which may include this node. They are always a minority of the live ones."""
 
+    def slowest_step_s(self) -> float:
+        """Return the step time of the slowest member whose contribution a merge waits for, or 0 if none is known."""
+
     async def takes_part(self, point: int) -> bool:
         """Return whether this node contributes to the merge at ``point``, for which it has just been called."""
 
@@ -92,6 +95,9 @@ class FullParticipation:
 
     def slow_members(self) -> frozenset[PeerId]:
         return frozenset()
+
+    def slowest_step_s(self) -> float:
+        return 0.0
 
     async def takes_part(self, point: int) -> bool:
         return True

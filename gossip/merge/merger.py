@@ -81,9 +81,9 @@ class MergeStatistics:
 class Merger:
     """One node's part in the merges of a run.
 
-    ``is_near(point, proposer)`` returns whether any member other than ``proposer`` is near that merge point.
-    ``slowest_step_s()`` returns the step time of the slowest member. ``announce()`` publishes a heartbeat
-    with ``departures.announced`` and returns its status. ``pusher`` is given if all members accept pushed blobs.
+    ``is_near(point, proposer)`` returns whether the run is near enough to that merge point for ``proposer`` to call it.
+    ``announce()`` publishes a heartbeat with ``departures.announced`` and returns its status. ``pusher`` is given
+    if all members accept pushed blobs.
     """
 
     def __init__(
@@ -94,7 +94,6 @@ class Merger:
         disk: Disk,
         rules: MergeRules,
         is_near: Callable[[int, PeerId], bool],
-        slowest_step_s: Callable[[], float],
         announce: Callable[[], VotingStatus],
         participation: Participation | None = None,
         pusher: BlobPush | None = None,
@@ -109,7 +108,7 @@ class Merger:
         self._announce = announce
         self._absent_after_s = ABSENT_PERIODS * rules.period_s
 
-        self._timeouts = MergeTimeouts(limits, slowest_step_s)
+        self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s)
         self._rotation = ProposerRotation(
             local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng
         )

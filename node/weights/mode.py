@@ -177,7 +177,6 @@ class WeightsMode:
                 downweight_newcomers=spec.merge.newcomers == "light",
             ),
             is_near=self._is_near,
-            slowest_step_s=self.progress.slowest_step_s,
             announce=self._announce,
             participation=self.pace,
             pusher=BlobPusher(self._node.blob_server, self._node.fetcher) if is_adaptive else None,

@@ -187,6 +187,10 @@ class AdaptivePace:
     def slow_members(self) -> frozenset[PeerId]:
         return self.swarm().slow
 
+    def slowest_step_s(self) -> float:
+        slow = self.slow_members()
+        return max(member.step_s for peer, member in self._members().items() if peer not in slow)
+
     async def takes_part(self, point: int) -> bool:
         swarm, now_s = self.swarm(), trio.current_time()
         if point != self._called_point:

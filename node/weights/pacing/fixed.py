@@ -54,6 +54,9 @@ class FixedPace(FullParticipation):
     def is_near(self, point: int, proposer: PeerId) -> bool:
         return self._schedule.is_near(point, self._swarm.of_alive(without=proposer))
 
+    def slowest_step_s(self) -> float:
+        return self._swarm.slowest_step_s()
+
     def keeps_training(self) -> bool:
         return has_stragglers(self._swarm.of_alive(), longer_s=IDLE_WAIT_S)
 

@@ -248,7 +248,6 @@ class Member:
                 disk=self.disk,
                 rules=MergeRules(MergeShape((16,) * PARTITIONS), self.world.replicas, PERIOD_S),
                 is_near=lambda point, proposer: point <= POINTS,
-                slowest_step_s=lambda: 0.0,
                 announce=lambda: VotingStatus(incarnation=0, sequence=0, departure=0),
             )
             await self.merger.load()

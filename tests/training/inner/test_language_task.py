@@ -9,6 +9,8 @@ from pathlib import Path
 import pytest
 import torch
 import transformers
+from msgspec.structs import replace
+from safetensors.torch import load_file, save_file
 from torch.func import functional_call
 from torch.nn import functional
 
@@ -249,6 +251,23 @@ def test_model_without_chat_template_uses_the_fallback(tmp_path: Path, chats: Pa
 
 
 # --- training ---------------------------------------------------------------------------------------------------------
+
+
+def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text: Path) -> None:
+    directory = tmp_path / "model"
+    save_model(directory, "llama")
+    file = directory / "model.safetensors"
+    weights = {name: values.sign() * 0.04 for name, values in load_file(file).items()}
+    save_file(weights, file, metadata={"format": "pt"})
+    plain = merging_spec(Pretrained.read(directory), "text", "[model.lora]")
+    moved = []
+    for spec in (plain, replace(plain, optimizer=replace(plain.optimizer, scale_with_weights=True))):
+        task = merging_task(directory, text, lora="[model.lora]")
+        trainer = Trainer(spec, DataLocation(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
+        before = trainer.read()
+        trainer.run_slice(1)
+        moved.append((trainer.read() - before).norm().item())
+    assert moved[1] / moved[0] == pytest.approx(2**0.75, rel=0.01)
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
