@@ -287,9 +287,8 @@ def _reading_text(reading: DataReading, unit: str) -> str:
     if reading.members > 1:
         text += f", divided among {reading.members:,} members"
     if reading.step_share < 1:
-        text += (
-            f"  trains on {100 * reading.step_share:.2g}% of its steps, so as not to memorize so little data"
-        )
+        percent = min(100 * reading.step_share, 99)
+        text += f"  trains on {percent:.2g}% of its steps, so as not to memorize so little data"
     return text
 
 

@@ -68,7 +68,7 @@ class DataSharing:
             log.info(
                 "this node has far less data than the others, and skips steps so as not to memorize it",
                 sequences=self._reader.count,
-                trains_on=f"{100 * step_share:.2g}% of its steps",
+                trains_on=f"{min(100 * step_share, 99):.2g}% of its steps",
             )
         elif self.step_share < 1.0 == step_share:
             log.info("this node trains on all of its steps again")

@@ -8,7 +8,7 @@ import pytest
 from rich.console import Console
 
 from gossamer.cli.views.status import peers_table, status_text
-from gossamer.node.status import NodeStatus, WeightsDownload
+from gossamer.node.status import DataReading, NodeStatus, WeightsDownload
 from tests.cli.fake_node import MERGE, status_of
 
 
@@ -35,6 +35,17 @@ def test_reachability_is_shown(
     text = status_text(status_of(0, reach=reach, relays=relays))
     assert ("reach" in text) == (expected is not None)
     assert expected is None or expected in text
+
+
+def test_what_has_been_read_is_shown() -> None:
+    shared = DataReading(sequences=100, tokens=12_800, epochs=0.416, members=3, step_share=1.0)
+    small = msgspec.structs.replace(shared, members=1, step_share=1 / 30)
+    shared_text, small_text = (
+        status_text(status_of(0, reading=each, unit="token")) for each in (shared, small)
+    )
+    assert "0.42 epochs of 12,800 tokens, divided among 3 members\n" in shared_text
+    assert "0.42 epochs of 12,800 tokens  trains on 3.3% of its steps" in small_text
+    assert "epochs" not in status_text(status_of(0))
 
 
 def test_weight_download_is_shown_as_a_bar() -> None:

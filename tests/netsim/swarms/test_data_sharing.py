@@ -107,6 +107,7 @@ def reading_of(node):
     return node.mode.status(EMPTY_STATUS, []).reading
 
 
+@pytest.mark.heavy
 @pytest.mark.parametrize("speeds", [(1, 1, 1, 1), (1, 1, 0.5, 0.1)])
 def test_members_that_start_together_read_disjoint_parts(speeds):
     swarm = Swarm([data_of(round(0.9 * STEPS * BATCH * sum(speeds)))] * 4, speeds)

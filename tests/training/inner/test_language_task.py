@@ -6,6 +6,7 @@ import json
 import random
 from pathlib import Path
 
+import numpy as np
 import pytest
 import torch
 import transformers
@@ -107,6 +108,15 @@ def merging_task(directory: Path, data: Path, *, lora: str = "", source: str = "
 
 
 # --- documents and tokens ---------------------------------------------------------------------------------------------
+
+
+def test_a_batch_of_chosen_sequences_is_the_same_in_every_epoch(task: Task) -> None:
+    numbers = np.array([5, 0, 3])
+    inputs, targets = task.batch_of(numbers)
+    later_inputs, later_targets = task.batch_of(numbers + len(task.sequences))
+    assert len(inputs.tokens.unique(dim=0)) == 3
+    assert torch.equal(inputs.tokens, later_inputs.tokens)
+    assert torch.equal(targets, later_targets)
 
 
 def test_targets_are_the_inputs_shifted_by_one_token(task: Task, text: Path) -> None:
