@@ -9,11 +9,13 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
+from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.views.contributions import contributions_table
 from gossamer.cli.views.status import peers_table, printable, status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
@@ -83,10 +85,16 @@ def status(
 
 
 def peers(common: CommandContext) -> None:
-    """List the known members with their progress, last contact and last problem."""
+    """List the known members with their progress, last contact, last problem and contribution."""
     current = common.request("status", result_type=NodeStatus)
     table = peers_table(current.peers, current.newcomers, steps_total=current.steps_total)
-    common.print(current.peers, table if table.row_count else "no other members are known yet")
+    contributions = current.contributions
+    has_former = contributions is not None and contributions.member_count > 1
+    nobody = "no other members are online" if has_former else "no other members are known yet"
+    parts: list[RenderableType] = [table if table.row_count else nobody]
+    if contributions is not None:
+        parts += ["", f"contributions to {contributions.scope}:", contributions_table(current, contributions)]
+    common.print(current.peers, Group(*parts))
 
 
 def start(common: CommandContext) -> None:

@@ -17,7 +17,7 @@ from gossamer.cli.common import CommandContext
 def dashboard(common: CommandContext) -> None:
     """Open the node's dashboard in a browser.
 
-    The dashboard shows the swarm, the loss over time and samples from the model.
+    The dashboard shows the swarm, the loss curves, each member's contribution and samples from the model.
     """
     answer: dict[str, Any] = common.request("dashboard")
     show_page(common, answer["url"])

@@ -47,6 +47,8 @@ class NodeHandlers(ContactHandlers):
         self._node = node
         self._mode = node.mode
         self._task = task
+        self._parameters = list(task.model.parameters())
+        """Listed once, because an evaluation temporarily replaces the model's parameters."""
         self._lobby = lobby
         self._recorder = recorder
 
@@ -67,8 +69,7 @@ class NodeHandlers(ContactHandlers):
         }
 
     def snapshot(self) -> NodeStatus:
-        task = self._task
-        parameters = list(task.model.parameters())
+        task, parameters = self._task, self._parameters
         trained = _count(parameter for parameter in parameters if parameter.requires_grad)
         status = describe(
             self._node,

@@ -29,7 +29,7 @@ def draw_losses(record: TrainingRecord) -> bytes:
     ):
         draw(axes, record)
         axes.set(xlabel="step", ylabel="loss per token")
-        axes.xaxis.set_major_locator(MaxNLocator(6, integer=True))
+        axes.xaxis.set_major_locator(MaxNLocator(8, steps=[1, 2, 5, 10], integer=True))
         axes.grid(alpha=0.3)
     image = io.BytesIO()
     figure.savefig(image, format="png", dpi=120)

@@ -145,13 +145,19 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         steps_total=first.steps_total,
         unit=first.unit,
         model=_model(first),
-        merges=max(status.last_merge.height if status.last_merge else 0 for status in statuses),
+        merges=max(map(_merge_count, statuses)),
         uptime_s=first.uptime_s,
         sent=sum(status.bytes_sent for status in statuses),
         received=sum(status.bytes_received for status in statuses),
         sent_today=sum(status.bytes_sent_today for status in statuses),
         received_today=sum(status.bytes_received_today for status in statuses),
     )
+
+
+def _merge_count(status: NodeStatus) -> int:
+    """Count a merge from its commit, as the contributions do, and not only once it is adopted."""
+    adopted = status.last_merge.height if status.last_merge else 0
+    return max(adopted, status.contributions.merges if status.contributions else 0)
 
 
 def _with_contributions(scene: Scene, statuses: Sequence[NodeStatus]) -> Scene:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from pathlib import Path
 from typing import Any
-from unittest.mock import Mock
+from unittest.mock import MagicMock, Mock
 
 import pytest
 import trio
@@ -51,7 +51,7 @@ async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
     )
     state = await begin_incarnation(runtime.disk, wall_time_s=0.0)
     node = build_node(runtime, OPTIONS, spec=spec, state=state, learner=learner)
-    return NodeHandlers(node, task=Mock(), lobby=Mock(), recorder=Mock(), name="").handlers()
+    return NodeHandlers(node, task=MagicMock(), lobby=Mock(), recorder=Mock(), name="").handlers()
 
 
 async def rendezvous_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:

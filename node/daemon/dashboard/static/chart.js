@@ -19,7 +19,7 @@ function evenMarks(low, high, most) {
 }
 
 /** Return about `most` ticks for an axis of steps from 0 to `last`. */
-export const stepMarks = (last, most) => evenMarks(0, last, Math.min(most, last));
+export const stepMarks = (last, most) => evenMarks(0, last, Math.max(1, Math.min(most, last)));
 
 function range(low, high, step) {
   const first = Math.ceil(low / step);

@@ -27,7 +27,9 @@ export function showHead(scene) {
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
   const facts = [scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
   find("#facts").textContent = [...facts, `up ${duration(scene.uptime_s)}`].filter(Boolean).join(" · ");
-  find("#progress div").style.transform = `scaleX(${total ? Math.min(1, step / total) : 0})`;
+  // A run can finish before this node has taken all of its steps.
+  const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
+  find("#progress div").style.transform = `scaleX(${done})`;
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
 }
 

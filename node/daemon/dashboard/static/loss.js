@@ -75,7 +75,7 @@ class LossChart {
 
   axes() {
     const label = (text, attributes) => shape("text", { class: "quiet", "text-anchor": "middle", ...attributes }, text);
-    const losses = marks(this.low, this.high, 5).flatMap((value) => [
+    const losses = marks(this.low, this.high, Math.max(2, this.floor / 40)).flatMap((value) => [
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.y(value), y2: this.y(value), class: "grid" }),
       label(String(Number(value.toPrecision(4))), { x: LEFT - 8, y: this.y(value) + 4, "text-anchor": "end" }),
     ]);
@@ -91,7 +91,7 @@ class LossChart {
       ...steps,
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.floor, y2: this.floor, class: "grid" }),
       label("step", { x: this.x(this.last / 2), y: this.floor + 33 }),
-      label(`loss per ${this.unit}`, { transform: `translate(10 ${(TOP + this.floor) / 2}) rotate(-90)` }),
+      label(`loss per ${this.unit} (log scale)`, { transform: `translate(10 ${this.floor / 2}) rotate(-90)` }),
     ];
   }
 

@@ -97,7 +97,7 @@ function placed(dots, width) {
     // One or two peers go beside the centre, because a vertical line would cross a label.
     const angle = (2 * Math.PI * at) / around.length - (around.length > 2 ? Math.PI / 2 : 0);
     places.set(dot.key, {
-      x: width / 2 + Math.cos(angle) * reach * Math.min(width / 2 - 48, 190),
+      x: width / 2 + Math.cos(angle) * reach * Math.min(width / 2 - 72, 190),
       y: HEIGHT / 2 - 12 + Math.sin(angle) * reach * (HEIGHT / 2 - 42),
       size,
     });

@@ -85,7 +85,9 @@ def test_held_out_curve_contributions_and_time_remaining_are_shown(chromium: Any
     node = watched(peers=[member(B, name="Bo")], curve=CURVE, contributions=contributions, remaining_s=720.0)
     with running_dashboard(ScriptedSource([node])) as url, window(chromium, url) as page:
         assert page.locator("#loss li").all_inner_texts() == ["Bo (BBBBBBBB) 2.8000", "node-1 2.7500"]
-        assert {"step", "loss per byte", "0", "50"} <= set(page.locator("#loss text").all_text_contents())
+        assert {"step", "loss per byte (log scale)", "0", "50"} <= set(
+            page.locator("#loss text").all_text_contents()
+        )
         assert page.locator("#held-out li").all_inner_texts() == [
             "latest 2.5000 at merge 9, rising",
             "best 2.0000 at merge 4",

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from gossamer.node.daemon.dashboard.scene import NODES_MAX, MonitoredNode, NodeProblem, SceneEdge, scene_of
 from tests.cli.fake_node import PEERS, status_of
-from tests.node.daemon.dashboard.canned import member, watched
+from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE, member, watched
 
 A, B, C = PEERS
 
@@ -60,3 +60,16 @@ def test_large_swarm_is_truncated() -> None:
     assert scene.left_out == 1001 - NODES_MAX
     assert len(scene.links) == NODES_MAX - 1
     assert scene.dots[1].key == "peer-0999"
+
+
+def test_testnet_shows_the_swarms_curve_the_fullest_count_and_the_longest_time_remaining() -> None:
+    baseline = MonitoredNode(
+        "alone", "training", status_of(2, curve=replace(CURVE, sample_size=1)), alone=True
+    )
+    late = watched(0, contributions=replace(CONTRIBUTIONS, merges_counted=3), remaining_s=40.0)
+    scene = scene_of(
+        [baseline, late, watched(1, curve=CURVE, contributions=CONTRIBUTIONS, remaining_s=720.0)]
+    )
+    assert (scene.held_out, scene.remaining) == (CURVE, "about 12m left")
+    assert (scene.merges, scene.contributions_scope) == (12, "12 merges")
+    assert [(each.name, each.share) for each in scene.contributors[:2]] == [("node-2", 0.6), ("node-1", 0.3)]
