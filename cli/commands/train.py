@@ -67,7 +67,7 @@ ABOUT_TUNING = {
     "model": "A Hugging Face model, pinned to a commit of its repository. context: the sequence length in tokens.",
     "model.lora": "Only the LoRA adapters are trained, merged and sent. Remove this section to train the full model.",
     "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
-    "outer": "Members send quantized pseudo-gradients, and each merge applies their average.",
+    "outer": "Members send quantized pseudo-gradients, and each merge applies their average with momentum.",
 }
 ABOUT_LABELLED = {
     "model": "A multi-layer perceptron. Every member holds the full model.",
@@ -76,6 +76,21 @@ ABOUT_LABELLED = {
     "exchange": "Steps between exchanges with another member.",
     "outer": "A merge is the plain average of all members' weights.",
 }
+ABOUT_ADAPTIVE = {
+    "schedule": 'When members merge: "adaptive" (as often as their connections allow), "every" (each\n'
+    '# exchange.every_steps steps) or "final-only" (once, at the end).',
+    "exchange": "every_steps: the fewest steps between merges. Each node's setting uplink_share limits its traffic.\n"
+    '# The other keys configure exchanges between merges, which the schedule "adaptive" does not use.',
+}
+ABOUT_KEYS = {
+    "beta1": "Adam's momentum. A low value suits frequent merges, which make older gradients stale.",
+    "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
+    "sampling": '"disjoint" makes members that hold the same data read different parts of it.',
+    "variance_correction": "restore the length that a pseudo-gradient loses when the members' are averaged.",
+    "scale_with_swarm": "adapt the learning rate and the outer momentum to the number of members and the\n"
+    "# merge interval. Set optimizer.learning_rate as for a single machine.",
+}
+"""The comment above a key, wherever it is written."""
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
 
 NewFile = Annotated[
@@ -345,6 +360,8 @@ def section_comments(spec: RunSpec) -> dict[str, str]:
     source = str(spec.data.__struct_config__.tag)
     if source in ABOUT_OWN_DATA:
         about["data"] = ABOUT_OWN_DATA[source]
+    if spec.schedule.preset == "adaptive":
+        about |= ABOUT_ADAPTIVE
     if isinstance(spec.model, MlpSpec):
         about |= ABOUT_LABELLED
     if isinstance(spec.model, HuggingFaceSpec):
@@ -361,6 +378,8 @@ def add_comments(toml: str, about: dict[str, str]) -> str:
     for line in toml.splitlines():
         if (section := line.strip("[]")) in about and line.startswith("["):
             lines.append(f"# {about[section]}")
+        if (key := line.partition(" = ")[0]) in ABOUT_KEYS:
+            lines.append(f"# {key}: {ABOUT_KEYS[key]}")
         if line not in DEFERRED_KEYS:
             lines.append(line)
     return "\n".join(lines) + "\n"

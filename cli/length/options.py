@@ -90,6 +90,17 @@ class LengthOptions:
             rich_help_panel=PANEL,
         ),
     ] = 1
+    patience: Annotated[
+        int | None,
+        typer.Option(
+            "--patience",
+            metavar="STEPS",
+            min=1,
+            max=STEPS_MAX,
+            help="Stop early once the held-out loss has risen and has not improved for this many steps.",
+            rich_help_panel=PANEL,
+        ),
+    ] = None
 
     def __post_init__(self) -> None:
         values = {"--steps": self.steps, "--epochs": self.epochs, "--for": self.time_s}

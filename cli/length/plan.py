@@ -12,7 +12,7 @@ from msgspec import UNSET
 
 from gossamer.cli.length.epoch import Epoch, measure_epoch
 from gossamer.cli.length.options import STEPS_MAX, LengthOptions
-from gossamer.cli.length.step_time import CAREFUL, QUICK, LocalModel, StepTime, step_time
+from gossamer.cli.length.step_time import BRIEF, CAREFUL, LocalModel, StepTime, step_time
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.model import hub
@@ -23,6 +23,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError
+from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec
 
 WARMUP_SHARE_MAX = 1 / 3
@@ -115,7 +116,12 @@ class Length:
                 f"covers   {self.coverage()}, when {self.members} members with the same data divide it"
             )
             lines.append(f"         one member alone covers {replace(self, members=1).coverage()}")
-        return [*lines, f"time     {self._time_text()}"]
+        lines.append(f"time     {self._time_text()}")
+        if patience := self.spec.train.patience:
+            lines.append(
+                f"         less if the held-out loss rises and does not improve for {pluralize(patience, 'step')}"
+            )
+        return lines
 
     def coverage(self) -> str:
         """Describe how much of the data all members read together."""
@@ -152,6 +158,8 @@ def plan_length(
     spec: RunSpec, options: LengthOptions, data: Path | None, model: LocalModel | None, *, timed: bool = True
 ) -> Length:
     """Apply ``options`` to ``spec``. Raises GossamerError if they need something that cannot be measured."""
+    if options.patience is not None:
+        spec = _with_patience(spec, options.patience)
     with tempfile.TemporaryDirectory(prefix="gossamer-length-") as scratch:
         folder = Path(scratch)
         ACTIVITY.set("measuring the data")
@@ -181,6 +189,17 @@ def with_warmup_for(spec: RunSpec, steps: int) -> RunSpec:
     return msgspec.structs.replace(
         spec, optimizer=optimizer, train=msgspec.structs.replace(spec.train, steps=steps)
     )
+
+
+def _with_patience(spec: RunSpec, patience: int) -> RunSpec:
+    points = Schedule.of(spec).merge_points
+    if len(points) < 2 or points[-1] < 1.0:
+        raise SpecError(
+            "this run cannot stop early",
+            why="--patience compares merges during the run and ends it with the last, and this schedule lacks them",
+            fix='leave out --patience    or set schedule.preset = "every" and train.patience in the written file',
+        )
+    return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, patience=patience))
 
 
 def find_local_model(spec: RunSpec, folder: Path | None) -> LocalModel | None:
@@ -220,7 +239,7 @@ def _step(
     if model is None and isinstance(spec.model, HuggingFaceSpec):
         return _no_model()
     try:
-        return step_time(spec, data, model, folder, QUICK if options.time_s is None else CAREFUL)
+        return step_time(spec, data, model, folder, BRIEF if options.time_s is None else CAREFUL)
     except GossamerError as error:
         return error
 

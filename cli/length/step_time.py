@@ -58,7 +58,7 @@ class Effort:
     """No step is taken if loading the model and STEPS_MIN steps are predicted to need longer."""
 
 
-QUICK = Effort(timed_s=0.2, total_s_max=15.0)
+BRIEF = Effort(timed_s=0.2, total_s_max=15.0)
 CAREFUL = Effort(timed_s=3.0, total_s_max=60.0)
 
 

@@ -71,7 +71,8 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
         for number, port in enumerate(ports[: plan.nodes], start=1)
     ]
     swarm[0].measure = ["own"] if plan.alone else _losses_of_first_node(plan.spec)
-    swarm[0].measure = [*swarm[0].measure, "curve"]
+    for node in swarm if plan.spec.train.patience else swarm[:1]:  # Early stopping needs a majority's curves.
+        node.measure = [*node.measure, "curve"]
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     return swarm, alone
 

@@ -15,7 +15,8 @@ from rich.table import Table
 from rich.text import Text
 
 from gossamer.cli.testnet.live_view import NodeRow
-from gossamer.cli.views.status import duration, loss, plain_table, printable
+from gossamer.cli.views.advice import CommandTarget
+from gossamer.cli.views.status import duration, loss, one_line, plain_table, printable
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 
@@ -74,6 +75,10 @@ class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
     sample: str | None = None
     exported: str | None = None
     exported_bytes: int | None = None
+    stop_reason: str = ""
+    """Why the run ended before its last step; empty if it did not."""
+    warnings: list[str] = []
+    """The problems that the first node reports at the end, such as a rising held-out loss."""
 
 
 def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> FinalReport:
@@ -84,6 +89,7 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Fin
     (record, weights_hash), holders = ends.most_common(1)[0] if ends else ((None, None), 0)
     merged = [node.loss_merged for node in up if node.weights_hash == weights_hash]
     started = [row.status.loss_at_start for row in rows if row.status]
+    swarm = [row for row in rows if not row.alone and row.state == "finished"]
     return FinalReport(
         run_name=next((row.status.run_name for row in rows if row.status and not row.alone), ""),
         run_id=run_id,
@@ -95,6 +101,10 @@ def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> Fin
         weights_hash=weights_hash,
         weights_agree=holders > 0 and holders == len(up),
         record=record,
+        stop_reason=next(
+            (row.status.stop_reason for row in swarm if row.status and row.status.stop_reason), ""
+        ),
+        warnings=_warnings(swarm[0]) if swarm else [],
         records=next((row.status.records.applied for row in rows if row.status and row.status.records), None),
     )
 
@@ -141,6 +151,8 @@ def report_view(report: FinalReport) -> RenderableType:
     if report.exported is not None:
         facts.append(("exported", f"{report.exported}  ({format_bytes(report.exported_bytes or 0)})"))
     facts.append(("took", duration(report.seconds)))
+    facts += [("stopped", f"early, because {report.stop_reason}")] if report.stop_reason else []
+    facts += [("warn", one_line(warning)) for warning in report.warnings]
     parts += [Text(f"{label:<9}{text}") for label, text in facts]
     if report.sample is not None:
         parts += [Text("\nThe merged model writes:", style="bold"), Text(printable(report.sample))]
@@ -173,6 +185,10 @@ def _losses_table(report: FinalReport) -> Table:
         gain += " the node alone" if len(report.alone) == 1 else " the best node alone"
     table.add_row("[bold]merged model[/]", "", f"[bold]{loss(report.merged_loss)}[/]", "", "", escape(gain))
     return table
+
+
+def _warnings(row: NodeRow) -> list[str]:
+    return [CommandTarget(row.home).adapt(problem) for problem in (row.status.problems if row.status else ())]
 
 
 def _node_result(row: NodeRow) -> NodeResult:

@@ -199,8 +199,7 @@ class MergeTracker:
         tokens = sum(contribution.weight for contribution in adoption.record.contributors)
         self._memory.state = replace(self._memory.state, tokens_merged=self.tokens + tokens)
         self.last_s = trio.current_time()
-        is_final = adoption.record.point >= len(self._schedule.merge_points)
-        self._log.merged(self.last, self.last_s, is_final=is_final)
+        self._log.merged(self.last, self.last_s, is_final=self._is_final(adoption))
         return adoption.record.point, True
 
     async def _write_global_weights(self) -> None:
@@ -247,15 +246,25 @@ class MergeTracker:
             contributors=contributors,
             weights_hash=weights.hex(),
             contributed=self._host.local in contributors,
-            loss_before=await self._final_loss("own", lambda: adoption.contribution),
-            loss_merged=await self._final_loss("merged", lambda: adoption.global_weights),
+            loss_before=await self._final_loss("own", adoption, lambda: adoption.contribution),
+            loss_merged=await self._final_loss("merged", adoption, lambda: adoption.global_weights),
             duration_s=adoption.duration_s,
         )
 
+    def _is_final(self, adoption: Adoption) -> bool:
+        return adoption.record.point >= len(self._schedule.merge_points)
+
+    def _ends_training(self, adoption: Adoption) -> bool:
+        spec = self._live.trainer.spec
+        if spec.schedule.preset == "adaptive" or spec.train.patience:
+            # Such a run may end before this node's last step, or merge many more times after it.
+            return self._is_final(adoption)
+        return not isinstance(self._schedule.plan(), Train)
+
     async def _final_loss(
-        self, which: MeasuredLoss, weights: Callable[[], torch.Tensor | None]
+        self, which: MeasuredLoss, adoption: Adoption, weights: Callable[[], torch.Tensor | None]
     ) -> float | None:
-        if which not in self._live.measures or isinstance(self._schedule.plan(), Train):
+        if which not in self._live.measures or not self._ends_training(adoption):
             return None
         values = weights()
         return None if values is None else await self._live.held_out_loss(values)

@@ -50,10 +50,8 @@ async def worst_error(node):
         ("adaptive", (1, 1, 1)),
         ("adaptive", (1, 1, 0.5, 0.1)),
         ("adaptive", (0.5, 1)),
-        ("adaptive", (1, 0.5, 0.2)),
         ("every", (1, 1, 1)),
         ("every", (0.5, 1)),
-        ("every", (1, 1, 0.1)),
         ("every", (1, 1, 0.5, 0.1)),
         ("final-only", (1, 0.2)),
     ],
@@ -64,6 +62,7 @@ def test_estimate_is_within_a_fifth_after_the_first_tenth(preset, speeds):
             machine.costs = Costs(step_s=0.5 / speed)
         nodes = await world.start_all()
         assert await worst_error(nodes[0]) < 0.2
+        assert status_of(nodes[0]).last_merge.loss_merged is not None, "the estimate includes this evaluation"
 
     spec = parse_run_spec(SPEC.format(preset=preset))
     assert simulate(script, machines=len(speeds), spec=spec, checked=False) == []

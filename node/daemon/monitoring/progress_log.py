@@ -55,6 +55,7 @@ class RunSummary:
         done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
+        rows += [("early", f"it stopped because {status.stop_reason}")] if status.stop_reason else []
         losses = {"before": before, "after": after}
         if known := [f"{value:.4f} {when}" for when, value in losses.items() if value is not None]:
             rows.append(("loss", f"{', '.join(known)} training, on held-out data"))
@@ -74,6 +75,7 @@ class RunSummary:
             members=members[:MEMBERS_LISTED_MAX],
             member_count=len(members),
             export=export,
+            **({"stop_reason": status.stop_reason} if status.stop_reason else {}),
         )
         self.announced = True
 

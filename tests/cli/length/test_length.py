@@ -115,6 +115,7 @@ def test_impossible_lengths_are_refused(new, fixed_speed, arguments, expected):
     assert expected in err
 
 
+@pytest.mark.heavy
 def test_epochs_match_the_real_packing(new, fixed_speed, model, records):
     spec, out = new("--model", model, "--data", records, "--epochs", "2")
     with contextlib.closing(ModelEncoder(Pretrained.read(model))) as encoder:
@@ -166,6 +167,13 @@ def test_short_run_reaches_its_peak_rate_and_merges(new, fixed_speed, records, s
     assert _spec(None, None, steps, None, 2).optimizer == spec.optimizer
 
 
+def test_patience_needs_merges_during_the_run(new, fixed_speed, records, tmp_path):
+    assert new("--data", records, "--patience", "50")[0].train.patience == 50
+    assert "# patience: " in (tmp_path / "run.toml").read_text()
+    np.savez(tmp_path / "digits.npz", x=np.eye(20), y=np.arange(20) % 2)
+    assert "cannot stop early" in new("--data", tmp_path / "digits.npz", "--patience", "50")[1]
+
+
 def test_testnet_divides_an_epoch_between_its_nodes(records):
     spec = _spec(None, None, None, None, 4, records)
     one, four = (_length(spec, LengthOptions(epochs=2, members=n), None, records) for n in (1, 4))
@@ -175,7 +183,7 @@ def test_testnet_divides_an_epoch_between_its_nodes(records):
 
 @pytest.mark.parametrize("with_data", [True, False])
 def test_model_at_hand_is_timed(new, model, records, monkeypatch, with_data):
-    monkeypatch.setattr(plan, "QUICK", step_time.Effort(timed_s=0, total_s_max=float("inf")))
+    monkeypatch.setattr(plan, "BRIEF", step_time.Effort(timed_s=0, total_s_max=float("inf")))
     assert "timed at" in new("--model", model, "--lora", *(["--data", records] if with_data else []))[1]
 
 
@@ -187,5 +195,5 @@ def test_model_without_weights_gets_a_labelled_estimate(new, model, tmp_path):
 
 
 def test_slow_model_is_not_loaded(new, model, monkeypatch):
-    monkeypatch.setattr(plan, "QUICK", step_time.Effort(timed_s=0, total_s_max=0))
+    monkeypatch.setattr(plan, "BRIEF", step_time.Effort(timed_s=0, total_s_max=0))
     assert "not timed" in new("--model", model)[1]

@@ -26,7 +26,7 @@ from gossamer.cli.testnet.folder import (
     supervisor_home,
     with_legacy_defaults,
 )
-from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, view_for
+from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, time_left, view_for
 from gossamer.cli.testnet.node_process import SAMPLE_EVERY_S, StallDetector, free_ports
 from gossamer.cli.testnet.report import (
     FinalReport,
@@ -101,6 +101,21 @@ def test_plain_view_prints_first_loss_periodic_lines_and_final_state_once() -> N
     assert [line.split()[1] for line in lines_after(5.1, starting, training)] == ["node-1", "node-2"]
     assert len(lines_after(10.2, finished(0), training)) == 2
     assert [line.split()[1] for line in lines_after(15.3, finished(0), training)] == ["node-2"]
+
+
+def test_time_remaining_is_that_of_the_last_running_node() -> None:
+    rows = [row(index, status_of(index, remaining_s=left)) for index, left in enumerate((None, 40.0, 750.0))]
+    assert time_left([*rows, row(0, status_of(0, remaining_s=9000.0), state="killed")]) == "about 12m left"
+    assert row_line(rows[1], {}).count("about 40s left") == 1
+    assert time_left(rows[:1]) == ""
+
+
+def test_report_says_why_the_run_stopped_and_how_to_export_the_best_merge() -> None:
+    problem = "export the best merge: gossamer export --which best"
+    status = status_of(0, phase="finished", last_merge=MERGE, stop_reason="it overfits", problems=[problem])
+    text = drawn(report_view(build_report([row(0, status)], run_id="ab", seconds=1.0)))
+    assert "early, because it overfits" in text
+    assert "gossamer export --home /tmp/home --which best" in text
 
 
 def test_problem_is_appended_to_the_line() -> None:
