@@ -67,7 +67,7 @@ ABOUT_TUNING = {
     "model": "A Hugging Face model, pinned to a commit of its repository. context: the sequence length in tokens.",
     "model.lora": "Only the LoRA adapters are trained, merged and sent. Remove this section to train the full model.",
     "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
-    "outer": "Members send quantized pseudo-gradients, and each merge applies their average with momentum.",
+    "outer": "Members send quantized pseudo-gradients, and each merge applies their average.",
 }
 ABOUT_LABELLED = {
     "model": "A multi-layer perceptron. Every member holds the full model.",
@@ -83,10 +83,11 @@ ABOUT_ADAPTIVE = {
     '# The other keys configure exchanges between merges, which the schedule "adaptive" does not use.',
 }
 ABOUT_KEYS = {
-    "beta1": "Adam's momentum. A low value suits frequent merges, which make older gradients stale.",
+    "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
+    "scale_with_weights": "adjust learning_rate to the magnitude of the pretrained model's weights.",
     "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
     "sampling": '"disjoint" makes members that hold the same data read different parts of it.',
-    "variance_correction": "restore the length that a pseudo-gradient loses when the members' are averaged.",
+    "variance_correction": "restore the length that the members' pseudo-gradients lose by being averaged.",
     "scale_with_swarm": "adapt the learning rate and the outer momentum to the number of members and the\n"
     "# merge interval. Set optimizer.learning_rate as for a single machine.",
 }

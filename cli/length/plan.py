@@ -180,7 +180,7 @@ def with_warmup_for(spec: RunSpec, steps: int) -> RunSpec:
         raise SpecError(
             f"this run would have more than {STEPS_MAX:,} steps",
             why="that is the limit of train.steps",
-            fix="ask for a shorter run, and extend it later: gossamer train continue",
+            fix="ask for a shorter run, and extend it later: gossamer train continue more.toml",
         )
     optimizer = spec.optimizer
     if spec.one_byte is UNSET:
