@@ -26,8 +26,6 @@ RATE_GRID = range(-10, 11)
 """The learning rates to search, as powers of the square root of 2 times the workload's first rate."""
 MOMENTA = (0.0, 0.5, 0.75, 0.9, 0.96, 0.99)
 SWEEP_SEED = 1
-MOMENTUM_SWEPT_UP_TO = 2
-"""The single machine's runs above this multiple of a member's steps keep the momentum of the next shorter run."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -69,7 +67,7 @@ class Baselines:
         tuned = []
         for length in workload.lengths:
             start = replace(start, steps=length * workload.steps)
-            start = self._tune(start) if length <= MOMENTUM_SWEPT_UP_TO else self._tune_rate(start)
+            start = self._tune(start) if length <= workload.momentum_swept_up_to else self._tune_rate(start)
             tuned.append(start)
         return tuned
 

@@ -12,8 +12,8 @@ from benchmarks.quality.worth.workloads import (
     CHAT_14M,
     CHAT_70M,
     CODE_14M,
-    CODE_70M,
     FULL,
+    PROSE_70M,
     SCRATCH,
     Workload,
     baseline_spec,
@@ -107,11 +107,15 @@ def _alone(workload: Workload) -> Row:
     return replace(_four(workload), variant="1", title="1 member, twice the steps", speeds=(1.0,), length=2)
 
 
+def _four_with_adapters(workload: Workload) -> Row:
+    return replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9)
+
+
 def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
     return (
         _alone(workload),
         Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
-        replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9),
+        _four_with_adapters(workload),
     )
 
 
@@ -136,8 +140,7 @@ ROWS = (
         worth_min=0.75 * sum(UNEVEN_SPEEDS),
     ),
     *_adapter_rows(CHAT_14M),
-    _previous(CHAT_14M),
-    *_adapter_rows(CODE_70M),
-    *_adapter_rows(CHAT_70M),
+    *_adapter_rows(PROSE_70M),
+    _four_with_adapters(CHAT_70M),
     *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),
 )

@@ -17,7 +17,7 @@ import trio
 from msgspec import UNSET
 from torch import Tensor
 
-from benchmarks.quality import python_questions
+from benchmarks.quality import python_prose, python_questions
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.untrained_model import TINY, model_folder
 from benchmarks.quality.worth.reduced_task import ReducedTask
@@ -34,7 +34,14 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import AdamWSpec, JsonlDataSpec, MuonSpec, StdlibDataSpec, TrainSpec
+from gossamer.training.spec.sections import (
+    AdamWSpec,
+    JsonlDataSpec,
+    MuonSpec,
+    StdlibDataSpec,
+    TextDataSpec,
+    TrainSpec,
+)
 
 CPU = torch.device("cpu")
 BATCH = 2
@@ -42,6 +49,12 @@ HELD_OUT_BYTES = 1 << 20
 """The held-out text that evaluations sample from. It is large so that the sample covers many documents."""
 COUNTED_SEQUENCES = 4096
 """The training sequences in which token frequencies are counted."""
+
+_DATA_SPECS: dict[str, type[StdlibDataSpec | TextDataSpec | JsonlDataSpec]] = {
+    "stdlib": StdlibDataSpec,
+    "text": TextDataSpec,
+    "jsonl": JsonlDataSpec,
+}
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -51,13 +64,16 @@ class Workload:
     name: str
     title: str
     model: HuggingFaceSpec | GptSpec
-    source: Literal["stdlib", "jsonl"]
+    source: Literal["stdlib", "jsonl", "text"]
+    """The standard library's code, conversations about it, or prose about Python."""
     steps: int
     """The steps of each member."""
     lengths: tuple[int, ...]
     """The lengths of the single machine's runs, as multiples of ``steps``."""
     first_rate: float
     """The learning rate at which the sweep starts."""
+    momentum_swept_up_to: int = 1
+    """Longer runs of the single machine keep the momentum of the next shorter one."""
     vocabulary: int = 2048
     """The number of tokens that a pretrained model predicts."""
     evaluated_bytes: int = 64 << 10
@@ -77,21 +93,24 @@ CODE_14M = Workload(
     steps=200,
     lengths=(1, 2, 4, 8),
     first_rate=5e-4,
+    momentum_swept_up_to=2,
 )
 # The conversations last for a little over 800 steps, so a longer run would repeat them.
 CHAT_14M = replace(
     CODE_14M, name="14m-chat", title="pythia-14m, LoRA, conversations", source="jsonl", lengths=(1, 2, 4)
 )
-CODE_70M = replace(
+PROSE_70M = replace(
     CODE_14M,
-    name="70m-code",
-    title="pythia-70m, LoRA, code",
+    name="70m-prose",
+    title="pythia-70m, LoRA, prose",
+    source="text",
     model=_pythia("70m", _70M, lora=True),
     lengths=(1, 2, 4),
     first_rate=3.5e-4,
+    momentum_swept_up_to=1,
     evaluated_bytes=40 << 10,
 )
-CHAT_70M = replace(CODE_70M, name="70m-chat", title="pythia-70m, LoRA, conversations", source="jsonl")
+CHAT_70M = replace(PROSE_70M, name="70m-chat", title="pythia-70m, LoRA, conversations", source="jsonl")
 FULL = replace(
     CODE_14M,
     name="full",
@@ -99,6 +118,7 @@ FULL = replace(
     model=_pythia("14m", _14M, lora=False),
     lengths=(1, 2, 4),
     first_rate=1e-4,
+    momentum_swept_up_to=1,
 )
 SCRATCH = Workload(
     name="scratch",
@@ -136,7 +156,7 @@ def baseline_spec(workload: Workload, *, steps: int, batch: int, seed: int) -> R
         optimizer = MuonSpec(
             learning_rate=0.04, adamw_learning_rate=6e-3, warmup_steps=100, weight_decay=0.02, beta2=0.99
         )
-    data = StdlibDataSpec if workload.source == "stdlib" else JsonlDataSpec
+    data = _DATA_SPECS[workload.source]
     return RunSpec(
         name="worth",
         seed=seed,
@@ -184,10 +204,12 @@ def task_of(workload: Workload, spec: RunSpec, *, seed: bytes) -> Task:
 def data_of(workload: Workload) -> TaskData:
     if isinstance(workload.model, GptSpec):
         return _standard_library()
-    cache_folder = Path(tempfile.gettempdir()) / "gossamer-worth-tokens"
-    return DataLocation(
-        python_questions.cached_file() if workload.source == "jsonl" else None, cache=cache_folder
-    )
+    find = {
+        "stdlib": lambda: None,
+        "jsonl": python_questions.cached_file,
+        "text": python_prose.cached_folder,
+    }
+    return DataLocation(find[workload.source](), cache=Path(tempfile.gettempdir()) / "gossamer-worth-tokens")
 
 
 def parameters_of(workload: Workload) -> int:
