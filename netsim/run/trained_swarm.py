@@ -116,7 +116,7 @@ async def _train(
     ):
         world = World(network, nursery, spec=spec, seed=seed, learners=learner)
         # Only the final loss is reported, so nodes evaluate only if early stopping depends on it.
-        world.measures = () if spec.train.patience is UNSET else ("curve",)
+        world.measures = [] if spec.train.patience is UNSET else ["curve"]
         weights_bytes = 4 * trainers[0].layout.total
         timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / link.bytes_per_s
         for step_s in steps_s:
