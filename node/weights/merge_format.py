@@ -34,6 +34,8 @@ class MergeFormat:
     variance_correction: bool = False
     is_frequent: bool = False
     """True if merges may be less than a second apart."""
+    spares_light: bool = False
+    """True if members may skip steps, so that a contribution can be a single noisy step."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -46,6 +48,7 @@ class MergeFormat:
             error_feedback=spec.merge.replicas == 1,
             variance_correction=is_variance_corrected(spec.outer),
             is_frequent=spec.schedule.preset == "adaptive",
+            spares_light=spec.train.sampling == "disjoint",
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:

@@ -251,6 +251,7 @@ class MergeValues:
             MeasuredValues.of(inputs.own(), self.partitions.spans(inputs.partition)),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
             compared=self.form.outliers == "leave-out",
+            spares_light=self.form.spares_light,
         )
 
     async def apply(

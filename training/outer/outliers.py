@@ -39,6 +39,11 @@ is at least this, contributions below its negative are excluded. Honest contribu
 reversed ones measured -0.13 to -0.97.
 """
 
+LIGHT_SHARE = 1 / 3
+"""A contribution is light if its weight times its norm is below this share of the median. The single step of a member
+with little data is, and honest ones have measured cosines down to -0.13.
+"""
+
 CHANCE_MAX = 8.0
 """Standard deviations below 0 at which a cosine is no longer chance. Independently initialized weights have a
 cosine of 0 +- 1 / sqrt(n); small models trained separately measured up to 5.9 deviations below 0.
@@ -75,6 +80,13 @@ def norm_outliers(norms: Sequence[float], weights: Sequence[int]) -> dict[int, R
             code = "late" if weight_ratio >= WEIGHT_MAX else "norm"
             outliers[index] = RejectedValues(code, f"its norm is {excess:.1f} times the median")
     return outliers
+
+
+def light_contributions(norms: Sequence[float], weights: Sequence[int]) -> set[int]:
+    """Return the indices of the contributions that move the average too little for their direction to matter."""
+    influences = [norm * weight for norm, weight in zip(norms, weights, strict=True)]
+    limit = LIGHT_SHARE * statistics.median(influences)
+    return {index for index, influence in enumerate(influences) if influence < limit}
 
 
 class DirectionCheck:

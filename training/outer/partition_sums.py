@@ -21,7 +21,7 @@ from gossamer.training.kernels import BLOCK, as_tensor, subtract
 from gossamer.training.moments import MomentAccumulator, Moments
 from gossamer.training.outer.averaging import average_with_agreement
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, rejection_of
-from gossamer.training.outer.outliers import DirectionCheck, norm_outliers
+from gossamer.training.outer.outliers import DirectionCheck, light_contributions, norm_outliers
 from gossamer.training.outer.state import LazyOuterState, OuterOptimizer, OuterState
 from gossamer.training.outer.variance_correction import VarianceCorrection
 from gossamer.training.pooled_tensors import pooled_empty
@@ -93,7 +93,7 @@ class PartitionAverager:
     ``global_weights`` is the base of the pseudo-gradients, or None if the inputs are full weights.
     ``reference`` is the local weights, for the size checks. Input ``own`` is validated first, so that a
     broken node blames itself and not its peers. With ``compared``, inputs are also checked against each other
-    for outliers.
+    for outliers. With ``spares_light``, those with little influence may point in any direction.
     """
 
     def __init__(
@@ -105,12 +105,14 @@ class PartitionAverager:
         *,
         own: int,
         compared: bool,
+        spares_light: bool = False,
     ) -> None:
         self._inputs = inputs
         self._codec = codec
         self._global_weights = global_weights
         self.reference = reference
         self._compared = compared
+        self._spares_light = spares_light
         self._count = len(reference.values)
         self._contributions: dict[int, EncodedValues] = {}
         self._norms = [0.0] * len(inputs)
@@ -172,7 +174,10 @@ class PartitionAverager:
             average = average_with_agreement(parts, directions.factors)
             directions.add(average)
             yield at, average.values
-        self.fault = next((InputFault(*item) for item in directions.opposed().items()), None)
+        weights = [item.weight for item in self._inputs]
+        spared = light_contributions(self._norms, weights) if self._spares_light else set()
+        opposed = (InputFault(*item) for item in directions.opposed().items())
+        self.fault = next((fault for fault in opposed if fault.index not in spared), None)
 
     def _weighted(self) -> list[tuple[EncodedValues, int]]:
         return [(self._contributions[number], item.weight) for number, item in enumerate(self._inputs)]

@@ -187,3 +187,20 @@ def test_malformed_update_is_rejected() -> None:
     )
     assert isinstance(result, RejectedValues)
     assert result.code == "shape"
+
+
+@pytest.mark.parametrize(
+    ("spares_light", "weight", "size", "is_kept"),
+    [(True, 1, 0.5, True), (False, 1, 0.5, False), (True, 5, 0.5, False), (True, 1, 2.5, False)],
+)
+def test_only_a_light_contribution_may_oppose_the_others(
+    spares_light: bool, weight: int, size: float, is_kept: bool
+) -> None:
+    codec, global_weights, delta = UPDATE_CODECS["fp32"], random_values(1, 1.0), random_values(2, 0.01)
+    others = 3 * [PartitionInput(codec.encode(delta), 5, False)]
+    inputs = [*others, PartitionInput(codec.encode(-size * delta), weight, False)]
+    reference = MeasuredValues.of(global_weights, SPANS)
+    averager = PartitionAverager(
+        inputs, codec, global_weights, reference, own=0, compared=True, spares_light=spares_light
+    )
+    assert isinstance(averager.sum(None), PartitionSum) == is_kept
