@@ -39,6 +39,7 @@ from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.heartbeat_fields import is_allowed_in
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.advert import ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
@@ -111,7 +112,13 @@ class Contact:
         self._about = options.advertise
         if self._about:
             self._check_open()
-        self.registers = RegisterTable(signer=signer, run=self.run_id, incarnation=incarnation, limits=limits)
+        self.registers = RegisterTable(
+            signer=signer,
+            run=self.run_id,
+            incarnation=incarnation,
+            limits=limits,
+            is_allowed=partial(is_allowed_in, spec),
+        )
         self.members = MemberTable(local=self.local, pace=pace)
         self.book = AddressBook(disk, local=self.local, limits=limits, rng=rng)
         self.swarm = Swarm(

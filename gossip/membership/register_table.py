@@ -95,10 +95,19 @@ class RegisterTable:
 
     ``incarnation`` must exceed that of every earlier process with this identity; the node keeps a counter on
     disk. If a newer register with our key arrives anyway, the table raises its incarnation above it and
-    republishes.
+    republishes. A body that ``is_allowed`` rejects counts as malformed.
     """
 
-    def __init__(self, *, signer: Signer, run: bytes, incarnation: int, limits: Limits) -> None:
+    def __init__(
+        self,
+        *,
+        signer: Signer,
+        run: bytes,
+        incarnation: int,
+        limits: Limits,
+        is_allowed: Callable[[GossipMessage], bool] = lambda body: True,
+    ) -> None:
+        self._is_allowed = is_allowed
         self._signer = signer
         self._run = run
         self._incarnation = incarnation
@@ -173,6 +182,8 @@ class RegisterTable:
         try:
             entry = decode_entry(envelope)
         except MalformedMessage:
+            return OfferResult.MALFORMED
+        if not self._is_allowed(entry.body):
             return OfferResult.MALFORMED
         if (current is None and self._is_at_register_limit(author)) or not self._admit_author(author, now_s):
             return OfferResult.TABLE_FULL

@@ -1,0 +1,36 @@
+"""A node does not store, and so never forwards, heartbeat fields that other members of its run may reject."""
+
+from functools import partial
+
+import pytest
+
+from gossamer.common.cbor import encode
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.membership.envelopes import OfferResult
+from gossamer.gossip.membership.messages import DataClaim, MergePace
+from gossamer.gossip.membership.register_table import RegisterTable
+from gossamer.node.heartbeat_fields import is_allowed_in
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.gossip.world import IDENTITIES, RUN, heartbeat
+
+
+@pytest.mark.parametrize(
+    ("field", "key"),
+    [
+        (
+            {"data": DataClaim(digest=bytes(32), sequences=1, read=0, positions=[0])},
+            'train.sampling = "disjoint"',
+        ),
+        ({"pace": MergePace(interval_s=1.0, steps_skipped=0)}, 'schedule.preset = "adaptive"'),
+        ({"wants_stop": True}, 'train.patience = 5\nschedule.preset = "every"'),
+    ],
+)
+def test_an_optional_field_is_accepted_only_with_its_key(field, key):
+    table = partial(RegisterTable, run=RUN, incarnation=1, limits=DEFAULT_LIMITS)
+    packed = encode(table(signer=IDENTITIES[0]).publish("heartbeat", heartbeat(**field), 0.0))
+    for keys, expected in (("", OfferResult.MALFORMED), (key, OfferResult.ACCEPTED)):
+        spec = parse_run_spec(f'name = "run"\n{keys}')
+        assert (
+            table(signer=IDENTITIES[1], is_allowed=partial(is_allowed_in, spec)).offer(packed, 0.0)
+            is expected
+        )
