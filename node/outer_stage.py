@@ -9,10 +9,11 @@ from gossamer.training.outer.swarm_scaling import momentum_share
 from gossamer.training.spec.run_spec import RunSpec
 
 
-def weights_of(record: MergeRecord) -> list[int]:
-    return capped_weights([contribution.weight for contribution in record.contributors])
+def weights_of(record: MergeRecord, spec: RunSpec) -> list[int]:
+    declared = [contribution.weight for contribution in record.contributors]
+    return capped_weights(declared, ignore_idle=spec.train.sampling == "disjoint")
 
 
 def stage_after(record: MergeRecord, spec: RunSpec, *, points: int) -> OuterStage:
     """``points`` is the number of merge points in the run."""
-    return OuterStage(record.point / points, momentum_share(spec, weights_of(record)))
+    return OuterStage(record.point / points, momentum_share(spec, weights_of(record, spec)))

@@ -427,9 +427,11 @@ def phase_text(status: NodeStatus) -> str:
     return "measuring the held-out loss" if status.measuring else status.phase
 
 
-def steps_text(step: int, total: int) -> str:
+def steps_text(step: int, total: int, *, finished: bool = False) -> str:
     """Format the step count for users. Steps beyond the planned total are shown separately."""
     text = f"step {min(step, total):,} of {total:,}"
+    if finished and step < total:
+        return f"{text} (the final merge came first)"
     return text if step <= total else f"{text} (+{step - total:,} while waiting for others)"
 
 

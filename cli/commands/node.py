@@ -270,7 +270,7 @@ def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
     common.hint(f"before    {spec.name} ({old[:16]}) had {taken:,} of {past.spec.train.steps:,} steps")
     common.hint(f"next      or stop, and build on those steps: gossamer train continue more.toml --run {old}")
     if past.step < past.spec.train.steps:
-        common.hint(f"          or stop, and finish the earlier run: gossamer run --run {old}")
+        common.hint(f"          or stop, and return to the earlier run: gossamer run --run {old}")
 
 
 def _make_private(common: CommandContext, spec: RunSpec | None, run: bytes | None) -> None:

@@ -261,7 +261,7 @@ def _listed(labels: Sequence[str]) -> str:
 
 
 def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    steps = steps_text(status.step, status.steps_total)
+    steps = steps_text(status.step, status.steps_total, finished=status.phase == "finished")
     speed = f"{status.tokens_per_s:,.0f} {status.unit}s/s"
     size = parameters_text(status.parameters, status.parameters_trained)
     stored = format_bytes(status.disk_bytes)

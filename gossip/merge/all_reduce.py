@@ -14,6 +14,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.host import InputRefused, MergeHost, ResultRefused
 from gossamer.gossip.merge.messages import (
     MergePlan,
@@ -40,7 +41,7 @@ class AllReduce:
         *,
         local: PeerId,
         host: MergeHost,
-        replicas: int,
+        rules: MergeRules,
         limits: Limits,
         members: Callable[[bytes], Collection[str]],
         push: MergePush | None = None,
@@ -48,7 +49,8 @@ class AllReduce:
         self._push = push
         self._local = local
         self._host = host
-        self._replicas = replicas
+        self._replicas = rules.replicas
+        self._ignore_idle = rules.ignore_idle
         self._members = members
         self._fetches = trio.CapacityLimiter(limits.fetches_max)
         self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
@@ -244,7 +246,11 @@ class AllReduce:
         if not unusable:
             members = self._members(parent)
             newcomers = [i for i, entry in enumerate(contributors) if members and entry.peer not in members]
-            weights = capped_weights([contribution.weight for contribution in contributors], newcomers)
+            weights = capped_weights(
+                [contribution.weight for contribution in contributors],
+                newcomers,
+                ignore_idle=self._ignore_idle,
+            )
             inputs = [
                 (PeerId(contribution.peer), contribution.inputs[index], weight)
                 for contribution, weight in zip(contributors, weights, strict=True)

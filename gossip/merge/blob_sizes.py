@@ -22,6 +22,8 @@ class MergeRules:
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
     downweight_newcomers: bool = False
     """True if members that contributed to no recent merge get a reduced weight."""
+    ignore_idle: bool = False
+    """True if members may skip steps. See ``gossip.merge.record.capped_weights``."""
 
 
 @dataclass(frozen=True, slots=True)

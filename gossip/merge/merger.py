@@ -136,7 +136,7 @@ class Merger:
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
-            replicas=rules.replicas,
+            rules=rules,
             limits=limits,
             members=self._established_members,
             push=self._push,

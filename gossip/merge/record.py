@@ -164,15 +164,20 @@ def owners(parent: bytes, contributors: Sequence[str], partitions: int, replicas
     return chosen
 
 
-def capped_weights(weights: Sequence[int], newcomers: Collection[int] = ()) -> list[int]:
+def capped_weights(
+    weights: Sequence[int], newcomers: Collection[int] = (), *, ignore_idle: bool = False
+) -> list[int]:
     """Cap self-declared averaging weights at twice their median, so that no member can dominate the average.
 
     ``newcomers`` are indices into ``weights``. They do not count toward the median and are capped at an
-    eighth of it, unless every contributor is a newcomer.
+    eighth of it, unless every contributor is a newcomer. With ``ignore_idle``, members that have not trained,
+    whose weight is 1, do not count toward the median either: a majority of them would dilute everyone else.
     """
     ordered = sorted(weight for index, weight in enumerate(weights) if index not in newcomers)
     if not ordered:
-        return capped_weights(weights)
+        return capped_weights(weights, ignore_idle=ignore_idle)
+    if ignore_idle:
+        ordered = [weight for weight in ordered if weight > 1] or ordered
     # The sum of the two middle elements (the same one for an odd count) is exactly twice the median.
     cap = ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]
     newcomer_cap = max(1, cap // (2 * NEWCOMER_WEIGHT_DIVISOR))

@@ -74,13 +74,18 @@ def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: MergeRou
     return [False] * len(new) if all(new) else new
 
 
-def average(inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool] = ()) -> Values:
+def average(
+    inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool] = (), *, ignore_idle: bool = False
+) -> Values:
     """Return sum(w * values) / sum(w), accumulated in order in fp64 and rounded once to fp32.
 
     Weights are capped at twice the established members' median weight, or at an eighth of it for ``new`` members.
     """
     new = new or [False] * len(weights)
-    median = float(np.median([weight for weight, is_new in zip(weights, new, strict=True) if not is_new]))
+    counted = [weight for weight, is_new in zip(weights, new, strict=True) if not is_new]
+    if ignore_idle and max(counted) > 1:
+        counted = [weight for weight in counted if weight > 1]
+    median = float(np.median(counted))
     caps = [max(1, median // 8) if is_new else 2 * median for is_new in new]
     total = np.zeros(inputs[0].shape, np.float64)
     capped = [min(float(weight), cap) for weight, cap in zip(weights, caps, strict=True)]

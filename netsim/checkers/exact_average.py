@@ -167,7 +167,8 @@ class ExactAverage(BaseChecker):
         known = [values for values in inputs if values is not None]
         if len(known) < len(inputs):
             return
-        expected = average(known, [contribution.weight for contribution in record.contributors], new)
+        weights = [contribution.weight for contribution in record.contributors]
+        expected = average(known, weights, new, ignore_idle=self.world.spec.train.sampling == "disjoint")
         if result != blob_ref_of(expected.tobytes()):
             self.fail(
                 f"partition {partition} of record {short_hash(name)} is not the average of its inputs",

@@ -108,7 +108,7 @@ class ExactUpdates(BaseChecker):
                 decoded = [codec.decode(data, partitions.size(partition)).numpy() for data in given]
                 new = newcomers_among(spec, [peer for peer, _, _ in inputs], round_)
                 weights = [weight for _, _, weight in inputs]
-                expected = average(decoded, weights, new)
+                expected = average(decoded, weights, new, ignore_idle=spec.train.sampling == "disjoint")
                 if is_variance_corrected(spec.outer):
                     correct_variance(expected, decoded, weights, partitions.spans(partition))
                 expected = expected + before

@@ -53,7 +53,11 @@ class RunHistory(msgspec.Struct):
             add_loss(self.curves, *loss)
 
     def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
-        self.counter.follow(chain, downweight_newcomers=spec.merge.newcomers == "light")
+        self.counter.follow(
+            chain,
+            downweight_newcomers=spec.merge.newcomers == "light",
+            ignore_idle=spec.train.sampling == "disjoint",
+        )
 
     def contribution_of(self, peer: str) -> MemberContribution:
         tally, known = self.counter.current, self.members.get(peer, KnownMember())

@@ -36,11 +36,12 @@ class Tally(msgspec.Struct):
     weight: float = 0.0
     members: dict[str, MemberTally] = {}
 
-    def add(self, record: MergeRecord, established: frozenset[str]) -> None:
+    def add(self, record: MergeRecord, established: frozenset[str], *, ignore_idle: bool) -> None:
         """Count ``record``. Contributors outside ``established`` weigh as newcomers, unless it is empty."""
         peers = [contribution.peer for contribution in record.contributors]
         newcomers = {index for index, peer in enumerate(peers) if established and peer not in established}
-        weights = capped_weights([contribution.weight for contribution in record.contributors], newcomers)
+        declared = [contribution.weight for contribution in record.contributors]
+        weights = capped_weights(declared, newcomers, ignore_idle=ignore_idle)
         for peer, weight in zip(peers, weights, strict=True):
             member = self.members.setdefault(peer, MemberTally())
             member.merges += 1
@@ -67,7 +68,7 @@ class MergeCounter(msgspec.Struct):
     """Trails ``current`` by half of the retained records, so that it precedes any recent fork."""
     split: Split | None = None
 
-    def follow(self, chain: MergeChain, *, downweight_newcomers: bool) -> None:
+    def follow(self, chain: MergeChain, *, downweight_newcomers: bool, ignore_idle: bool = False) -> None:
         """Bring ``current`` up to the head of ``chain``, which must be fully loaded."""
         if chain.head == self.current.head or not (records := _retained_records(chain)):
             return
@@ -82,9 +83,10 @@ class MergeCounter(msgspec.Struct):
         for committed in records[position.get(self.current.head, 0) :]:
             round_ = chain.round_after(committed.record.parent)
             self._track_split(committed, round_)
-            self.current.add(committed.record, established(round_))
+            self.current.add(committed.record, established(round_), ignore_idle=ignore_idle)
         for committed in records[position.get(self.settled.head, 0) : len(records) // 2]:
-            self.settled.add(committed.record, established(chain.round_after(committed.record.parent)))
+            round_ = chain.round_after(committed.record.parent)
+            self.settled.add(committed.record, established(round_), ignore_idle=ignore_idle)
 
     def _fall_back(self, position: dict[bytes, int], *, oldest_height: int) -> None:
         """Restart from the newest tally that is on the chain or, failing that, from one older than its records."""

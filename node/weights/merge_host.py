@@ -383,8 +383,13 @@ class NodeMergeHost:
     def _is_warming_up(self) -> bool:
         """Return whether this node is too little trained to check others' weights against its own."""
         early = self._trainer.step < WARMING_UP_TOKENS_SHARE * self._trainer.spec.train.steps
-        is_new = early and self.tokens_at_last_merge == 0 and self._head == self.genesis
-        return is_new or self._is_mostly_idle()
+        is_new = self.tokens_at_last_merge == 0 and self._head == self.genesis
+        return (early and (is_new or self._has_only_early_merges())) or self._is_mostly_idle()
+
+    def _has_only_early_merges(self) -> bool:
+        """Return whether frequent merges have begun too recently for the global weights to be a reference."""
+        form, point = self.values.form, self._head_record.point if self._head_record else 0
+        return form.is_frequent and point < WARMING_UP_TOKENS_SHARE * form.points
 
     def _is_mostly_idle(self) -> bool:
         """Return whether this node has skipped most of its steps, so that any member may be far ahead of it."""

@@ -175,6 +175,7 @@ class WeightsMode:
                 spec.merge.replicas,
                 spec.merge.period_s,
                 downweight_newcomers=spec.merge.newcomers == "light",
+                ignore_idle=spec.train.sampling == "disjoint",
             ),
             is_near=self._is_near,
             announce=self._announce,
@@ -414,14 +415,20 @@ class WeightsMode:
         """
         self._problem = ""
         if scales_with_swarm(self._node.spec) and (head := self.merger.head_record) is not None:
-            self._rate_scaling.merged(weights_of(head.record), self.trainer.step)
+            self._rate_scaling.merged(weights_of(head.record, self._node.spec), self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
         await self._add_to_curve()
-        if isinstance(self.schedule.plan(), Train):
+        if self._more_merges_follow():
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
+
+    def _more_merges_follow(self) -> bool:
+        head = self.merger.head_record
+        if head is not None and self._is_final(head.record.point):
+            return False
+        return self._node.spec.schedule.preset == "adaptive" or isinstance(self.schedule.plan(), Train)
 
     async def _add_to_curve(self) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""

@@ -261,6 +261,13 @@ def test_many_newcomers_cannot_raise_their_cap():
     assert capped_weights([800, 10**9, 10**9, 10**9], [1, 2, 3]) == [800, 100, 100, 100]
 
 
+def test_idle_members_can_be_left_out_of_the_median():
+    assert capped_weights([800, 1, 1]) == [2, 1, 1]
+    assert capped_weights([800, 1, 1], ignore_idle=True) == [800, 1, 1]
+    assert capped_weights([800, 900, 10**9, 1], ignore_idle=True) == [800, 900, 1800, 1]
+    assert capped_weights([1, 1], ignore_idle=True) == [1, 1]
+
+
 def test_more_participants_win_then_the_lower_hash():
     assert outranks(5, bytes([9]), 4, bytes([1]))
     assert outranks(5, bytes([1]), 5, bytes([9]))
