@@ -38,7 +38,7 @@ from gossamer.node.model import last_result
 from gossamer.node.weights import recovery
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
-from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.merge_host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, MergeValues, SumInputs
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.training.codecs.plain import FP32
@@ -469,3 +469,16 @@ async def test_large_result_stays_pinned_while_a_peer_fetches_it(monkeypatch, au
     await adopt_left_out(node, second)
     await node.host.write_global_weights()
     assert node.store.holds(first.record.results[0])
+
+
+async def test_replay_waits_for_slow_reports(autojump_clock):
+    node, head = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9)), GENESIS
+    for height in range(1, ADOPTIONS_WAITING_MAX + 2):
+        merge = await merge_without_us(node, head, height, global_weights=1.0)
+        head = record_hash(merge.record)
+        with trio.move_on_after(60) as waited:
+            await adopt_left_out(node, merge)
+        assert waited.cancelled_caught == (height > ADOPTIONS_WAITING_MAX)
+    assert (await node.host.next_adoption()).record.height == 1
+    await adopt_left_out(node, merge)
+    assert node.host.head == head
