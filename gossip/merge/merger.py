@@ -329,7 +329,7 @@ class Merger:
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
                 self._rotation.retry_soon(now_s)
-            behind, slow = self._adopter.is_behind, self.participation.slow_members()
+            behind, slow = self._adopter.is_behind, self._last_to_propose()
             at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=behind, slow=slow)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
             if wait_s <= 0:
@@ -337,6 +337,11 @@ class Merger:
             else:
                 with trio.move_on_after(min(wait_s, TICK_S) if wait_s < math.inf else math.inf):
                     await self._changed.wait()
+
+    def _last_to_propose(self) -> frozenset[PeerId]:
+        """Return the slow members and, if a wasted turn would cost several merges, those that may be catching up."""
+        slow, roster = self.participation.slow_members(), self.chain.current_round.voters(absent=())
+        return slow | (self._alive() - roster) if self._rules.shape.is_frequent and roster else slow
 
     async def _propose(self) -> None:
         """Run one attempt at the current round, with a ballot above every ballot seen."""

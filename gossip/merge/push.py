@@ -28,7 +28,7 @@ PUSHED_BLOBS_MAX = 256
 
 
 class MergePush:
-    """Queues this node's pushes, and tells which pushes it can expect. Pushes are sent while ``run`` runs."""
+    """Queues this node's pushes, and determines which pushes it can expect. Pushes are sent while ``run`` runs."""
 
     def __init__(self, blobs: BlobPush, *, local: PeerId, chain: MergeChain, replicas: int) -> None:
         self._blobs = blobs

@@ -7,7 +7,7 @@ import trio
 
 from benchmarks.merge.latency import LATENCY_S, Case, measure
 from gossamer.gossip.blobs.manifests import FOLDER
-from gossamer.gossip.merge.adopter import UPDATES_RETAINED
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED, UPDATES_RETAINED_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -81,19 +81,16 @@ def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
 
 
 @pytest.mark.heavy
-def test_newcomer_whose_download_spans_many_merges_joins_without_delaying_them():
-    download_s = 6.0
-
+def test_newcomer_on_a_slow_line_joins_although_merges_continue():
     async def script(world):
-        await start(world, 2, merges=70)
+        await start(world, 2, merges=UPDATES_RETAINED_MAX + 6)
         first, _, newcomer = world.machines
         before = height(first)
-        await trio.sleep(download_s)
-        usual, before = height(first) - before, height(first)
-        world.network.set_bandwidth(newcomer.peer, down_bytes_per_s=STATE_BYTES / download_s * 2)
+        world.network.set_bandwidth(newcomer.peer, down_bytes_per_s=STATE_BYTES / 3)
         await world.start(2, bootstrap=0)
-        await trio.sleep(download_s)
-        assert height(first) - before > 0.7 * usual > UPDATES_RETAINED
-        await contributes(world, newcomer, within_s=30)
+        await trio.sleep(5)
+        assert height(newcomer) == 0, "it is still verifying the records"
+        assert height(first) - before >= 15, "it wastes no proposer's turn"
+        await contributes(world, newcomer, within_s=15)
 
     assert simulate(script, machines=3, spec=SPEC, problem=PROBLEM) == []

@@ -14,6 +14,7 @@ from types import SimpleNamespace
 import pytest
 import torch
 import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.blobs.manifests import Blob, path_of
@@ -69,7 +70,7 @@ class OneWeight:
         self.layout = LAYOUT
         self.device = torch.device("cpu")
         self.tokens, self.step, self.idle_steps = 100, 50, 0
-        self.spec = SimpleNamespace(train=SimpleNamespace(steps=100), outer=None)
+        self.spec = SimpleNamespace(train=SimpleNamespace(steps=100, sampling=UNSET), outer=None)
 
     def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()
