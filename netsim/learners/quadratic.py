@@ -96,7 +96,7 @@ class Quadratic:
         self.device = torch.device("cpu")
         self.step = 0
         self.stage = (0, spec.train.steps)
-        self.rate_factor = 1.0
+        self.swarm_gain = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self.reader = None

@@ -71,7 +71,7 @@ from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.inner.learner import Learner
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
-from gossamer.training.outer.swarm_scaling import RateScaling, scales_with_swarm
+from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
@@ -100,7 +100,7 @@ class WeightsMode:
         self._eligible = eligible
         self._problem = ""
         self._initial_weights: Tensor | None = None
-        self._rate_scaling = RateScaling()
+        self._swarm_gain = SwarmGain()
         runtime, spec = node.runtime, node.spec
         self.trainer = trainer
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
@@ -415,7 +415,7 @@ class WeightsMode:
         """
         self._problem = ""
         if scales_with_swarm(self._node.spec) and (head := self.merger.head_record) is not None:
-            self._rate_scaling.merged(weights_of(head.record, self._node.spec), self.trainer.step)
+            self._swarm_gain.merged(weights_of(head.record, self._node.spec), self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
         await self._add_to_curve()
@@ -484,7 +484,7 @@ class WeightsMode:
             return steps
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
-        self.trainer.rate_factor = self._rate_scaling.factor(self.trainer.step)
+        self.trainer.swarm_gain = self._swarm_gain.at(self.trainer.step)
         taken = await self._take_steps(min(steps, steps_max), steps_max)
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
         due = self.schedule.trained(self.trainer.step)

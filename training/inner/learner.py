@@ -51,8 +51,8 @@ class Learner(Protocol):
     stage: tuple[int, int]
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
-    rate_factor: float
-    """Multiplies the learning rate. See ``training.outer.swarm_scaling``."""
+    swarm_gain: float
+    """Raises the learning rate and shortens the momentum; 1 when alone. See ``training.outer.swarm_scaling``."""
 
     should_yield: Callable[[], bool]
     """Returns True if another task is waiting for the weights. Polled between steps."""

@@ -19,6 +19,7 @@ from torch.optim.adamw import adamw
 
 from gossamer.training.inner.muon import orthogonalise_
 from gossamer.training.layout import ParameterLayout, TensorSpan
+from gossamer.training.outer.swarm_scaling import scaled_momentum
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, OptimizerSpec, SgdSpec
 
 MOMENTUM_MIN = 1e-30
@@ -36,8 +37,11 @@ class Optimizer(Protocol):
     state: dict[str, Tensor]
     """The vectors to checkpoint, by name. Each is in layout order and covers the weights that have that state."""
 
-    def take_step(self, rate: float) -> None:
-        """Take one step with learning rate ``rate``. May overwrite the gradient."""
+    def take_step(self, rate: float, gain: float = 1.0) -> None:
+        """Take one step with learning rate ``rate``. May overwrite the gradient.
+
+        The swarm's ``gain`` shortens the momentum of AdamW and Muon (``training.outer.swarm_scaling``).
+        """
 
     def resume(self, step: int) -> None:
         """Set the step count after ``state`` was restored from a checkpoint."""
@@ -83,7 +87,7 @@ class AdamW:
             )
             self._groups.append(group)
 
-    def take_step(self, rate: float) -> None:
+    def take_step(self, rate: float, gain: float = 1.0) -> None:
         for group in self._groups:
             adamw(
                 group.live,
@@ -94,7 +98,7 @@ class AdamW:
                 group.steps,
                 fused=True,
                 amsgrad=False,
-                beta1=self._spec.beta1,
+                beta1=scaled_momentum(self._spec.beta1, gain),
                 beta2=self._spec.beta2,
                 lr=rate,
                 weight_decay=group.weight_decay,
@@ -160,12 +164,13 @@ class Muon:
             for vector in (live, gradient)
         )
 
-    def take_step(self, rate: float) -> None:
-        self._adamw.take_step(rate * self._spec.adamw_learning_rate / self._spec.learning_rate)
+    def take_step(self, rate: float, gain: float = 1.0) -> None:
+        self._adamw.take_step(rate * self._spec.adamw_learning_rate / self._spec.learning_rate, gain)
+        beta = scaled_momentum(self._spec.momentum, gain)
         for gradient, momentum in self._blocks:
-            momentum.lerp_(gradient, 1 - self._spec.momentum)
+            momentum.lerp_(gradient, 1 - beta)
             torch.hardshrink(momentum, MOMENTUM_MIN, out=momentum)
-            gradient.lerp_(momentum, self._spec.momentum)  # Nesterov look-ahead
+            gradient.lerp_(momentum, beta)  # Nesterov look-ahead
         orthogonalise_(self._gradient)
         for weight, step in zip(self._live, self._gradient, strict=True):
             # Scale up the step of a tall matrix so that its outputs change as much as a square matrix's.
@@ -199,7 +204,7 @@ class Sgd:
                 if span.kind in _DECAYED:
                     self._decay[span.start : span.stop] = spec.weight_decay
 
-    def take_step(self, rate: float) -> None:
+    def take_step(self, rate: float, gain: float = 1.0) -> None:
         self._momentum.mul_(self._spec.momentum).add_(self._gradient)
         # The momentum of a dead unit would otherwise decay into denormals and stay there. CPUs process those
         # ten times more slowly.

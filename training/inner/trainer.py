@@ -36,12 +36,13 @@ from gossamer.training.inner.execution import checkpoint_layers, micro_batches, 
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.optimizers import build_optimizer, rate_factor_for, rate_in_run
+from gossamer.training.inner.optimizers import build_optimizer, learning_rate, rate_factor_for, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained_weights import typical_magnitude
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
+from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.run_spec import RunSpec
@@ -100,7 +101,7 @@ class Trainer:
         self.device = resolve_device(device)
         self.step = 0
         self.stage = (0, spec.train.steps)
-        self.rate_factor = 1.0
+        self.swarm_gain = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self._run = run
@@ -191,7 +192,11 @@ class Trainer:
         self._clip()
         self._before_update()
         rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
-        self._optimizer.take_step(self._model_rate_factor * self.rate_factor * rate)
+        peak = learning_rate(
+            self.spec.optimizer, self.spec.train.steps, min(self.step, self.spec.optimizer.warmup_steps)
+        )
+        rate = self._model_rate_factor * scaled_rate(rate, peak=peak, gain=self.swarm_gain)
+        self._optimizer.take_step(rate, self.swarm_gain)
         self.step += 1
         return loss, targets_count
 

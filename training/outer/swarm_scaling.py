@@ -1,10 +1,11 @@
-"""Adapts the inner learning rate and the outer momentum to the swarm (``outer.scale_with_swarm``). It does no I/O.
+"""Adapts rates and momentum to the swarm (``outer.scale_with_swarm``). It does no I/O.
 
-N contributors multiply the effective batch by N, which allows sqrt(N) times the learning rate. But between merges
-each member trains alone on its own small batches, so the gain fades as the interval grows.
+N contributors multiply the effective batch by N, which gives the swarm a *gain* of sqrt(N). Between merges each
+member trains alone on its own small batches, so the gain fades as the interval grows. The gain raises the inner
+learning rate and shortens the inner momentum.
 
-Outer momentum is the reverse. It makes up for long intervals, and only compounds the inner optimizer's momentum
-if merges are a few steps apart or there is nothing to average.
+Outer momentum makes up for long intervals. It only compounds the inner momentum if merges are a few steps apart
+or there is nothing to average.
 """
 
 from __future__ import annotations
@@ -20,9 +21,10 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
 
 FULL_GAIN_STEPS = 16
-"""Up to this many steps between merges, the rate is scaled in full."""
+"""Up to this many steps between merges, the swarm has its full gain."""
 CONTRIBUTORS_MAX = 8
-"""More contributors do not raise the rate further, because a single member's steps would become unstable."""
+"""More contributors do not raise the gain, because a single member's steps would become unstable."""
+PEAK_EXPONENT = 1 / 3
 
 FULL_MOMENTUM_STEPS, FULL_MOMENTUM_CONTRIBUTORS = 15, 4
 """From this interval and this many contributors on, the outer momentum is the spec's. All members must agree on
@@ -53,7 +55,21 @@ def momentum_share(spec: RunSpec, weights: Sequence[int]) -> float:
     return min(1.0, by_interval) * min(1.0, by_contributors)
 
 
-class RateScaling:
+def scaled_rate(rate: float, *, peak: float, gain: float) -> float:
+    """Return the learning rate in a swarm, given a single machine's ``rate`` and the highest that it has had so far.
+
+    Near its peak, the rate is limited by the stability of a member's own steps rather than by noise. The swarm
+    therefore uses its gain mostly to stay near the peak for longer.
+    """
+    return rate if gain == 1 else min(gain * rate, math.pow(gain, PEAK_EXPONENT) * peak)
+
+
+def scaled_momentum(momentum: float, gain: float) -> float:
+    """Divide the horizon of a moving average by ``gain``. Merges smooth the gradients too, and already delay them."""
+    return momentum if gain == 1 else max(0.0, 1 - (1 - momentum) * gain)
+
+
+class SwarmGain:
     """Tracks one member's merges. Steps are that member's own."""
 
     def __init__(self) -> None:
@@ -67,7 +83,7 @@ class RateScaling:
         self._interval = 0 if self._merged_step is None else step - self._merged_step
         self._merged_step = step
 
-    def factor(self, step: int) -> float:
-        """Return the factor on the learning rate. It returns to 1 if merges stop."""
+    def at(self, step: int) -> float:
+        """Return the gain at ``step``. It returns to 1 if merges stop."""
         interval = max(self._interval, step - (self._merged_step or 0), FULL_GAIN_STEPS)
         return 1.0 + (self._gain - 1.0) * FULL_GAIN_STEPS / interval

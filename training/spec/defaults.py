@@ -57,8 +57,8 @@ TUNING_STEPS_MIN = 20
 TUNING_WARMUP_STEPS = 10
 """Enough for AdamW to estimate the scale of the gradients."""
 
-TUNING_BETA1 = 0.5
-"""Short momentum suits short runs on one machine, and gets each gradient into the next merge."""
+TUNING_BETA1 = 0.6
+"""One machine measured best between 0.5 and 0.75 in runs of a few hundred steps. A swarm shortens it further."""
 
 TUNING_BETA2 = 0.999
 """Small batches give noisy gradients, so the second moment is averaged over many steps."""

@@ -301,9 +301,9 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     this restores its length. Off if omitted.
     """
     scale_with_swarm: bool | UnsetType = UNSET
-    """Adapt to the last merge. The inner learning rate is multiplied by up to the square root of the number of
-    contributors, so set `optimizer.learning_rate` as for a single machine. `momentum` is reduced if there are
-    fewer than 4 contributors, or fewer than 15 steps between merges. Off if omitted.
+    """Adapt to the last merge. More contributors raise the inner learning rate and shorten the inner momentum, so
+    set `[optimizer]` as for a single machine. The outer `momentum` is reduced if there are fewer than 4
+    contributors, or fewer than 15 steps between merges. Off if omitted.
     """
 
     def __post_init__(self) -> None:

@@ -54,8 +54,8 @@ class Row:
 
     @property
     def has_data_parallel(self) -> bool:
-        """Whether data-parallel training is measured for this row. Each swarm size needs a sweep of its own."""
-        return self.speeds == (1.0,) * 4
+        """Whether data-parallel training is measured for this row. It needs a costly sweep of its own."""
+        return self.speeds == (1.0,) * 4 and self.workload not in (FULL, SCRATCH)
 
     def spec(self, seed: int) -> RunSpec:
         recipe = _previous_recipe(self.workload) if self.previous_recipe else _default_recipe(self.workload)

@@ -69,7 +69,7 @@ def test_equal_members_merge_at_nearly_every_point_and_take_all_their_steps():
         assert len(records) >= 0.8 * STEPS / 4
         assert all(len(record.contributors) == 4 for record in records[2:])
         assert [node.step for node in nodes] == [STEPS] * 4
-        assert all(1.9 < node.mode.trainer.rate_factor <= 2 for node in nodes)
+        assert all(1.9 < node.mode.trainer.swarm_gain <= 2 for node in nodes)
 
     assert simulate(script, spec=SPEC) == []
 
@@ -111,7 +111,7 @@ def test_survivors_finish_after_a_crash():
         world.kill(2)
         duration_s, _ = await run_to_end(nodes[:2])
         assert duration_s < 0.9 * RUN_S
-        assert 1.3 < nodes[0].mode.trainer.rate_factor < 1.5
+        assert 1.3 < nodes[0].mode.trainer.swarm_gain < 1.5
 
     assert simulate(script, machines=3, spec=SPEC) == []
 

@@ -4,7 +4,13 @@ from __future__ import annotations
 
 import pytest
 
-from gossamer.training.outer.swarm_scaling import FULL_GAIN_STEPS, RateScaling, momentum_share
+from gossamer.training.outer.swarm_scaling import (
+    FULL_GAIN_STEPS,
+    SwarmGain,
+    momentum_share,
+    scaled_momentum,
+    scaled_rate,
+)
 from gossamer.training.spec.run_spec import parse_run_spec
 
 RUN = 'name = "run"\n[model]\ncontext = 10\n[train]\nbatch = 1\n[outer]\nkind = "nesterov"\n'
@@ -15,19 +21,19 @@ SCALED = parse_run_spec(RUN + "scale_with_swarm = true")
     ("weights", "factor"),
     [([5], 1), ([5, 5], 2**0.5), ([5] * 4, 2), ([5] * 100, 8**0.5), ([1000, 1], 1)],
 )
-def test_rate_grows_with_the_root_of_the_contributors(weights, factor):
-    scaling = RateScaling()
-    assert scaling.factor(3) == 1
+def test_gain_grows_with_the_root_of_the_contributors(weights, factor):
+    scaling = SwarmGain()
+    assert scaling.at(3) == 1
     scaling.merged(weights, 4)
-    assert scaling.factor(5) == pytest.approx(factor, abs=0.01)
+    assert scaling.at(5) == pytest.approx(factor, abs=0.01)
 
 
-def test_rate_falls_back_when_merges_are_rare_or_stop():
-    scaling = RateScaling()
+def test_gain_falls_back_when_merges_are_rare_or_stop():
+    scaling = SwarmGain()
     scaling.merged([5] * 4, 0)
-    assert scaling.factor(100 * FULL_GAIN_STEPS) == pytest.approx(1.01)
+    assert scaling.at(100 * FULL_GAIN_STEPS) == pytest.approx(1.01)
     scaling.merged([5] * 4, 2 * FULL_GAIN_STEPS)
-    assert scaling.factor(2 * FULL_GAIN_STEPS + 1) == pytest.approx(1.5)
+    assert scaling.at(2 * FULL_GAIN_STEPS + 1) == pytest.approx(1.5)
 
 
 @pytest.mark.parametrize(
@@ -37,3 +43,13 @@ def test_rate_falls_back_when_merges_are_rare_or_stop():
 def test_momentum_needs_contributors_and_long_intervals(weights, share):
     assert momentum_share(SCALED, weights) == pytest.approx(share)
     assert momentum_share(parse_run_spec(RUN), weights) == 1
+
+
+def test_gain_raises_a_decayed_rate_in_full_but_the_peak_only_a_little():
+    assert scaled_rate(0.1, peak=1.0, gain=8.0) == pytest.approx(0.8)
+    assert scaled_rate(1.0, peak=1.0, gain=8.0) == pytest.approx(2.0)
+    assert scaled_rate(0.7, peak=1.0, gain=1.0) == 0.7
+
+
+def test_gain_shortens_the_inner_momentum():
+    assert [scaled_momentum(0.6, gain) for gain in (1, 2, 3)] == pytest.approx([0.6, 0.2, 0])
