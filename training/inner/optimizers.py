@@ -233,7 +233,7 @@ def rate_factor_for(weight_magnitude: float) -> float:
     """Return the learning-rate factor of ``optimizer.scale_with_weights``.
 
     AdamW's steps have the same size whatever the weights' magnitude, so larger weights need a higher rate to change
-    as much. The exponent is below 1 because an adapter is a product of two trained matrices.
+    as much. The exponent fits the best rates of pythia-14m and distilgpt2.
     """
     return min(max(math.pow(weight_magnitude / USUAL_MAGNITUDE, 0.75), 1 / 4), 4.0)
 

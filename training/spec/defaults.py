@@ -41,14 +41,14 @@ MUON_MOMENTUM = 0.9
 """Below the single-node optimum, because merges make older gradients stale."""
 
 SMALL_PARAMETERS = 500_000_000
-"""Models below this size tolerate higher learning rates, which were measured. The rates for larger models are
-common defaults.
+"""Models below this size tolerate higher learning rates, which were measured and are scaled with the magnitude of
+the model's weights. The rates for larger models are common defaults.
 """
 
-ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 4e-4
-"""Learning rates for adapters. The one for small models is scaled with the magnitude of their weights."""
+ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 3.5e-4
+"""Learning rates for adapters, which are trained from scratch."""
 
-FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 5e-5
+FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 2e-5
 """Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
 
 TUNING_STEPS = 300
@@ -151,7 +151,7 @@ def fine_tuning_run(
             weight_decay=0.0,
             beta1=TUNING_BETA1,
             beta2=TUNING_BETA2,
-            scale_with_weights=True if small and model.lora is not UNSET else UNSET,
+            scale_with_weights=True if small else UNSET,
         ),
         train=TrainSpec(steps=steps, batch=max(1, tokens // model.context), sampling="disjoint"),
         schedule=ADAPTIVE,
