@@ -76,7 +76,7 @@ def test_command_writes_the_page_and_keeps_baselines_when_the_recipe_changes(tra
     page.write_text(command.PAGE.read_text("utf-8"), "utf-8")
     arguments = ["--page", str(page), "--kept", str(kept)]
     assert command.main(arguments) == 0
-    assert "| 4 members | **2.00** | 2.00, 2.00 | 2.00 |" in page.read_text("utf-8")
+    assert "| 4 members | **2.00** | 2.00, 2.00 | - |" in page.read_text("utf-8")
 
     trained.clear()
     stored = kept.read_bytes()

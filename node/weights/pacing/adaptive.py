@@ -63,6 +63,8 @@ class AdaptivePace:
         self._interval_steps = 0.0
         """The steps between the last two merges."""
         self._last_point = 0
+        self._merge_s = 0.0
+        """The duration of the last merge that this node shared with others."""
         self._is_between_steps = False
         self.alone_until_s: float | None = None
 
@@ -92,10 +94,11 @@ class AdaptivePace:
 
     def _own_interval(self) -> Interval:
         members = len(self._contact.swarm.alive())
-        limits = self._node.blob_server.uplink_bytes_per_s(), self._node.options.upload_bytes_per_s_max
-        uplink = min(filter(None, limits), default=None)
+        traffic = MergeTraffic.of(self._shape, members=members, replicas=self._node.spec.merge.replicas)
+        measured = self._node.blob_server.uplink_bytes_per_s() or traffic.rate_in(self._merge_s)
+        uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
         return own_interval(
-            MergeTraffic.of(self._shape, members=members, replicas=self._node.spec.merge.replicas),
+            traffic,
             upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
             allowance=self._contact.allowance,
             run_s=self._own_progress().eta_s(1.0),
@@ -121,6 +124,8 @@ class AdaptivePace:
         while True:
             swarm = self.swarm()
             self._follow_schedule(swarm)
+            if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
+                self._merge_s = last.duration_s
             wait_s = self._wait_s(swarm, merger, merges)
             if wait_s <= 0 or merger.member.has_contributed:
                 # A member that has contributed wants the merge too, in case its proposer dies.

@@ -49,6 +49,17 @@ class MergeTraffic(NamedTuple):
         share = sum(shape.updates or shape.weights) / max(1, len(shape.turns)) / members
         return cls((members - 1) * (replicas + 1) * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
 
+    def rate_in(self, merge_s: float) -> float | None:
+        """Infer the uplink from a merge's duration, for uploads that cannot be timed, as through a limited relay.
+
+        Returns None if no merge has been timed, or if round trips rather than bytes determine its duration.
+        """
+        return (
+            (self.payload + self.overhead) / merge_s
+            if merge_s > 0 and self.payload > 8 * self.overhead
+            else None
+        )
+
 
 def own_interval(
     traffic: MergeTraffic,

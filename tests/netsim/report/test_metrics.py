@@ -27,7 +27,7 @@ class StubNode:
         self.loss = loss
         self.mode = Mock(
             WeightsMode,
-            merger=SimpleNamespace(due=self.due_points.append, head_height=0),
+            merger=SimpleNamespace(due=lambda point, **_: self.due_points.append(point), head_height=0),
             merge_host=SimpleNamespace(adopt=self._adopt),
             exchanger=SimpleNamespace(mixes=0, mixes_failed=0),
             trainer=SimpleNamespace(

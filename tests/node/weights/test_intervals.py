@@ -46,6 +46,12 @@ def test_tiny_payloads_do_not_make_the_uplink_look_busy():
     assert interval.seconds == pytest.approx(0.02)
 
 
+def test_uplink_is_inferred_from_the_duration_of_a_large_merge_only():
+    assert MergeTraffic(9 * MB, MB).rate_in(20.0) == MB / 2
+    assert MergeTraffic(9 * MB, MB).rate_in(0.0) is None
+    assert MergeTraffic(1000, 8000).rate_in(0.3) is None
+
+
 def test_allowance_is_the_smaller_budget_less_its_reserve():
     assert DayBudget(upload_bytes_max=0, download_bytes_max=0).allowance(0) is None
     budget = DayBudget(upload_bytes_max=1000, download_bytes_max=2000)
