@@ -84,7 +84,7 @@ ABOUT_ADAPTIVE = {
 }
 ABOUT_KEYS = {
     "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
-    "scale_with_weights": "adjust learning_rate to the magnitude of the pretrained model's weights.",
+    "scale_with_weights": "raise learning_rate for a small model, according to its weights.",
     "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
     "sampling": '"disjoint" makes members that hold the same data read different parts of it.',
     "variance_correction": "restore the length that the members' pseudo-gradients lose by being averaged.",

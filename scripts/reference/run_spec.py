@@ -38,8 +38,7 @@ TRAIN_NEW = """
 that the key does not exist for that kind.
 """
 TRAIN_NEW_NOTES = f"""
-* The fine-tuning columns assume a GPU and a model below {defaults.SMALL_PARAMETERS:,} parameters. Larger models get a
-  learning rate of {defaults.FULL_TUNING_RATE:g}, or {defaults.ADAPTERS_RATE:g} with LoRA, and no `scale_with_weights`.
+* The fine-tuning columns assume a GPU.
 * Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, and `train.batch` and
   `train.steps` are reduced. The context never exceeds the model's own.
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.

@@ -27,8 +27,9 @@ MOMENTUM_MIN = 1e-30
 
 EPSILON = 1e-8
 
-USUAL_MAGNITUDE = 0.02
-"""The root mean square of a typical transformer's weight matrices."""
+USUAL_WEIGHT_SCALE = 1e-3
+"""Most large models are below this scale, and keep the rate of the spec."""
+RATE_FACTOR_MAX = 8.0
 
 _DECAYED = ("weight", "embedding")
 
@@ -229,13 +230,13 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
     return spec.learning_rate * (spec.min_rate_fraction + (1 - spec.min_rate_fraction) * cosine)
 
 
-def rate_factor_for(weight_magnitude: float) -> float:
+def rate_factor_for(weight_scale: float) -> float:
     """Return the learning-rate factor of ``optimizer.scale_with_weights``.
 
-    AdamW's steps have the same size whatever the weights' magnitude, so larger weights need a higher rate to change
-    as much. The exponent fits the best rates of pythia-14m and distilgpt2.
+    AdamW moves every weight by about the same amount. Larger weights therefore need a higher rate, and so do narrower
+    layers, whose outputs add up fewer such changes.
     """
-    return min(max(math.pow(weight_magnitude / USUAL_MAGNITUDE, 0.75), 1 / 4), 4.0)
+    return min(max(weight_scale / USUAL_WEIGHT_SCALE, 1.0), RATE_FACTOR_MAX)
 
 
 def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int]) -> float:

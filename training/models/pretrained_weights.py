@@ -80,16 +80,18 @@ def stored_dtype(files: Sequence[Path]) -> torch.dtype:
     return max(sizes, key=lambda dtype: sizes[dtype], default=torch.float32)
 
 
-def typical_magnitude(files: Sequence[Path]) -> float:
-    """Return the median root mean square of the matrices in ``files``, or 0 if there are none.
+def typical_scale(files: Sequence[Path]) -> float:
+    """Return the median over the matrices in ``files`` of their root mean square per square root of their width.
 
-    Reads only the first rows of each matrix. Raises PretrainedError.
+    The width is the smaller dimension. Reads only the first rows of each matrix. Raises PretrainedError.
     """
+    scales: list[float] = []
     with contextlib.ExitStack() as opened:
-        matrices = [part for part in _opened(files, opened).values() if len(part.get_shape()) == 2]
-        samples = (part[: min(SAMPLED_ROWS, part.get_shape()[0])].double() for part in matrices)
-        magnitudes: list[float] = [sample.square().mean().sqrt().item() for sample in samples]
-    return statistics.median([value for value in magnitudes if math.isfinite(value)] or [0.0])
+        for part in _opened(files, opened).values():
+            if len(shape := part.get_shape()) == 2 and min(shape):
+                sample = part[: min(SAMPLED_ROWS, shape[0])].double()
+                scales.append(math.sqrt(sample.square().mean().item() / min(shape)))
+    return statistics.median([scale for scale in scales if math.isfinite(scale)] or [0.0])
 
 
 def load(

@@ -40,16 +40,8 @@ context. Their loss is about 10% higher 300 steps later, and they never catch up
 MUON_MOMENTUM = 0.9
 """Below the single-node optimum, because merges make older gradients stale."""
 
-SMALL_PARAMETERS = 500_000_000
-"""Models below this size tolerate higher learning rates, which were measured and are scaled with the magnitude of
-the model's weights. The rates for larger models are common defaults.
-"""
-
-ADAPTERS_RATE, SMALL_ADAPTERS_RATE = 2e-4, 3.5e-4
-"""Learning rates for adapters, which are trained from scratch."""
-
-FULL_TUNING_RATE, SMALL_FULL_TUNING_RATE = 1e-5, 2e-5
-"""Learning rates for full fine-tuning, low enough to preserve what the model already knows."""
+ADAPTERS_RATE, FULL_TUNING_RATE = 2e-4, 1e-5
+"""The common learning rates for large models. ``optimizer.scale_with_weights`` raises them for small ones."""
 
 TUNING_STEPS = 300
 TUNING_STEPS_MIN = 20
@@ -132,10 +124,6 @@ def fine_tuning_run(
     accelerated: bool,
 ) -> RunSpec:
     """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
-    small = parameters < SMALL_PARAMETERS
-    full_rate, adapter_rate = (
-        (SMALL_FULL_TUNING_RATE, SMALL_ADAPTERS_RATE) if small else (FULL_TUNING_RATE, ADAPTERS_RATE)
-    )
     tokens = TOKENS_PER_STEP if accelerated else CPU_TOKENS_PER_STEP
     steps = TUNING_STEPS
     if not accelerated:
@@ -146,12 +134,12 @@ def fine_tuning_run(
         model=model,
         data=_DATA[source](held_out_bytes=TUNING_HELD_OUT_BYTES),
         optimizer=AdamWSpec(
-            learning_rate=full_rate if model.lora is UNSET else adapter_rate,
+            learning_rate=FULL_TUNING_RATE if model.lora is UNSET else ADAPTERS_RATE,
             warmup_steps=TUNING_WARMUP_STEPS,
             weight_decay=0.0,
             beta1=TUNING_BETA1,
             beta2=TUNING_BETA2,
-            scale_with_weights=True if small else UNSET,
+            scale_with_weights=True,
         ),
         train=TrainSpec(steps=steps, batch=max(1, tokens // model.context), sampling="disjoint"),
         schedule=ADAPTIVE,

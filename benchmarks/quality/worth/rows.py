@@ -10,9 +10,9 @@ from msgspec import UNSET
 from benchmarks.quality.spec import muon_recipe
 from benchmarks.quality.worth.workloads import (
     CHAT_14M,
-    CHAT_70M,
     CODE_14M,
     FULL,
+    HEADERS_31M,
     PROSE_70M,
     SCRATCH,
     Workload,
@@ -107,15 +107,11 @@ def _alone(workload: Workload) -> Row:
     return replace(_four(workload), variant="1", title="1 member, twice the steps", speeds=(1.0,), length=2)
 
 
-def _four_with_adapters(workload: Workload) -> Row:
-    return replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9)
-
-
 def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
     return (
         _alone(workload),
         Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
-        _four_with_adapters(workload),
+        replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9),
     )
 
 
@@ -141,6 +137,6 @@ ROWS = (
     ),
     *_adapter_rows(CHAT_14M),
     *_adapter_rows(PROSE_70M),
-    _four_with_adapters(CHAT_70M),
+    *_adapter_rows(HEADERS_31M),
     *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),
 )

@@ -5,7 +5,9 @@ Nothing here depends on Gossamer's default recipes, so the baselines stay valid 
 
 from __future__ import annotations
 
+import sysconfig
 import tempfile
+from collections.abc import Callable
 from dataclasses import dataclass, replace
 from functools import cache
 from pathlib import Path
@@ -65,7 +67,7 @@ class Workload:
     title: str
     model: HuggingFaceSpec | GptSpec
     source: Literal["stdlib", "jsonl", "text"]
-    """The standard library's code, conversations about it, or prose about Python."""
+    """The standard library's code, conversations about it, or the files in ``text_folder``."""
     steps: int
     """The steps of each member."""
     lengths: tuple[int, ...]
@@ -77,6 +79,11 @@ class Workload:
     vocabulary: int = 2048
     """The number of tokens that a pretrained model predicts."""
     evaluated_bytes: int = 64 << 10
+    text_folder: Callable[[], Path] = python_prose.cached_folder
+
+
+def _c_headers() -> Path:
+    return Path(sysconfig.get_path("include"))
 
 
 def _pythia(size: str, revision: str, *, lora: bool) -> HuggingFaceSpec:
@@ -85,6 +92,7 @@ def _pythia(size: str, revision: str, *, lora: bool) -> HuggingFaceSpec:
 
 
 _14M, _70M = "cf967c0a9a04383db6f7b1108d86b2962634b4ac", "a39f36b100fe8a5377810d56c3f4789b9c53ac42"
+_31M = "e556ace21b489575e94e9d50b6dad2fcc7419679"
 CODE_14M = Workload(
     name="14m-code",
     title="pythia-14m, LoRA, code",
@@ -110,7 +118,14 @@ PROSE_70M = replace(
     momentum_swept_up_to=1,
     evaluated_bytes=40 << 10,
 )
-CHAT_70M = replace(PROSE_70M, name="70m-chat", title="pythia-70m, LoRA, conversations", source="jsonl")
+HEADERS_31M = replace(
+    PROSE_70M,
+    name="31m-headers",
+    title="pythia-31m, LoRA, C headers",
+    model=_pythia("31m", _31M, lora=True),
+    text_folder=_c_headers,
+)
+"""The check of the defaults. Neither this model nor this data may be used to choose them."""
 FULL = replace(
     CODE_14M,
     name="full",
@@ -207,7 +222,7 @@ def data_of(workload: Workload) -> TaskData:
     find = {
         "stdlib": lambda: None,
         "jsonl": python_questions.cached_file,
-        "text": python_prose.cached_folder,
+        "text": workload.text_folder,
     }
     return DataLocation(find[workload.source](), cache=Path(tempfile.gettempdir()) / "gossamer-worth-tokens")
 

@@ -267,7 +267,9 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     directory = tmp_path / "model"
     save_model(directory, "llama")
     file = directory / "model.safetensors"
-    weights = {name: values.sign() * 0.04 for name, values in load_file(file).items()}
+    weights = {
+        name: values.sign() * 3e-3 * min(values.shape) ** 0.5 for name, values in load_file(file).items()
+    }
     save_file(weights, file, metadata={"format": "pt"})
     plain = merging_spec(Pretrained.read(directory), "text", "[model.lora]")
     moved = []
@@ -277,7 +279,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
         before = trainer.read()
         trainer.run_slice(1)
         moved.append((trainer.read() - before).norm().item())
-    assert moved[1] / moved[0] == pytest.approx(2**0.75, rel=0.01)
+    assert moved[1] / moved[0] == pytest.approx(3, rel=0.01)
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])

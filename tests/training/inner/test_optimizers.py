@@ -190,6 +190,6 @@ def test_faster_and_slower_members_follow_the_swarm_after_their_warm_up() -> Non
     assert rate_in_run(spec, 100, 9, (98, 99)) == learning_rate(spec, 100, 98)
 
 
-@pytest.mark.parametrize(("magnitude", "factor"), [(0.02, 1), (0.04, 2**0.75), (0.0, 0.25), (1e9, 4)])
-def test_rate_follows_the_magnitude_of_the_weights_within_bounds(magnitude, factor):
-    assert rate_factor_for(magnitude) == pytest.approx(factor)
+@pytest.mark.parametrize(("scale", "factor"), [(0.0, 1), (3e-4, 1), (4e-3, 4), (1e9, 8)])
+def test_rate_follows_the_scale_of_the_weights_within_bounds(scale, factor):
+    assert rate_factor_for(scale) == pytest.approx(factor)
