@@ -205,7 +205,7 @@ def duplicate_counted() -> contextlib.AbstractContextManager[object]:
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
     """A member's claimed weight in a merge is used without a cap."""
-    return patch.object(all_reduce, "capped_weights", lambda weights, newcomers: list(weights))
+    return patch.object(all_reduce, "capped_weights", lambda weights, newcomers, **_: list(weights))
 
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:

@@ -36,7 +36,7 @@ from gossamer.training.inner.execution import checkpoint_layers, micro_batches, 
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.optimizers import build_optimizer, learning_rate, rate_factor_for, rate_in_run
+from gossamer.training.inner.optimizers import build_optimizer, rate_factor_for, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained_weights import typical_scale
@@ -192,10 +192,7 @@ class Trainer:
         self._clip()
         self._before_update()
         rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
-        peak = learning_rate(
-            self.spec.optimizer, self.spec.train.steps, min(self.step, self.spec.optimizer.warmup_steps)
-        )
-        rate = self._model_rate_factor * scaled_rate(rate, peak=peak, gain=self.swarm_gain)
+        rate = self._model_rate_factor * scaled_rate(rate, self.swarm_gain)
         self._optimizer.take_step(rate, self.swarm_gain)
         self.step += 1
         return loss, targets_count

@@ -24,7 +24,6 @@ FULL_GAIN_STEPS = 16
 """Up to this many steps between merges, the swarm has its full gain."""
 CONTRIBUTORS_MAX = 8
 """More contributors do not raise the gain, because a single member's steps would become unstable."""
-PEAK_EXPONENT = 1 / 3
 
 FULL_MOMENTUM_STEPS, FULL_MOMENTUM_CONTRIBUTORS = 15, 4
 """From this interval and this many contributors on, the outer momentum is the spec's. All members must agree on
@@ -55,13 +54,9 @@ def momentum_share(spec: RunSpec, weights: Sequence[int]) -> float:
     return min(1.0, by_interval) * min(1.0, by_contributors)
 
 
-def scaled_rate(rate: float, *, peak: float, gain: float) -> float:
-    """Return the learning rate in a swarm, given a single machine's ``rate`` and the highest that it has had so far.
-
-    Near its peak, the rate is limited by the stability of a member's own steps rather than by noise. The swarm
-    therefore uses its gain mostly to stay near the peak for longer.
-    """
-    return rate if gain == 1 else min(gain * rate, math.pow(gain, PEAK_EXPONENT) * peak)
+def scaled_rate(rate: float, gain: float) -> float:
+    """Return the learning rate in a swarm. Variance correction lengthens the averaged step too, so this is modest."""
+    return rate * math.sqrt(gain)
 
 
 def scaled_momentum(momentum: float, gain: float) -> float:

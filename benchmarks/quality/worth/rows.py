@@ -116,26 +116,35 @@ def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
 
 
 UNEVEN_SPEEDS = (1.0, 1.0, 0.5, 0.1)
+
+
+def _harder_rows(workload: Workload) -> tuple[Row, ...]:
+    return (
+        Row(
+            workload=workload,
+            variant="8b",
+            title="4 members, merges and steps of an 8B model",
+            step_s=2.0,
+            merged_values=ADAPTER_VALUES_8B,
+            data_parallel_share_min=0.8,
+        ),
+        Row(
+            workload=workload,
+            variant="uneven",
+            title="4 members of speeds 1, 1, 0.5 and 0.1",
+            speeds=UNEVEN_SPEEDS,
+            worth_min=0.75 * sum(UNEVEN_SPEEDS),
+        ),
+    )
+
+
 ROWS = (
-    *_adapter_rows(CODE_14M),
-    _previous(CODE_14M),
-    Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
-    Row(
-        workload=CODE_14M,
-        variant="8b",
-        title="4 members, merges and steps of an 8B model",
-        step_s=2.0,
-        merged_values=ADAPTER_VALUES_8B,
-        data_parallel_share_min=0.8,
-    ),
-    Row(
-        workload=CODE_14M,
-        variant="uneven",
-        title="4 members of speeds 1, 1, 0.5 and 0.1",
-        speeds=UNEVEN_SPEEDS,
-        worth_min=0.75 * sum(UNEVEN_SPEEDS),
-    ),
     *_adapter_rows(CHAT_14M),
+    *_harder_rows(CHAT_14M),
+    *_adapter_rows(CODE_14M),
+    *_harder_rows(CODE_14M),
+    Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
+    _previous(CODE_14M),
     *_adapter_rows(PROSE_70M),
     *_adapter_rows(HEADERS_31M),
     *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),

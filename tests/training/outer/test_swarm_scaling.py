@@ -45,10 +45,9 @@ def test_momentum_needs_contributors_and_long_intervals(weights, share):
     assert momentum_share(parse_run_spec(RUN), weights) == 1
 
 
-def test_gain_raises_a_decayed_rate_in_full_but_the_peak_only_a_little():
-    assert scaled_rate(0.1, peak=1.0, gain=8.0) == pytest.approx(0.8)
-    assert scaled_rate(1.0, peak=1.0, gain=8.0) == pytest.approx(2.0)
-    assert scaled_rate(0.7, peak=1.0, gain=1.0) == 0.7
+def test_gain_raises_the_rate_by_its_root():
+    assert scaled_rate(0.1, gain=4.0) == pytest.approx(0.2)
+    assert scaled_rate(0.7, gain=1.0) == 0.7
 
 
 def test_gain_shortens_the_inner_momentum():
