@@ -38,6 +38,7 @@ COSTS: Mapping[str, float] = MappingProxyType(
         "variance": 10.0,
         "late": 0.0,  # more training since the last merge than one contribution may contain
         "opposed": 10.0,  # weights or differences that point away from those of all other members
+        "unusual": 0.0,  # one outlier among frequent merges, which may be chance
         "oversized": 25.0,
         "clock-fell": 34.0,  # an invalid probe batch, which no honest peer forwards
         "flood": 34.0,

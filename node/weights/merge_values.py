@@ -22,6 +22,7 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.outer_stage import stage_after
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
+from gossamer.node.weights.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
@@ -106,6 +107,7 @@ class MergeValues:
         self._live = live
         self._store = store
         self._reputation = reputation
+        self._streaks = OutlierStreaks()
         self._updates = form.updates
         self._residuals = [ErrorFeedbackResidual(size) for size in self.partitions.sizes]
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
@@ -181,7 +183,8 @@ class MergeValues:
         )
         if isinstance(outcome, InputFault):
             peer, refused = peers[outcome.index], outcome.rejection
-            self._reputation.penalize(peer, refused.code, refused.text)
+            offence = self._streaks.offence(peer, refused.code) if self.form.is_frequent else refused.code
+            self._reputation.penalize(peer, offence, refused.text)
             raise InputRefused(peer, refused.text)
         if isinstance(outcome, Blob):
             return PartitionResult(
@@ -341,6 +344,7 @@ class MergeValues:
             for update in record.updates:
                 if update in sums:
                     self._residuals[partition].add(sums.pop(update))
+        self._streaks.decided(contribution.peer for contribution in record.contributors)
         self._sums_made.clear()
         self._validated.clear()
         self._applied.clear()
