@@ -425,8 +425,7 @@ class WeightsMode:
             await self.checkpointer.take()
 
     def _more_merges_follow(self) -> bool:
-        head = self.merger.head_record
-        if head is not None and self._is_final(head.record.point):
+        if self._has_final_merge():
             return False
         return self._node.spec.schedule.preset == "adaptive" or isinstance(self.schedule.plan(), Train)
 
@@ -447,6 +446,11 @@ class WeightsMode:
     def _is_near(self, point: int, proposer: PeerId) -> bool:
         return self.pace.is_near(point, proposer) or self.early_stopping.has_majority(self.merger)
 
+    def _has_final_merge(self) -> bool:
+        """Return whether the final merge is committed. No later step would be merged."""
+        head = self.merger.head_record
+        return head is not None and self._is_final(head.record.point)
+
     def _is_final(self, point: int) -> bool:
         points = self.schedule.merge_points
         return point >= len(points) and points[-1:] == (1.0,)
@@ -461,15 +465,16 @@ class WeightsMode:
         slice_steps = 1
         # No step may follow the last checkpoint.
         while not self._node.is_stopping:
+            is_over = self._has_final_merge()
             match self.schedule.plan():
-                case Train(steps_max=steps_max):
+                case Train(steps_max=steps_max) if not is_over:
                     self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, steps_max)
-                case AwaitFinalMerge() if self.pace.keeps_training():
+                case AwaitFinalMerge() if not is_over and self.pace.keeps_training():
                     # Merges without this node's progress would forget its data.
                     self._node.phase = "training"
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
-                case AwaitFinalMerge():
+                case Train() | AwaitFinalMerge():
                     self._node.phase = "merging"
                     with trio.move_on_after(IDLE_WAIT_S):
                         await self._node.changed.wait()
@@ -480,7 +485,7 @@ class WeightsMode:
     async def _train_slice(self, steps: int, steps_max: int) -> int:
         """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
         await self.pace.before_slice(self.merger)
-        if isinstance(self.schedule.plan(), Finished):
+        if self._has_final_merge():
             return steps
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)

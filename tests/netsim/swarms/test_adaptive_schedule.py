@@ -103,6 +103,21 @@ def test_late_joiners_do_not_prolong_the_run():
     assert simulate(script, machines=3, spec=SPEC) == []
 
 
+def test_member_short_of_its_last_step_stops_training_at_the_final_merge():
+    async def script(world: World) -> None:
+        set_speeds(world, 1, 0.5)
+        world.machines[1].costs = dataclasses.replace(world.machines[1].costs, evaluate_s=5.0)
+        fast, slow = await world.start_all()
+        await fast.mode.wait_finished()
+        await trio.sleep(1.0)
+        step = slow.step
+        assert slow.phase == "merging"
+        await slow.mode.wait_finished()
+        assert slow.step == slow.checkpoints.step == step < 40
+
+    assert simulate(script, machines=2, spec=parse_run_spec(ADAPTIVE.format(steps=40))) == []
+
+
 def test_survivors_finish_after_a_crash():
     async def script(world: World) -> None:
         set_speeds(world, 1, 1, 1)
