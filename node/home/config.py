@@ -30,7 +30,7 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
 
-UPLINK_SHARE = 0.5
+UPLINK_SHARE = 0.7
 
 MeasuredLoss = Literal["start", "own", "merged", "curve"]
 

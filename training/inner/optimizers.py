@@ -27,9 +27,7 @@ MOMENTUM_MIN = 1e-30
 
 EPSILON = 1e-8
 
-USUAL_WEIGHT_SCALE = 1e-3
-"""Most large models are below this scale, and keep the rate of the spec."""
-RATE_FACTOR_MAX = 8.0
+RATE_FACTOR_MAX = 12.0
 
 _DECAYED = ("weight", "embedding")
 
@@ -230,13 +228,15 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
     return spec.learning_rate * (spec.min_rate_fraction + (1 - spec.min_rate_fraction) * cosine)
 
 
-def rate_factor_for(weight_scale: float) -> float:
-    """Return the learning-rate factor of ``optimizer.scale_with_weights``.
+def rate_factor_for(magnitude: float, width: float, *, step_tokens: int) -> float:
+    """Return the learning-rate factor of ``optimizer.scale_with_weights``, for a model's typical weight matrix.
 
     AdamW moves every weight by about the same amount. Larger weights therefore need a higher rate, and so do narrower
-    layers, whose outputs add up fewer such changes.
+    layers, whose outputs add up fewer such changes. The constants fit the best rates in docs/QUALITY.md.
     """
-    return min(max(weight_scale / USUAL_WEIGHT_SCALE, 1.0), RATE_FACTOR_MAX)
+    for_model = math.pow(magnitude / 0.02, 1.4) * math.sqrt(320 / width)
+    for_batch = math.pow(min(step_tokens, 2048) / 128, 0.25)
+    return min(max(for_model * for_batch, 1.0), RATE_FACTOR_MAX)
 
 
 def rate_in_run(spec: OptimizerSpec, steps: int, step: int, stage: tuple[int, int]) -> float:

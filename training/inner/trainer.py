@@ -39,7 +39,7 @@ from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.optimizers import build_optimizer, rate_factor_for, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.models.pretrained_weights import typical_scale
+from gossamer.training.models.pretrained_weights import typical_matrix
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.outer.swarm_scaling import scaled_rate
@@ -361,7 +361,9 @@ def _model_rate_factor(spec: RunSpec, task: Task) -> float:
         return 1.0
     if not isinstance(task, TunedModel) or task.folder is None:
         return 1.0  # No weights are loaded yet, so this trainer only evaluates weights that it is given.
-    factor = rate_factor_for(typical_scale(task.pretrained.weights_in(task.folder)))
+    magnitude, width = typical_matrix(task.pretrained.weights_in(task.folder))
+    step_tokens = spec.train.batch * (spec.train.accumulate or 1) * task.spec.context
+    factor = rate_factor_for(magnitude, width, step_tokens=step_tokens)
     log.info(
         "learning rate scaled for this model", rate=float(f"{factor * spec.optimizer.learning_rate:.2g}")
     )

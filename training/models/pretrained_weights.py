@@ -80,18 +80,19 @@ def stored_dtype(files: Sequence[Path]) -> torch.dtype:
     return max(sizes, key=lambda dtype: sizes[dtype], default=torch.float32)
 
 
-def typical_scale(files: Sequence[Path]) -> float:
-    """Return the median over the matrices in ``files`` of their root mean square per square root of their width.
+def typical_matrix(files: Sequence[Path]) -> tuple[float, float]:
+    """Return the median root mean square of the matrices in ``files``, and the median of their smaller dimensions.
 
-    The width is the smaller dimension. Reads only the first rows of each matrix. Raises PretrainedError.
+    Reads only the first rows of each matrix. Raises PretrainedError.
     """
-    scales: list[float] = []
+    magnitudes, widths = [], []
     with contextlib.ExitStack() as opened:
         for part in _opened(files, opened).values():
             if len(shape := part.get_shape()) == 2 and min(shape):
-                sample = part[: min(SAMPLED_ROWS, shape[0])].double()
-                scales.append(math.sqrt(sample.square().mean().item() / min(shape)))
-    return statistics.median([scale for scale in scales if math.isfinite(scale)] or [0.0])
+                sample = part[: min(SAMPLED_ROWS, shape[0])].double().nan_to_num(0.0, 0.0, 0.0)
+                magnitudes.append(math.sqrt(sample.square().mean().item()))
+                widths.append(min(shape))
+    return statistics.median(magnitudes or [0.0]), statistics.median(widths or [1])
 
 
 def load(

@@ -84,9 +84,9 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     min_rate_fraction: Fraction = 0.1
     """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
     scale_with_weights: bool | UnsetType = UNSET
-    """For a Hugging Face model: multiply the learning rate by 1000 r / sqrt(w), but by at least 1 and at most 8.
-    Here r is the root mean square of a typical weight matrix, and w is its width. Small models need several times the
-    rate of large ones, and their best rates follow this measure. The node logs the resulting rate. Off if omitted.
+    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, which is higher for large
+    weights, narrow layers and large batches. Small models need several times the rate of large ones, which mostly
+    get a factor of 1. The node logs the resulting rate. Off if omitted.
     """
 
 

@@ -109,7 +109,6 @@ def _alone(workload: Workload) -> Row:
 
 def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
     return (
-        _alone(workload),
         Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
         replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9),
     )
@@ -139,8 +138,10 @@ def _harder_rows(workload: Workload) -> tuple[Row, ...]:
 
 
 ROWS = (
+    _alone(CHAT_14M),
     *_adapter_rows(CHAT_14M),
     *_harder_rows(CHAT_14M),
+    _alone(CODE_14M),
     *_adapter_rows(CODE_14M),
     *_harder_rows(CODE_14M),
     Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),

@@ -9,6 +9,7 @@ import trio
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.world import World
 from gossamer.node.contact import Allowance
+from gossamer.node.home.config import UPLINK_SHARE
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import STEP_S, simulate
 
@@ -163,7 +164,7 @@ def test_merges_use_about_the_set_share_of_the_uplink():
         limit_uplinks(world, UPLINK, UPLINK, UPLINK)
         duration_s, records = await run_to_end(await world.start_all())
         for machine in world.machines:
-            assert 0.3 < machine.bytes_sent / (UPLINK * duration_s) < 0.6, len(records)
+            assert 0.6 < machine.bytes_sent / (UPLINK_SHARE * UPLINK * duration_s) < 1.2, len(records)
 
     assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []
 

@@ -19,6 +19,7 @@ from gossamer.training.data.corpus import Corpus, DataError, DataLocation
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.optimizers import RATE_FACTOR_MAX
 from gossamer.training.inner.tasks import Task, build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
@@ -267,9 +268,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     directory = tmp_path / "model"
     save_model(directory, "llama")
     file = directory / "model.safetensors"
-    weights = {
-        name: values.sign() * 3e-3 * min(values.shape) ** 0.5 for name, values in load_file(file).items()
-    }
+    weights = {name: values.sign() for name, values in load_file(file).items()}
     save_file(weights, file, metadata={"format": "pt"})
     plain = merging_spec(Pretrained.read(directory), "text", "[model.lora]")
     moved = []
@@ -279,7 +278,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
         before = trainer.read()
         trainer.run_slice(1)
         moved.append((trainer.read() - before).norm().item())
-    assert moved[1] / moved[0] == pytest.approx(3, rel=0.01)
+    assert moved[1] / moved[0] == pytest.approx(RATE_FACTOR_MAX, rel=0.01)
 
 
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
