@@ -346,6 +346,7 @@ class Merger:
     async def _propose(self) -> None:
         """Run one attempt at the current round, with a ballot above every ballot seen."""
         round_ = self.chain.current_round
+        self._rotation.reconsider(round_, lambda point: self.is_near(point, self._local))
         ballot = self._rotation.next_ballot(self.member.promised)
         alive, absent = self._attendance()
         proposal = Proposal(

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import random
 from collections import Counter
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import ATTEMPT_JUMP_MAX
@@ -71,6 +71,14 @@ class ProposerRotation:
     def want_unscheduled(self, now_s: float) -> None:
         self._unscheduled = True
         self._want(now_s)
+
+    def reconsider(self, round_: MergeRound, is_near: Callable[[int], bool]) -> None:
+        """Give up the point of a request for this round only if it is no longer near. A merge is still wanted.
+
+        A node that was cut off may have run ahead of the others, who would refuse its calls forever.
+        """
+        if self._this_round_only and self._due_point is not None and not is_near(self._due_point):
+            self._due_point = round_.point
 
     def point(self, round_: MergeRound) -> int:
         return max(self._due_point or 0, round_.point)

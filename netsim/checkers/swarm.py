@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import math
 
+import trio
+
 from gossamer.gossip.membership.members import SUSPECT_S_MAX, heartbeat_interval_s
 from gossamer.gossip.merge.record import quorum
 from gossamer.netsim.checkers.base import (
@@ -34,6 +36,7 @@ HEALED_S = 30.0
 COMMIT_S = 120.0
 """The time to commit a merge once nothing is left to wait for. It covers the calls, the sums and a few attempts."""
 MERGES_TO_AGREE = 3
+LAG_MERGES_MAX = 16
 TAKEN_OVER_S = 30.0
 """Once one member holds a merge, all must hold it within this time."""
 
@@ -184,7 +187,9 @@ class FinalAgreement(BaseChecker):
             for number in self.world.core
             if self.world.machines[number].honest
         )
-        if complete and len({head_and_weights(node) for _, node in core}) == 1:
+        heads = {node.mode.merger.head for _, node in core}
+        weights = {head_and_weights(node) for _, node in core if not _adopts_between_long_steps(node)}
+        if complete and len(heads) == 1 and len(weights) <= 1:
             self._agreed_s, self._height = now_s, height
         elif height > self._height + MERGES_TO_AGREE:
             self.fail(f"the core does not agree after {MERGES_TO_AGREE} merges: {self._views(core)}")
@@ -206,6 +211,18 @@ class FinalAgreement(BaseChecker):
             for machine, node in core
         )
         return ", ".join(views) or "no core node is running"
+
+
+def _adopts_between_long_steps(node: WeightsNode) -> bool:
+    """Return whether ``node`` is slow under the adaptive schedule, and is no further behind than its steps explain.
+
+    Such a node may never hold the head's weights when it is sampled. ``equal-bits`` checks those that it adopts.
+    """
+    pace, adopted_s = node.mode.pace.status(), node.mode.merges.last_s
+    if pace is None or not pace.is_slow or adopted_s is None or not node.steps_per_s:
+        return False
+    behind = node.mode.merger.head_height - node.mode.merger.statistics().adopted_height
+    return 0 < behind <= LAG_MERGES_MAX and trio.current_time() - adopted_s <= 2 / node.steps_per_s
 
 
 def head_and_weights(node: WeightsNode) -> tuple[bytes, bytes]:

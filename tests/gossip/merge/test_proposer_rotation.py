@@ -167,3 +167,13 @@ def test_huge_nack_does_not_lead_to_an_unacceptable_ballot():
     following = rotation.next_ballot(None)
     state, _ = promise(AcceptorState(parent=ROUND.parent, promised=own), following)
     assert state.promised == following
+
+
+def test_request_for_this_round_only_gives_up_a_point_that_is_no_longer_near():
+    for this_round_only, point in ((True, 3), (False, 9)):
+        rotation = rotation_of(RANKED[0])
+        rotation.due(9, ROUND, 0.0, this_round_only=this_round_only)
+        rotation.reconsider(ROUND, is_near=lambda point: point <= 3)
+        assert turn_s(rotation, 1.0) <= 1.0
+        rotation.due(3, ROUND, 1.0, this_round_only=this_round_only)
+        assert rotation.point(ROUND) == point
