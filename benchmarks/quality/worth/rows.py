@@ -107,10 +107,14 @@ def _alone(workload: Workload) -> Row:
     return replace(_four(workload), variant="1", title="1 member, twice the steps", speeds=(1.0,), length=2)
 
 
+def _four_with_adapters(workload: Workload) -> Row:
+    return replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9)
+
+
 def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
     return (
         Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
-        replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9),
+        _four_with_adapters(workload),
     )
 
 
@@ -146,7 +150,7 @@ ROWS = (
     *_harder_rows(CODE_14M),
     Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
     _previous(CODE_14M),
-    *_adapter_rows(PROSE_70M),
+    _four_with_adapters(PROSE_70M),
     *_adapter_rows(HEADERS_31M),
     *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),
 )
