@@ -7,7 +7,11 @@ from typing import Literal
 import pytest
 from msgspec import UNSET
 
-from gossamer.training.spec.defaults import TOKENS_PER_STEP, default_run, fine_tuning_run, tuning_context
+from gossamer.training.spec.defaults import (
+    TOKENS_PER_STEP,
+    default_run,
+    fine_tuning_run,
+)
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import (
     RunSpec,
@@ -74,19 +78,7 @@ def test_source_selects_the_data_section() -> None:
     assert isinstance(tuned("a", MODEL, "jsonl").data, JsonlDataSpec)
 
 
-def test_larger_models_get_fewer_steps_on_a_cpu() -> None:
-    small, large, huge = (
-        tuned("a", MODEL, parameters=size, accelerated=False).train for size in (10**7, 10**8, 10**10)
-    )
-    assert small.steps > large.steps > huge.steps > 0
-    assert large.batch * 512 < TOKENS_PER_STEP
-
-
-def test_context_fits_the_model() -> None:
-    assert tuning_context(64, accelerated=True) == 64
-    assert tuning_context(None, accelerated=True) > tuning_context(100_000, accelerated=False)
-
-
-def test_larger_models_get_a_lower_learning_rate() -> None:
-    small, large = (tuned("a", MODEL, parameters=size).optimizer.learning_rate for size in (10**8, 10**9))
-    assert small > large
+def test_learning_rate_is_left_to_the_models_weights() -> None:
+    small, large = (tuned("a", MODEL, parameters=size).optimizer for size in (10**8, 10**9))
+    assert small == large
+    assert small.scale_with_weights is True
