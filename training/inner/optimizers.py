@@ -28,6 +28,7 @@ MOMENTUM_MIN = 1e-30
 EPSILON = 1e-8
 
 RATE_FACTOR_MAX = 12.0
+"""Limit on the factors for the model and for the swarm together. Above it, the loss of distilgpt2 spiked."""
 
 _DECAYED = ("weight", "embedding")
 

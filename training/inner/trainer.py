@@ -36,7 +36,7 @@ from gossamer.training.inner.execution import checkpoint_layers, micro_batches, 
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.optimizers import build_optimizer, rate_factor_for, rate_in_run
+from gossamer.training.inner.optimizers import RATE_FACTOR_MAX, build_optimizer, rate_factor_for, rate_in_run
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained_weights import typical_matrix
@@ -193,7 +193,8 @@ class Trainer:
         self._before_update()
         rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
         rate = self._model_rate_factor * scaled_rate(rate, self.swarm_gain)
-        self._optimizer.take_step(rate, self.swarm_gain)
+        rate_max = RATE_FACTOR_MAX * self.spec.optimizer.learning_rate
+        self._optimizer.take_step(min(rate, rate_max), self.swarm_gain)
         self.step += 1
         return loss, targets_count
 

@@ -275,6 +275,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     for spec in (plain, replace(plain, optimizer=replace(plain.optimizer, scale_with_weights=True))):
         task = merging_task(directory, text, lora="[model.lora]")
         trainer = Trainer(spec, DataLocation(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
+        trainer.swarm_gain = 1.0 if spec is plain else 2.0  # The limit covers the swarm's factor too.
         before = trainer.read()
         trainer.run_slice(1)
         moved.append((trainer.read() - before).norm().item())
