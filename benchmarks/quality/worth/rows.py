@@ -55,7 +55,7 @@ class Row:
     @property
     def has_data_parallel(self) -> bool:
         """Whether data-parallel training is measured for this row. It needs a costly sweep of its own."""
-        return self.speeds == (1.0,) * 4 and self.workload not in (FULL, SCRATCH)
+        return self.speeds == (1.0,) * 4 and self.workload not in (HEADERS_31M, FULL, SCRATCH)
 
     def spec(self, seed: int) -> RunSpec:
         recipe = _previous_recipe(self.workload) if self.previous_recipe else _default_recipe(self.workload)
@@ -152,5 +152,5 @@ ROWS = (
     _previous(CODE_14M),
     _four_with_adapters(PROSE_70M),
     *_adapter_rows(HEADERS_31M),
-    *(row(workload) for workload in (FULL, SCRATCH) for row in (_alone, _four, _previous)),
+    *(row(workload) for workload in (FULL, SCRATCH) for row in (_four, _previous)),
 )
