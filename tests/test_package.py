@@ -12,6 +12,7 @@ from types import ModuleType
 from zipfile import ZipFile
 
 import pytest
+import setuptools  # noqa: F401 - its import fails once another test has imported pip or distutils
 
 ROOT = Path(__file__).parents[1]
 

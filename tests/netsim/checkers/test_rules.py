@@ -159,6 +159,8 @@ class StubMode:
     def __init__(self) -> None:
         self.merger: Any = SimpleNamespace(head=b"", head_height=0)
         self.merge_host: Any = SimpleNamespace(global_weights=None)
+        self.pace: Any = SimpleNamespace(status=lambda: None)
+        self.merges: Any = SimpleNamespace(last_s=None)
 
 
 @pytest.mark.parametrize(
