@@ -350,7 +350,7 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
     remembered = node.values._sums_made[0]
     assert list(remembered) == made[-CACHED_SUMS_MAX:]
     left_out = remembered[made[-2]]
-    node.values.settle(SimpleNamespace(updates=[made[-2]]))
+    node.values.settle(SimpleNamespace(updates=[made[-2]], contributors=[]))
     assert [*node.values._residuals[0]._committed] == [left_out]
     assert not node.values._sums_made
 
