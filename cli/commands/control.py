@@ -90,8 +90,8 @@ def peers(common: CommandContext) -> None:
     table = peers_table(current.peers, current.newcomers, steps_total=current.steps_total)
     contributions = current.contributions
     has_former = contributions is not None and contributions.member_count > 1
-    nobody = "no other members are online" if has_former else "no other members are known yet"
-    parts: list[RenderableType] = [table if table.row_count else nobody]
+    empty = "no other members are online" if has_former else "no other members are known yet"
+    parts: list[RenderableType] = [table if table.row_count else empty]
     if contributions is not None:
         parts += ["", f"contributions to {contributions.scope}:", contributions_table(current, contributions)]
     common.print(current.peers, Group(*parts))

@@ -47,7 +47,7 @@ class LossCurve(Points):
 def losses_in(status: NodeStatus) -> Iterator[tuple[str, int, float]]:
     """Yield the peer id, step and training loss of the node and of its live members.
 
-    Steps beyond the planned ones are left out, so that no member can stretch the step axis.
+    Steps beyond the planned ones are left out, so that no member can extend the step axis.
     """
     reports = [(status.peer, status.step, status.loss)]
     reports += [(peer.peer, peer.step, peer.loss) for peer in status.peers if peer.state == "alive"]
