@@ -8,7 +8,6 @@ follows ``there:`` is meant for another machine and stays unchanged.
 from __future__ import annotations
 
 import functools
-import importlib.util
 import os
 import re
 import shlex
@@ -16,6 +15,7 @@ import shutil
 import sys
 from collections.abc import Sequence
 from dataclasses import dataclass
+from importlib.machinery import PathFinder
 from pathlib import Path
 
 import gossamer
@@ -125,7 +125,9 @@ def pip() -> str:
     own, on_path = _next_to_python("pip"), shutil.which("pip")
     if own is not None and on_path is not None and os.path.samefile(on_path, own):
         return "pip install"
-    if importlib.util.find_spec("pip") is None:  # Environments created by uv have no pip.
+    # Environments created by uv have no pip. importlib.util.find_spec would run an import hook of setuptools that
+    # mistakes the lookup for the start of pip and unloads distutils.
+    if PathFinder.find_spec("pip") is None:
         return f"uv pip install --python {shlex.quote(sys.executable)}"
     return f"{shlex.quote(sys.executable)} -m pip install"
 

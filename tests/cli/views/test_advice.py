@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import importlib
 import os
 import sys
 from pathlib import Path
@@ -102,6 +103,8 @@ def test_program_is_named_as_the_shell_can_find_it(tmp_path: Path, monkeypatch: 
         (tmp_path / "bin" / name).chmod(0o755)
     monkeypatch.setattr(sys, "executable", str(tmp_path / "bin" / "python"))
     monkeypatch.chdir(tmp_path)
+    (tmp_path / "packages" / "pip").mkdir(parents=True)
+    monkeypatch.setattr(sys, "path", [str(tmp_path / "packages")])
     module = str(Path(gossamer.__file__).with_name("__main__.py"))
 
     def typed(called: str, path: Path) -> tuple[str, str]:
@@ -118,7 +121,8 @@ def test_program_is_named_as_the_shell_can_find_it(tmp_path: Path, monkeypatch: 
         (tmp_path / "link").mkdir()
         os.symlink(tmp_path / "bin" / "gossamer", tmp_path / "link" / "gossamer")
         assert typed(str(tmp_path / "link" / "gossamer"), tmp_path / "link")[0] == "gossamer"
-        monkeypatch.setitem(sys.modules, "pip", None)  # uv tool install
+        (tmp_path / "packages" / "pip").rmdir()  # uv tool install
+        importlib.invalidate_caches()
         with_uv = f"uv pip install --python {sys.executable} x"
         assert typed("bin/gossamer", tmp_path)[1] == CommandTarget().adapt(with_uv) == with_uv
     finally:
