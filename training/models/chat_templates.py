@@ -88,19 +88,26 @@ class Renderer:
         """Render each conversation. Raises DataError if the template rejects one."""
         return [item for batch in _batches(conversations) for item in self._render_batch(batch)]
 
+    def prompt(self, conversation: Conversation) -> str:
+        """Render ``conversation`` followed by the generation prompt. Raises DataError if the template rejects it."""
+        return self._render_batch([conversation], as_prompts=True)[0].text
+
     def close(self) -> None:
         if self._process is not None:
             self._process.kill()
             self._process.communicate()
             self._process = None
 
-    def _render_batch(self, conversations: Sequence[Conversation]) -> list[Rendered]:
+    def _render_batch(
+        self, conversations: Sequence[Conversation], *, as_prompts: bool = False
+    ) -> list[Rendered]:
         limit_s = TIMEOUT_S * max(1.0, sum(map(_messages_for, conversations)) / MESSAGES_AT_ONCE)
         request = RenderRequest(
             template=self._template.text,
             special_tokens=dict(self._template.special_tokens),
             ends=self._ends,
             conversations=[[message._asdict() for message in item.messages] for item in conversations],
+            as_prompts=as_prompts,
         )
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):

@@ -44,6 +44,8 @@ class RenderRequest(msgspec.Struct, frozen=True):
     ends: list[str]
     """Tokens that may end a turn."""
     conversations: list[Messages]
+    as_prompts: bool = False
+    """True to append the generation prompt instead of locating answers."""
 
 
 class Rendered(msgspec.Struct, frozen=True, array_like=True):
@@ -113,6 +115,8 @@ class _Template:
         )
 
     def rendered(self, messages: Messages) -> Rendered:
+        if self._request.as_prompts:
+            return Rendered(self._text(messages, add_generation_prompt=True)[0], [])
         if _MARKED.search(self._request.template):
             text, marks = self._text(messages, return_assistant_tokens_mask=True)
             return Rendered(text, [(start, self._with_end_token(text, start, end)) for start, end in marks])

@@ -16,7 +16,15 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.documents import Completion, Conversation, Document, Text, TokenizedDocument
+from gossamer.training.data.documents import (
+    ChatMessage,
+    Completion,
+    Conversation,
+    Document,
+    RefusedDocument,
+    Text,
+    TokenizedDocument,
+)
 from gossamer.training.models.chat_templates import ChatTemplate, Renderer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.template_process import Rendered
@@ -66,6 +74,24 @@ class ModelEncoder:
         rendered = iter(self._renderer.render(conversations))
         marked = [_marked(next(rendered) if isinstance(item, Conversation) else item) for item in documents]
         return list(self._encoded(marked))
+
+    def prompt(self, conversation: Conversation) -> list[int]:
+        """Return the tokens of ``conversation`` and the generation prompt. Raises DataError if it is rejected."""
+        tokens: list[int] = self.tokenizer.encode(
+            self._renderer.prompt(conversation), add_special_tokens=False
+        ).ids
+        return tokens
+
+    def end_of_turn(self) -> tuple[int, ...]:
+        """Return the tokens at which generation should stop: those that end a trained answer, then end-of-text."""
+        exchange = Conversation((ChatMessage("user", "Hello."), ChatMessage("assistant", "Hi.")))
+        try:
+            tokens, loss_mask = self.encode([exchange])[0]
+        except RefusedDocument:
+            return tuple(self._end.tolist())
+        added = self.tokenizer.get_added_tokens_decoder()
+        taught = [token for token in tokens[loss_mask][-1:].tolist() if token in added]
+        return tuple(dict.fromkeys([*taught, *self._end.tolist()]))
 
     def _encoded(self, texts: Sequence[_Marked]) -> Iterator[TokenizedDocument]:
         chunks = [(text, start, end) for text in texts for start, end in _chunks(text.text)]

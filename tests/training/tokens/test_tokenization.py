@@ -185,3 +185,10 @@ def test_endless_template_times_out(tmp_path: Path, monkeypatch: pytest.MonkeyPa
     encoder = encoder_of(tmp_path, many)
     with pytest.raises(DataError, match="did not finish"):
         encoder.encode([TALK])
+
+
+def test_prompt_ends_with_the_generation_prompt(encoder: ModelEncoder) -> None:
+    tokens = encoder.prompt(Conversation(TALK.messages[:1]))
+    text = encoder.tokenizer.decode(tokens, skip_special_tokens=False)
+    assert text == "<|im_start|>user\nfile 1?<|im_end|>\n<|im_start|>assistant\n"
+    assert encoder.end_of_turn() == (encoder.tokenizer.token_to_id("<|im_end|>"),)
