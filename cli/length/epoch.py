@@ -107,7 +107,7 @@ def _example(document: Document) -> dict[str, object]:
         case Completion(prompt, completion):
             return {"prompt": prompt, "completion": completion}
         case Conversation(messages):
-            return {"messages": [message._asdict() for message in messages]}
+            return {"messages": [message.as_dict() for message in messages]}
 
 
 class _Sample:

@@ -2,9 +2,10 @@
 
 from __future__ import annotations
 
+import json
 from collections.abc import Sequence
 from dataclasses import dataclass
-from typing import NamedTuple, Protocol, TypeAlias
+from typing import Any, NamedTuple, Protocol, TypeAlias
 
 import numpy as np
 from numpy.typing import NDArray
@@ -29,17 +30,60 @@ class Text:
     """False if the text was cut here and continues in another document."""
 
 
+class ToolCall(NamedTuple):
+    name: str
+    arguments: str
+    """JSON text, normally of an object. Arguments that the file gave as a string are kept verbatim."""
+    id: str | None = None
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the call as chat templates expect it, with the arguments decoded if they are a JSON object."""
+        try:
+            decoded = json.loads(self.arguments)
+        except (ValueError, RecursionError):
+            decoded = None
+        arguments = decoded if isinstance(decoded, dict) else self.arguments
+        call = {"type": "function", "function": {"name": self.name, "arguments": arguments}}
+        return call if self.id is None else call | {"id": self.id}
+
+
 class ChatMessage(NamedTuple):
     role: str
-    """``system``, ``user``, ``assistant``, or another role that the chat template supports."""
-    content: str
+    """``system``, ``user``, ``assistant``, ``tool``, or another role that the chat template supports."""
+    content: str | None
+    """None only in an assistant's message that has tool calls or reasoning."""
+    tool_calls: tuple[ToolCall, ...] = ()
+    reasoning: str | None = None
+    name: str | None = None
+    """The speaker or, in a tool result, the tool."""
+    tool_call_id: str | None = None
+    train: bool = True
+    """False for an assistant's message that is only context, such as one with a weight of 0."""
+
+    @property
+    def is_trained(self) -> bool:
+        return self.role == "assistant" and self.train
+
+    def as_dict(self) -> dict[str, Any]:
+        """Return the message in the format of transformers, without ``train`` and without unset fields."""
+        optional = {
+            "tool_calls": [call.as_dict() for call in self.tool_calls],
+            "reasoning_content": self.reasoning,
+            "name": self.name,
+            "tool_call_id": self.tool_call_id,
+        }
+        return {"role": self.role, "content": self.content} | {k: v for k, v in optional.items() if v}
 
 
 @dataclass(frozen=True, slots=True)
 class Conversation:
-    """A chat. The loss covers only the assistant's messages."""
+    """A chat. The loss covers only the assistant's messages, except those that are marked as context."""
 
     messages: tuple[ChatMessage, ...]
+    tools: str | None = None
+    """JSON text of the list of tool definitions. Documents are hashable, so they hold no lists or dicts."""
+    template_kwargs: str | None = None
+    """JSON text of an object with more variables for the chat template, such as ``enable_thinking``."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,14 +98,20 @@ Document: TypeAlias = Text | Conversation | Completion
 
 
 def document_bytes(document: Document) -> bytes:
-    """Return the bytes that a byte-level model sees for ``document``."""
+    """Return the bytes that a byte-level model sees for ``document``. Their hash decides the held-out split."""
     match document:
         case Text(text):
             return text.encode()
         case Completion(prompt, completion):
             return (prompt + completion).encode()
-        case Conversation(messages):
-            return "".join(f"{message.role}: {message.content}\n" for message in messages).encode()
+        case Conversation(messages, tools):
+            return ((f"tools: {tools}\n" if tools else "") + "".join(map(_line, messages))).encode()
+
+
+def _line(message: ChatMessage) -> str:
+    reasoning = f"<think>{message.reasoning}</think>" if message.reasoning else ""
+    calls = "".join(f"<call>{call.name}({call.arguments})</call>" for call in message.tool_calls)
+    return f"{message.role}: {reasoning}{message.content or ''}{calls}\n"
 
 
 class TokenizedDocument(NamedTuple):

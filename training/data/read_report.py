@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import time
-from collections import defaultdict
-from collections.abc import Iterator
+from collections import Counter, defaultdict
+from collections.abc import Iterable, Iterator
 from enum import Enum
 
 import structlog
@@ -12,6 +12,7 @@ import structlog
 log = structlog.get_logger()
 
 NAMES_SHOWN = 3
+IGNORED_FIELDS_MAX = 32
 NAME_CHARACTERS_MAX = 80
 PROGRESS_S = 5.0
 
@@ -40,9 +41,28 @@ class ReadReport:
         self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)
         self._western = _Names()
         self._repaired = _Names()
+        self.ignored: Counter[str] = Counter()
+        """For each ignored field, the number of records that have it."""
+        self.corrections: list[str] = []
+        """What is now learned differently from the first releases, which read these data wrongly."""
 
     def skip(self, why: SkipReason, name: str = "") -> None:
         self._skipped[why].add(name)
+
+    def ignore(self, fields: Iterable[str]) -> None:
+        """Count the ignored ``fields`` of one record."""
+        for field in fields:
+            is_listed = field in self.ignored or len(self.ignored) < IGNORED_FIELDS_MAX
+            self.ignored[field if is_listed else "other fields"] += 1
+
+    def correct(self, correction: str) -> None:
+        if correction not in self.corrections:
+            self.corrections.append(correction)
+
+    @property
+    def skipped_counts(self) -> dict[str, int]:
+        """The number of skipped files or examples for each reason."""
+        return {why.value[1]: names.count for why, names in self._skipped.items()}
 
     def read_as_western(self, name: str) -> None:
         self._western.add(name)
@@ -71,6 +91,9 @@ class ReadReport:
             yield f"with damaged characters: {self._repaired}"
         if self._skipped:
             yield f"left out: {self.skipped}"
+        if self.ignored:
+            fields = (f"{printable_name(field)} ({count:,})" for field, count in self.ignored.items())
+            yield f"ignored fields: {', '.join(fields)}"
 
 
 class ReadProgress:

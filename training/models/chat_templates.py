@@ -106,7 +106,7 @@ class Renderer:
             template=self._template.text,
             special_tokens=dict(self._template.special_tokens),
             ends=self._ends,
-            conversations=[[message._asdict() for message in item.messages] for item in conversations],
+            conversations=[[message.as_dict() for message in item.messages] for item in conversations],
             as_prompts=as_prompts,
         )
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)

@@ -82,7 +82,7 @@ def test_loss_covers_only_answers_and_their_end_tokens(tmp_path: Path, template:
     encoder = encoder_of(tmp_path, template)
     assert masked_text(encoder, TALK) == ANSWERS
     theirs = transformers.AutoTokenizer.from_pretrained(tmp_path, local_files_only=True)
-    messages = [message._asdict() for message in TALK.messages]
+    messages = [message.as_dict() for message in TALK.messages]
     shown = theirs.apply_chat_template(messages, tokenize=True, return_dict=False)
     assert encoder.encode([TALK])[0].tokens.tolist() == shown, "tokens are those that the model is used with"
     encoder.close()
