@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit conformance processes bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -15,6 +15,7 @@ DOCS_VENV ?= .venv-docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 PYTEST := $(BIN)/python -m pytest -q
 WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/process
+WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
 # Some unit tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
 UNIT_WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
 QUICK := -n auto --maxprocesses 8 --dist worksteal tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
@@ -37,9 +38,9 @@ quick: check  ## lint, types, and the fast tests: two minutes at most
 
 # Process tests often wait for timers, so the other checks run alongside them.
 test: $(READY)  ## what every change must pass
-	$(MAKE) --jobs 2 processes check conformance unit
+	$(MAKE) --jobs 2 processes check conformance stand-in unit
 
-test-full: check  ## everything, the slow tests included
+test-full: check stand-in  ## everything, the slow tests included
 	$(PYTEST) tests
 
 # Run the unit tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
@@ -66,6 +67,10 @@ check: $(READY)
 # One thread per process, because the tests already run in parallel.
 unit: $(READY)
 	OMP_NUM_THREADS=1 $(PYTEST) $(UNIT)
+
+# The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
+stand-in: $(READY)
+	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES)
 
 conformance: $(READY)
 	$(PYTEST) tests/conformance -m "not process and not slow"

@@ -28,6 +28,7 @@ from gossamer.cli.sim.compare import compare
 from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.errors import GossamerError
+from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.node.daemon.process.heap import use_large_pages
 from gossamer.node.home.folder import Home
 
@@ -187,8 +188,7 @@ def _command_target(arguments: Sequence[str]) -> CommandTarget:
 
 
 def _unexpected(error: BaseException) -> GossamerError:
-    # Match by name: torch's OutOfMemoryError derives only from RuntimeError, and importing torch is slow.
-    if any(type(cause).__name__ in ("OutOfMemoryError", "MemoryError") for cause in _causes(error)):
+    if any(map(is_out_of_memory, _causes(error))):
         return GossamerError(
             "out of memory",
             why="another program is using memory too, or the model needs more than estimated",

@@ -1,4 +1,9 @@
-"""Shared test setup: silenced logging and virtual time. Tests that check log output use the ``logs`` fixture."""
+"""Shared test setup: silenced logging, virtual time and devices.
+
+A test that takes the ``device`` fixture runs on the CPU and on this machine's GPU, if it has one. A test that
+takes ``accelerator`` runs only on the GPU. With ``--stand-in``, both run on the stand-in device instead, and no
+other test runs.
+"""
 
 import functools
 import gc
@@ -75,12 +80,69 @@ def _runs_simulated_swarms(file: Path) -> bool:
     return not SWARM_HARNESSES.isdisjoint(imported)
 
 
+def pytest_addoption(parser: pytest.Parser) -> None:
+    parser.addoption("--stand-in", action="store_true", help="run the device tests on the stand-in device")
+
+
+def pytest_configure(config: pytest.Config) -> None:
+    config.addinivalue_line(
+        "markers", "accelerator: runs on a GPU or the stand-in device (set automatically)"
+    )
+    if config.getoption("--stand-in"):
+        from tests.devices import stand_in
+
+        stand_in.register()
+        config.option.markexpr = f"accelerator and ({config.option.markexpr or 'accelerator'})"
+
+
+def _accelerators(config: pytest.Config) -> list[str]:
+    # torch must not be imported before DISABLE_AVX512 takes effect.
+    from gossamer.training.inner.trainer import resolve_device
+    from tests.devices import stand_in
+
+    if config.getoption("--stand-in"):
+        return [stand_in.NAME]
+    return [kind for kind in [resolve_device("auto").type] if kind != "cpu"]
+
+
+def pytest_generate_tests(metafunc: pytest.Metafunc) -> None:
+    if "device" in metafunc.fixturenames and not _is_parametrized(metafunc.definition, "device"):
+        cpu = [] if metafunc.config.getoption("--stand-in") else ["cpu"]
+        metafunc.parametrize("device", [*cpu, *_accelerator_cases(metafunc.config)])
+    if "accelerator" in metafunc.fixturenames and not _is_parametrized(metafunc.definition, "accelerator"):
+        metafunc.parametrize("accelerator", _accelerator_cases(metafunc.config))
+
+
+def _is_parametrized(test: pytest.Item, name: str) -> bool:
+    return any(name in re.findall(r"\w+", str(mark.args[0])) for mark in test.iter_markers("parametrize"))
+
+
+def _accelerator_cases(config: pytest.Config) -> list[Any]:
+    return [pytest.param(name, marks=pytest.mark.accelerator) for name in _accelerators(config)]
+
+
 def pytest_itemcollected(item: pytest.Item) -> None:
     if _runs_simulated_swarms(item.path):
         item.add_marker(pytest.mark.sim)
+    if "stand_in" in getattr(item, "fixturenames", ()):
+        item.add_marker(pytest.mark.accelerator)
 
 
-def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
+def _lacks_its_device(item: pytest.Item) -> bool:
+    fixtures = getattr(item, "fixturenames", ())
+    if "stand_in" in fixtures:
+        return not item.config.getoption("--stand-in")
+    return (
+        "accelerator" in fixtures
+        and not _is_parametrized(item, "accelerator")
+        and not _accelerators(item.config)
+    )
+
+
+def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
+    # These run in the stand-in's process, so reporting them as skipped would be misleading.
+    config.hook.pytest_deselected(items=[item for item in items if _lacks_its_device(item)])
+    items[:] = [item for item in items if not _lacks_its_device(item)]
     for item in items:
         if item.get_closest_marker("process"):
             item.add_marker(pytest.mark.timeout(PROCESS_TEST_S_MAX))
@@ -116,6 +178,15 @@ def autojump_clock() -> Iterator[SimClock]:
     """A deterministic clock that jumps ahead when every task is blocked. The simulated network requires it."""
     with deterministic_run(0):
         yield SimClock()
+
+
+@pytest.fixture
+def stand_in() -> Any:
+    """The stand-in device's backend, for tests that limit its memory or inspect its use."""
+    from tests.devices.stand_in import BACKEND
+
+    gc.collect()  # Earlier tests' tensors would otherwise be freed at an arbitrary moment.
+    return BACKEND
 
 
 @pytest.fixture

@@ -25,6 +25,7 @@ from gossamer.node.time_remaining import sequences_per_step
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.data.documents import Text
 from gossamer.training.inner.memory_plan import MemoryPlan, Workload, workload_of
+from gossamer.training.inner.precision import HALF_DTYPES
 from gossamer.training.inner.tasks import TaskData, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device
 from gossamer.training.models.pretrained import Pretrained
@@ -134,7 +135,8 @@ def _operations(spec: RunSpec, work: Workload, plan: MemoryPlan) -> float:
 
 def _operations_per_s(device: torch.device, plan: MemoryPlan) -> float:
     size = PRODUCT_SIZE_CPU if device.type == "cpu" else PRODUCT_SIZE_GPU
-    matrix = torch.ones(size, size, device=device, dtype=torch.bfloat16 if plan.autocast else torch.float32)
+    dtype = HALF_DTYPES[plan.autocast] if plan.autocast else torch.float32
+    matrix = torch.ones(size, size, device=device, dtype=dtype)
     # Reading a value waits for the device.
     return 2 * size**3 / _median_s(lambda: (matrix @ matrix)[0, 0].item(), PRODUCT_S)
 

@@ -109,6 +109,14 @@ def up(
             parser=parse_path,
         ),
     ] = None,
+    device: Annotated[
+        str | None,
+        typer.Option(
+            "--device",
+            metavar="DEVICE",
+            help="Device for all nodes: cpu, cuda:N or mps. By default they are spread over this machine's GPUs.",
+        ),
+    ] = None,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the nodes running after the final report.")
     ] = False,
@@ -140,6 +148,7 @@ def up(
             ("--epochs", epochs),
             ("--base", base and base.resolve()),
             ("--data", data_path),
+            ("--device", device),
         ]:
             arguments += [] if value is None else [name, str(value)]
         _detach(common, folder, arguments)
@@ -156,7 +165,9 @@ def up(
     spec = length.spec
     if run is None and not fresh:
         spec = with_legacy_defaults(folder, spec)
-    plan = LaunchPlan(folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path)
+    plan = LaunchPlan(
+        folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path, device
+    )
     err = common.err()
     err.print(
         f"{pluralize(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"

@@ -25,7 +25,9 @@ from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
+from gossamer.training.devices.placement import measure_free_memory, place_nodes
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import ScheduleSpec
@@ -51,6 +53,8 @@ class LaunchPlan:
     base: Path | None = None
     data: Path | None = None
     """The path of the training data. Each node trains on its own part."""
+    device: str | None = None
+    """The device for all nodes. Without it, each node's settings decide."""
 
     def adapt(self, text: str) -> str:
         return CommandTarget.for_testnet(self.folder).adapt(text)
@@ -74,7 +78,19 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     for node in swarm if plan.spec.train.patience else swarm[:1]:  # Early stopping needs a majority's curves.
         node.measure = [*node.measure, "curve"]
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
+    _assign_devices([*swarm, *alone], plan.device)
     return swarm, alone
+
+
+def _assign_devices(nodes: list[NodeProcess], device: str | None) -> None:
+    """Spread the nodes over the GPUs, and divide each GPU's memory. A node's settings file takes precedence."""
+    configs = [load_config(node.home.config_file, environ={}).config for node in nodes]
+    requested = [device or config.device for config in configs]
+    free = {} if set(requested) == {"cpu"} else measure_free_memory()
+    for node, config, placement in zip(nodes, configs, place_nodes(requested, free), strict=True):
+        node.settings["device"] = placement.device
+        if placement.memory_bytes_max and not config.memory_bytes_max:
+            node.settings["memory_bytes_max"] = str(placement.memory_bytes_max)
 
 
 def _losses_of_first_node(spec: RunSpec) -> list[MeasuredLoss]:

@@ -12,7 +12,7 @@ import re
 import socket
 import subprocess
 import sys
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -68,6 +68,8 @@ class NodeProcess:
         self._data = data
         self.measure: Collection[MeasuredLoss] = ("start", "own", "merged")
         """The held-out losses that the node computes."""
+        self.settings: dict[str, str] = {}
+        """Further settings, by name. They override the node's settings file."""
         self._process: subprocess.Popen[bytes] | None = None
         self._killed = False
         self._answered = False
@@ -103,7 +105,7 @@ class NodeProcess:
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
-                env=_node_environment(self.name, self.measure),
+                env=_node_environment(self.name, self.measure, self.settings),
                 start_new_session=True,
             )
         self.starts += 1
@@ -227,7 +229,9 @@ def free_ports(count: int) -> list[int]:
         return [sock.getsockname()[1] for sock in sockets]
 
 
-def _node_environment(name: str, measure: Collection[MeasuredLoss]) -> dict[str, str]:
+def _node_environment(
+    name: str, measure: Collection[MeasuredLoss], settings: Mapping[str, str]
+) -> dict[str, str]:
     """Return a node's environment: ours without GOSSAMER_ settings, with one thread and no bandwidth limits."""
     own = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return own | {
@@ -238,4 +242,5 @@ def _node_environment(name: str, measure: Collection[MeasuredLoss]) -> dict[str,
         "GOSSAMER_LOG_FORMAT": "console",
         "GOSSAMER_UPLOAD_BYTES_PER_S_MAX": "0",
         "GOSSAMER_DOWNLOAD_BYTES_PER_S_MAX": "0",
+        **{f"GOSSAMER_{key.upper()}": value for key, value in settings.items()},
     }

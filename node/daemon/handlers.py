@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import time
 from collections.abc import Callable, Iterable
+from dataclasses import replace
 from functools import partial
 from typing import Any, TypeVar
 
@@ -11,6 +12,7 @@ import trio
 from torch import Tensor
 from torch.nn import Parameter
 
+from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
@@ -37,6 +39,7 @@ from gossamer.training.inner.tasks import Task
 T = TypeVar("T")
 
 MERGE_NOW_TIMEOUT_S = 120.0
+OUT_OF_MEMORY_REMEDY = "use an export on another machine: gossamer export --out FOLDER"
 
 
 class NodeHandlers(ContactHandlers):
@@ -100,6 +103,8 @@ class NodeHandlers(ContactHandlers):
     async def export(self, request: Export) -> dict[str, Any]:
         weights = await self._mode.weights(request.which)
         provenance = self._mode.provenance(request.which)
+        if frozen := await self._on_training_worker(self._frozen_adapters):
+            weights = replace(weights, tensors={**weights.tensors, **frozen})
         status = self.snapshot()  # This also brings the history up to date.
         return await trio.to_thread.run_sync(
             partial(
@@ -147,13 +152,22 @@ class NodeHandlers(ContactHandlers):
     async def verify_logs(self, _: VerifyLogs) -> LogVerification:
         return await self._mode.verify_logs()
 
+    def _frozen_adapters(self) -> dict[str, Tensor]:
+        """Copy the matrices that ``freeze_a`` does not train, because an export's thread must not use the device."""
+        return {
+            name: parameter.detach().cpu()
+            for name, parameter in self._task.model.named_parameters()
+            if ".lora_A." in name and not parameter.requires_grad
+        }
+
     def _on_device(self, weights: Weights) -> dict[str, Tensor]:
         device = next(self._task.model.parameters()).device
         return {name: tensor.to(device) for name, tensor in weights.tensors.items()}
 
     async def _on_training_worker(self, work: Callable[[], T]) -> T:
         runtime = self._node.runtime
-        return await runtime.compute.run(work, worker="train", cost_s=runtime.costs.evaluate_s)
+        with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
+            return await runtime.compute.run(work, worker="train", cost_s=runtime.costs.evaluate_s)
 
 
 def _count(parameters: Iterable[Parameter]) -> int:

@@ -14,6 +14,7 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.gossip.merge.chain import RECORDS
@@ -31,7 +32,7 @@ from gossamer.node.node import rate_limiter_for
 from gossamer.training.data.corpus import DataLocation, UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.inner.language_task import source_of
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
 from gossamer.training.inner.tasks import Task, TaskData, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.base_weights import BaseError, shapes_of
@@ -66,7 +67,8 @@ async def build_learner(
         path=context.config.base_path, store=store, providers=await _holders(context), downloading=downloading
     )
     if isinstance(context.spec.one_byte, OneByteSpec):
-        return await _build_one_byte(context, source)
+        with explain_out_of_memory("loading the model", remedy="use a machine with more memory"):
+            return await _build_one_byte(context, source)
     return await _build_trainer(context, source)
 
 
@@ -90,7 +92,9 @@ async def _build_trainer(context: DaemonContext, source: BaseSource) -> Trainer:
         )
         make_task = partial(build_task, pretrained=pretrained, folder=folder)
     log.info("loading the model and the data")
-    trainer = await _in_thread(_trainer_of, context, make_task, fit)
+    remedy = smaller_weights_remedy(resolve_device(config.device).type, fit)
+    with explain_out_of_memory("loading the model", remedy=remedy):
+        trainer = await _in_thread(_trainer_of, context, make_task, fit)
     if (start := start_ref(spec, trainer.layout.total)) is not None:
         try:
             await trio.to_thread.run_sync(trainer.write, await source.start(start, trainer.layout))

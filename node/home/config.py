@@ -238,10 +238,19 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     base_precision: Annotated[
         Literal["auto", "fp32", "bf16", "4bit"],
         _about(
-            "Precision of the frozen base model in LoRA runs. Lower precision saves memory. auto uses bf16 if"
-            " this machine supports it efficiently. 4bit needs an NVIDIA GPU and bitsandbytes."
+            "Precision of the frozen base model in LoRA runs. Lower precision saves memory. auto uses bf16 or"
+            " fp16 if the device is fast in it, and bf16 on any GPU if fp32 does not fit. 4bit needs an NVIDIA GPU"
+            " and bitsandbytes."
         ),
     ] = "auto"
+    memory_bytes_max: Annotated[
+        int,
+        _about(
+            "The most memory, in bytes, that training plans to use on its device; 0 means all that is free. Set"
+            " it if several nodes share a GPU, as testnet up does for its own.",
+            ge=0,
+        ),
+    ] = 0
     checkpoint_activations: Annotated[
         Literal["auto", "on", "off"],
         _about(

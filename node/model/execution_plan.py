@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from dataclasses import replace
+
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory_plan import MemoryPlan, plan_memory, workload_of
@@ -17,10 +19,13 @@ def plan_execution(config: NodeConfig, spec: RunSpec, model: str | None = None) 
     work = workload_of(spec, model)
     if work is None:
         return None
+    machine = detect_capabilities(resolve_device(config.device))
+    if 0 < config.memory_bytes_max < machine.memory:
+        machine = replace(machine, memory=config.memory_bytes_max, is_limited=True)
     return plan_memory(
-        detect_capabilities(resolve_device(config.device)),
+        machine,
         work,
-        allow_bf16=spec.train.precision == "auto",
+        allow_half=spec.train.precision == "auto",
         compile=config.compile,
         base_precision=config.base_precision,
         checkpoint_activations=config.checkpoint_activations,

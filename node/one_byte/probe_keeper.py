@@ -105,7 +105,7 @@ class ProbeKeeper:
         """Return the weights and their hash, or None while they include uncounted probes. Use the training worker."""
         if not self.applied.exact:
             return None
-        tensors = {name: tensor.clone() for name, tensor in self.learner.weights().items()}
+        tensors = {name: tensor.to("cpu", copy=True) for name, tensor in self.learner.weights().items()}
         return Weights(tensors, self.learner.digest())
 
     async def load(self, store: BlobStore) -> CertifiedSnapshot | None:

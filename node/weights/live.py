@@ -13,6 +13,7 @@ from torch import Tensor
 from gossamer.node.compute import Compute, Worker
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import MeasuredLoss
+from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.inner.learner import Learner, SliceReport
 
 T = TypeVar("T")
@@ -70,8 +71,7 @@ class LiveWeights:
     async def in_background(self, work: Callable[[], T], *, cost_s: float | None = None) -> T:
         """Run ``work`` concurrently with training. Weights that it reads may be from the middle of a step."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
-        # Two threads that use an Apple GPU at once can crash the process (PyTorch issue 197805).
-        worker: Worker = "train" if self.trainer.device.type == "mps" else "side"
+        worker: Worker = "side" if is_thread_safe(self.trainer.device) else "train"
         return await self._compute.run(work, worker=worker, cost_s=cost_s)
 
     async def held_out_loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:

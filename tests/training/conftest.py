@@ -90,9 +90,9 @@ def labelled_spec() -> RunSpec:
 def make_trainer(corpus: Corpus, labelled: LabelledData) -> Callable[..., Trainer]:
     """A factory for trainers. It uses the same peer id unless given another."""
 
-    def make(spec: RunSpec, peer: str = "peer-a") -> Trainer:
+    def make(spec: RunSpec, peer: str = "peer-a", device: str = "cpu") -> Trainer:
         data = labelled if isinstance(spec.model, MlpSpec) else corpus
-        return Trainer(spec, data, run=run_id(spec), peer=peer, part=None, device="cpu")
+        return Trainer(spec, data, run=run_id(spec), peer=peer, part=None, device=device)
 
     return make
 

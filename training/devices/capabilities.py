@@ -1,4 +1,4 @@
-"""Detects a device's free memory and bf16 support. ``training.inner.memory_plan`` acts on the result."""
+"""Detects a device's free memory and number formats. ``training.inner.memory_plan`` acts on the result."""
 
 from __future__ import annotations
 
@@ -18,6 +18,8 @@ CPUINFO = Path("/proc/cpuinfo")
 BF16_FLAGS = frozenset({"amx_bf16", "avx512_bf16", "bf16"})
 """The /proc/cpuinfo flags that indicate native bf16 multiplication on x86 or ARM."""
 
+VOLTA = (7, 0)
+"""The first CUDA compute capability with tensor cores, which multiply fp16."""
 AMPERE = (8, 0)
 """The first CUDA compute capability with bf16."""
 AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
@@ -27,22 +29,36 @@ AMD_WITH_BF16 = ("gfx908", "gfx90a", "gfx94", "gfx95", "gfx11", "gfx12")
 @dataclass(frozen=True, slots=True)
 class DeviceCapabilities:
     device: str
-    """``cpu``, ``cuda`` or ``mps``."""
+    """The device's type, such as ``cpu``, ``cuda`` or ``mps``."""
     memory: int
     """Free memory, in bytes."""
     fast_bf16: bool
+    fast_fp16: bool = False
+    is_limited: bool = False
+    """True if ``memory`` is a limit from the settings, and more is free."""
+
+    @property
+    def shares_system_memory(self) -> bool:
+        return self.device in ("cpu", "mps")
 
 
 def detect_capabilities(device: torch.device) -> DeviceCapabilities:
     """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
-    if device.type == "cuda":
-        free, _ = torch.cuda.mem_get_info(device)
-        return DeviceCapabilities("cuda", free, _gpu_multiplies_bf16(device))
+    if device.type not in ("cpu", "mps"):
+        free, _ = torch.get_device_module(device.type).mem_get_info(device)
+        return DeviceCapabilities(
+            device.type, free, gpu_multiplies_bf16(device), _gpu_multiplies_fp16(device)
+        )
     free = min([psutil.virtual_memory().available, *free_in_cgroups()])
     if device.type == "mps":
         free = min(free, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
         return DeviceCapabilities("mps", free, fast_bf16=False)
     return DeviceCapabilities("cpu", free, _cpu_multiplies_bf16(CPUINFO))
+
+
+def is_thread_safe(device: torch.device) -> bool:
+    """Return whether two threads may use ``device`` at once. That can crash an Apple GPU (PyTorch issue 197805)."""
+    return device.type in ("cpu", "cuda")
 
 
 def free_in_cgroups(groups: Path = CONTROL_GROUPS, own: Path = OWN_GROUPS) -> Iterator[int]:
@@ -70,10 +86,20 @@ def _cached(group: Path) -> int:
     )
 
 
-def _gpu_multiplies_bf16(device: torch.device) -> bool:
+def gpu_multiplies_bf16(device: torch.device) -> bool:
+    """Return whether ``device`` is an NVIDIA or AMD GPU with bf16 instructions. The older ones emulate bf16 slowly."""
+    if device.type != "cuda":
+        return False
     if torch.version.hip:  # ROCm reports the gfx number as a compute capability.
         return bool(torch.cuda.get_device_properties(device).gcnArchName.startswith(AMD_WITH_BF16))
     return torch.cuda.get_device_capability(device) >= AMPERE
+
+
+def _gpu_multiplies_fp16(device: torch.device) -> bool:
+    """Return whether fp16 is faster than fp32, as it is on every AMD GPU that ROCm supports."""
+    return device.type == "cuda" and (
+        bool(torch.version.hip) or torch.cuda.get_device_capability(device) >= VOLTA
+    )
 
 
 def _cpu_multiplies_bf16(cpuinfo: Path) -> bool:

@@ -1,6 +1,6 @@
 """Decides whether and how a model fits in a device's memory.
 
-A plan sets the dtype of a frozen base model, bf16 autocast, activation checkpointing and the micro-batch
+A plan sets the dtype of a frozen base model, autocast, activation checkpointing and the micro-batch
 size. None of these changes the result, apart from rounding. Planning needs only the model's dimensions, so a
 model that is too large is rejected before it is downloaded.
 
@@ -9,12 +9,14 @@ The estimates are slightly conservative and come from measurements of GPT-2, Lla
 
 from __future__ import annotations
 
+import json
 from collections.abc import Iterator
 from dataclasses import dataclass, replace
 from typing import Literal, TypeAlias
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.inner.precision import HalfDtype
 from gossamer.training.models import huggingface
 from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, MlpSpec
@@ -29,13 +31,13 @@ MEMORY_SHARE = 0.9
 MICRO_BATCH_TOKENS = 512
 """Target tokens per micro-batch. More do not speed up a CPU; with fewer, activation checkpointing pays off."""
 
-DTYPE_BYTES: dict[BaseDtype, float] = {"fp32": 4.0, "bf16": 2.0, "nf4": 0.6}
+DTYPE_BYTES: dict[BaseDtype, float] = {"fp32": 4.0, "bf16": 2.0, "fp16": 2.0, "nf4": 0.6}
 
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
 
 AUTOCAST_COPY_BYTES = 2
-"""Extra bytes per trainable parameter under bf16 autocast."""
+"""Extra bytes per trainable parameter under autocast."""
 
 SWARM_BYTES = 24
 """Host bytes per trainable parameter: global weights, outer momentum, error-feedback residual and merge buffers."""
@@ -55,6 +57,12 @@ CONTEXT_MIN = 64
 ADAPTERS_SHARE = 100
 """Typical ratio of base-model parameters to adapter parameters."""
 
+OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
+"""Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
+
+_FOUR_BITS = "set base_precision = 4bit in config.toml (pip install bitsandbytes)"
+_BF16 = "set base_precision = bf16 in config.toml"
+
 
 class FitError(GossamerError):
     """The model cannot be trained on this machine with the given settings."""
@@ -73,6 +81,7 @@ class Workload:
     """Sequences per batch."""
     pretrained: bool = False
     """True for a Hugging Face model, which could use adapters."""
+    overflows_in_fp16: bool = False
 
     @property
     def frozen(self) -> int:
@@ -82,11 +91,12 @@ class Workload:
 @dataclass(frozen=True, slots=True)
 class MemoryPlan:
     base_dtype: BaseDtype
-    autocast: bool
+    autocast: HalfDtype | None
     rows: int
     """Sequences per micro-batch."""
     checkpoint_activations: bool = False
     compile: bool = False
+    has_frozen_base: bool = False
     summary: str = ""
 
 
@@ -116,6 +126,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         context=model.context,
         batch=spec.train.batch,
         pretrained=True,
+        overflows_in_fp16=str(json.loads(config).get("model_type")).startswith(OVERFLOW_IN_FP16),
     )
 
 
@@ -123,43 +134,68 @@ def plan_memory(
     machine: DeviceCapabilities,
     workload: Workload,
     *,
-    allow_bf16: bool = True,
+    allow_half: bool = True,
     compile: bool = False,
     base_precision: BasePrecision = "auto",
     checkpoint_activations: CheckpointActivations = "auto",
 ) -> MemoryPlan:
-    """Fit ``workload`` into memory, or raise FitError. Only ``allow_bf16`` comes from the run spec."""
+    """Fit ``workload`` into memory, or raise FitError. Only ``allow_half`` comes from the run spec."""
     if base_precision == "4bit" and machine.device != "cuda":
         raise FitError(
             f"4-bit quantization is not available on the device {machine.device}",
             why="it uses bitsandbytes, which is supported only on NVIDIA GPUs",
             fix="set base_precision = auto in config.toml",
         )
-    draft = _draft(machine, workload, allow_bf16=allow_bf16, base_precision=base_precision)
-    options = {"auto": (False, True), "on": (True,), "off": (False,)}[checkpoint_activations]
+    draft = _draft(machine, workload, allow_half=allow_half, base_precision=base_precision)
+    chosen = _divide_batch(machine, workload, draft, checkpoint_activations)
+    may_shrink = base_precision == "auto" and allow_half and _can_store_bf16(machine)
+    if chosen.rows == 0 and may_shrink and workload.frozen and draft.base_dtype == "fp32":
+        chosen = _divide_batch(machine, workload, replace(draft, base_dtype="bf16"), checkpoint_activations)
+    if chosen.rows == 0:
+        saving = replace(chosen, checkpoint_activations=checkpoint_activations != "off")
+        raise _too_large(machine, workload, saving)
+    chosen = replace(chosen, compile=compile)
+    return replace(chosen, summary=_summary(machine, workload, chosen))
+
+
+def _divide_batch(
+    machine: DeviceCapabilities, workload: Workload, draft: MemoryPlan, checkpointing: CheckpointActivations
+) -> MemoryPlan:
+    """Choose the micro-batch size and whether to checkpoint activations. The plan has 0 rows if nothing fits."""
+    options = {"auto": (False, True), "on": (True,), "off": (False,)}[checkpointing]
     plans = [replace(draft, checkpoint_activations=option) for option in options]
     enough = min(workload.batch, -(-MICRO_BATCH_TOKENS // workload.context))
     # On a CPU, leave memory for the user's other programs. Built-in models are small, so keep their batches whole.
     rows_max = enough if machine.device == "cpu" and workload.pretrained else workload.batch
     plans = [replace(plan, rows=min(rows_max, _rows_that_fit(machine, workload, plan))) for plan in plans]
-    chosen = next((plan for plan in plans if plan.rows >= enough), max(plans, key=lambda plan: plan.rows))
-    if chosen.rows == 0:
-        raise _too_large(machine, workload, plans[-1])
-    chosen = replace(chosen, compile=compile)
-    return replace(chosen, summary=_summary(machine, workload, chosen))
+    return next((plan for plan in plans if plan.rows >= enough), max(plans, key=lambda plan: plan.rows))
 
 
 def _draft(
-    machine: DeviceCapabilities, workload: Workload, *, allow_bf16: bool, base_precision: BasePrecision
+    machine: DeviceCapabilities, workload: Workload, *, allow_half: bool, base_precision: BasePrecision
 ) -> MemoryPlan:
-    """Choose the dtypes. bf16 is 90 times slower on a CPU that lacks bf16 instructions."""
-    use_bf16 = allow_bf16 and machine.fast_bf16
+    """Choose the dtypes that are fastest on ``machine``, unless ``base_precision`` names one."""
+    half = _fast_half_dtype(machine, workload) if allow_half else None
     dtype: BaseDtype = "fp32"
     if workload.frozen:
         chosen: dict[BasePrecision, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
-        dtype = chosen.get(base_precision, "bf16" if use_bf16 else "fp32")
-    autocast = use_bf16 and (machine.device == "cuda" or dtype != "fp32")
-    return MemoryPlan(base_dtype=dtype, autocast=autocast, rows=workload.batch)
+        dtype = chosen.get(base_precision) or half or "fp32"
+    if (dtype, half) == ("bf16", "fp16") or (dtype, machine.device) == ("fp32", "cpu"):
+        half = None
+    return MemoryPlan(
+        base_dtype=dtype, autocast=half, rows=workload.batch, has_frozen_base=bool(workload.frozen)
+    )
+
+
+def _fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:
+    if machine.fast_bf16:
+        return "bf16"
+    return "fp16" if machine.fast_fp16 and not workload.overflows_in_fp16 else None
+
+
+def _can_store_bf16(machine: DeviceCapabilities) -> bool:
+    """Any GPU can compute in bf16, if only by emulation. A CPU that lacks bf16 instructions is 90 times slower."""
+    return machine.fast_bf16 or machine.device != "cpu"
 
 
 def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
@@ -169,17 +205,17 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 
 def _persistent_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
     trained = TRAINED_BYTES + (AUTOCAST_COPY_BYTES if plan.autocast else 0)
-    if machine.device != "cuda":
+    if machine.shares_system_memory:
         trained += SWARM_BYTES
     return int(workload.frozen * DTYPE_BYTES[plan.base_dtype]) + workload.trained * trained
 
 
 def _row_bytes(workload: Workload, plan: MemoryPlan) -> int:
-    one_layer = workload.width * ACTIVATION_BYTES[plan.autocast]
+    one_layer = workload.width * ACTIVATION_BYTES[bool(plan.autocast)]
     layers = one_layer * workload.layers
     if plan.checkpoint_activations:
         layers = one_layer + workload.width * LAYER_INPUT_BYTES * workload.layers
-    return workload.context * (layers + workload.vocabulary * LOGIT_BYTES[plan.autocast])
+    return workload.context * (layers + workload.vocabulary * LOGIT_BYTES[bool(plan.autocast)])
 
 
 def _rows_that_fit(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
@@ -192,7 +228,7 @@ def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) 
     if workload.frozen:
         parts.append(f"{_count(workload.trained)} trained in adapters, the rest frozen in {plan.base_dtype}")
     if plan.autocast:
-        parts.append("computed in bf16")
+        parts.append(f"computed in {plan.autocast}")
     if plan.rows < workload.batch:
         parts.append(f"micro-batches of {plan.rows} out of {workload.batch} sequences")
     if plan.checkpoint_activations:
@@ -200,14 +236,17 @@ def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) 
     if plan.compile:
         parts.append("compiled")
     needed = _gib(memory_needed(machine, workload, plan))
-    return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} free"
+    return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} {'allowed' if machine.is_limited else 'free'}"
 
 
 def _too_large(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> FitError:
     needed = memory_needed(machine, workload, replace(plan, rows=1))
+    why = f"{_gib(machine.memory)} is free on the device {machine.device}"
+    if machine.is_limited:
+        why = f"memory_bytes_max limits this node to {_gib(machine.memory)} of the device {machine.device}"
     return FitError(
         f"this model does not fit: training it needs about {_gib(needed)} of memory",
-        why=f"{_gib(machine.memory)} is free on the device {machine.device}",
+        why=why,
         fix=next(_remedies(machine, workload, plan), "choose a smaller model, or a machine with more memory"),
     )
 
@@ -221,21 +260,41 @@ def _remedies(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan)
 
     if fits(workload):
         yield "set checkpoint_activations = auto in config.toml"
-    four_bits = "set base_precision = 4bit in config.toml (pip install bitsandbytes)"
+    if workload.frozen and _can_store_bf16(machine) and fits(workload, "bf16"):
+        yield _BF16
     if workload.frozen and machine.device == "cuda" and fits(workload, "nf4"):
-        yield four_bits
+        yield _FOUR_BITS
     adapted = replace(workload, trained=workload.parameters // ADAPTERS_SHARE)
     if workload.pretrained and not workload.frozen:
-        dtype: BaseDtype = "bf16" if machine.fast_bf16 else "fp32"
+        dtype: BaseDtype = "bf16" if _can_store_bf16(machine) else "fp32"
         if fits(adapted, dtype):
             yield "train adapters (LoRA) instead of the whole model: add the section [model.lora] to the run spec"
         elif machine.device == "cuda" and fits(adapted, "nf4"):
-            yield f"train adapters (LoRA): add the section [model.lora] to the run spec, and {four_bits}"
+            yield f"train adapters (LoRA): add the section [model.lora] to the run spec, and {_FOUR_BITS}"
     context = workload.context // 2
     while context >= CONTEXT_MIN:
         if fits(replace(workload, context=context)):
             yield f"start a run with a shorter context: model.context = {context} in the run spec"
         context //= 2
+
+
+def out_of_memory_remedy(device: str, plan: MemoryPlan | None) -> str:
+    """Return what to change if training runs out of memory although ``plan`` was expected to fit."""
+    if plan is not None and not plan.checkpoint_activations:
+        change = "set checkpoint_activations = on in config.toml"
+    else:
+        change = smaller_weights_remedy(device, plan)
+    return f"{change}; then resume from the last checkpoint: gossamer run"
+
+
+def smaller_weights_remedy(device: str, plan: MemoryPlan | None) -> str:
+    """Return how to make the model's weights take less memory than they do under ``plan``."""
+    if plan is not None and plan.has_frozen_base:
+        if plan.base_dtype == "fp32" and device != "cpu":
+            return _BF16
+        if plan.base_dtype != "nf4" and device == "cuda":
+            return _FOUR_BITS
+    return "use a machine with more memory"
 
 
 def _count(number: int) -> str:

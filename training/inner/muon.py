@@ -13,6 +13,8 @@ from collections.abc import Sequence
 import torch
 from torch import Tensor
 
+from gossamer.training.devices.capabilities import gpu_multiplies_bf16
+
 COEFFICIENTS = (3.4445, -4.7750, 2.0315)
 """Coefficients of x, x^3 and x^5 in the polynomial that each iteration applies to the singular values."""
 
@@ -41,9 +43,9 @@ def orthogonalise_(matrices: Sequence[Tensor]) -> None:
 
 
 def _newton_schulz(x_NRC: Tensor) -> Tensor:
-    """Iterate in bf16 on CUDA, where that is fast and precise enough, and in fp32 elsewhere."""
+    """Iterate in bf16 on a GPU that has it, where it is fast and precise enough, and in fp32 elsewhere."""
     x_NRC = x_NRC / torch.linalg.matrix_norm(x_NRC, keepdim=True).clamp(min=NORM_MIN)
-    if x_NRC.is_cuda:
+    if gpu_multiplies_bf16(x_NRC.device):
         return _iterate(x_NRC.bfloat16())
     rows, columns = x_NRC.shape[1:]
     return _iterate_squares(x_NRC) if 2 * columns > 3 * rows else _iterate(x_NRC)

@@ -13,10 +13,11 @@ Invariants:
 
 from __future__ import annotations
 
-import contextlib
 import math
 import re
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from functools import partial
 from typing import Annotated, Any
 
 import msgspec
@@ -28,15 +29,18 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.optimizers import RATE_FACTOR_MAX, build_optimizer, rate_factor_for, rate_in_run
+from gossamer.training.inner.precision import SCALE_MAX, SCALE_MIN, MixedPrecision
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained_weights import typical_matrix
@@ -74,6 +78,7 @@ class _CheckpointMetadata(msgspec.Struct, frozen=True, kw_only=True):
     skipped: Counter | UnsetType = UNSET
     reading: str | UnsetType = UNSET
     """A ``ReadingState`` as JSON."""
+    loss_scale: Annotated[int, Meta(ge=SCALE_MIN, le=SCALE_MAX)] | UnsetType = UNSET
 
 
 class Trainer:
@@ -94,7 +99,7 @@ class Trainer:
         """With ``part = (k, n)``, train on the k-th of n parts of the data.
 
         If ``task`` is given, it must be on ``device`` and replaces the task built from ``data`` and ``part``.
-        ``fit`` is the memory plan; without one, batches are processed whole, in bf16 on CUDA. Raises
+        Without a ``plan``, batches are processed whole, in bf16 if the device is a GPU that has it. Raises
         DeviceError for a missing device and DataError if there is too little data.
         """
         self.spec = spec
@@ -127,14 +132,23 @@ class Trainer:
         self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._rows = plan.rows if plan else None
-        self._autocast = (
-            plan.autocast if plan else self.device.type == "cuda" and spec.train.precision == "auto"
-        )
+        self._remedy = out_of_memory_remedy(self.device.type, plan)
+        use_bf16 = spec.train.precision == "auto" and gpu_multiplies_bf16(self.device)
+        autocast = plan.autocast if plan else "bf16" if use_bf16 else None
+        self.precision = MixedPrecision(self._model, self.device, autocast)
         self._forward: Callable[[Any], Tensor] = self._model
+        if autocast == "fp16":
+            self._check_fp16_range()
         if plan and plan.checkpoint_activations:
             checkpoint_layers(self._model)
         if plan and plan.compile:
             self._compile()
+
+    @torch.no_grad()
+    def _check_fp16_range(self) -> None:
+        """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
+        if not all(self._loss(batch).isfinite() for batch in micro_batches(self.task.batch(0), self._rows)):
+            self.precision.turn_off_fp16()
 
     def _bind(self) -> None:
         """Make the trainable parameters and their gradients views of the flat vectors."""
@@ -156,7 +170,8 @@ class Trainer:
         targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
         taken = 0
         while taken < steps and not (taken and self.should_yield()):
-            step_loss, step_targets = self._take_step()
+            with explain_out_of_memory("training", remedy=self._remedy):
+                step_loss, step_targets = self._take_step()
             loss += step_loss
             targets_count += step_targets
             taken += 1
@@ -176,19 +191,11 @@ class Trainer:
 
     def _take_step(self) -> tuple[Tensor, Tensor]:
         """Take one step on the mean loss over all accumulated batches. Return the summed loss and the target count."""
-        self._gradient.zero_()
-        loss = torch.zeros((), device=self.device)
-        targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
-        divisor = targets_count
-        for index in range(self._accumulate):
-            batch = self._next_batch(index)
-            targets_count = targets_count + (batch[1] != IGNORE_INDEX).sum()
-            if index == 0:
-                divisor = targets_count.clamp(min=1)
-            for micro_batch in micro_batches(batch, self._rows):
-                loss += self._add_gradient(micro_batch, divisor)
-        if self._accumulate > 1:
-            self._gradient.mul_(divisor / targets_count.clamp(min=1))
+        batches = [self._next_batch(index) for index in range(self._accumulate)]
+        while True:
+            loss, targets_count = self._compute_gradient_within_memory(batches)
+            if self.precision.unscale_(self._gradient, loss, self.step):
+                break
         self._clip()
         self._before_update()
         rate = rate_in_run(self.spec.optimizer, self.spec.train.steps, self.step, self.stage)
@@ -196,6 +203,33 @@ class Trainer:
         rate_max = RATE_FACTOR_MAX * self.spec.optimizer.learning_rate
         self._optimizer.take_step(min(rate, rate_max), self.swarm_gain)
         self.step += 1
+        return loss, targets_count
+
+    def _compute_gradient_within_memory(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
+        """Compute the gradient, halving the micro-batches for as long as they do not fit in memory."""
+        while True:
+            rows = self._rows or self.spec.train.batch
+            try:
+                return self._compute_gradient(batches)
+            except (RuntimeError, MemoryError) as error:
+                if rows == 1 or not is_out_of_memory(error):
+                    raise
+            self._rows = rows // 2
+            log.warning("out of memory: repeating the step with smaller micro-batches", sequences=self._rows)
+
+    def _compute_gradient(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
+        self._gradient.zero_()
+        loss = torch.zeros((), device=self.device)
+        targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
+        divisor = targets_count
+        for index, batch in enumerate(batches):
+            targets_count = targets_count + (batch[1] != IGNORE_INDEX).sum()
+            if index == 0:
+                divisor = targets_count.clamp(min=1)
+            for micro_batch in micro_batches(batch, self._rows):
+                loss += self._add_gradient(micro_batch, divisor)
+        if len(batches) > 1:
+            self._gradient.mul_(divisor / targets_count.clamp(min=1))
         return loss, targets_count
 
     def _before_update(self) -> None:
@@ -209,15 +243,18 @@ class Trainer:
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
+        loss = self._loss(batch)
+        self.precision.scaled(loss / divisor).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def _loss(self, batch: Batch) -> Tensor:
+        """Return the summed loss. The logits are large, and are freed on return because backward does not need them."""
         inputs, targets = batch if self._forward is self._model else with_dense_targets(batch)
-        with torch.autocast(self.device.type, torch.bfloat16) if self._autocast else contextlib.nullcontext():
+        with self.precision.autocast():
             logits = self._forward(inputs)
-        loss = F.cross_entropy(
+        return F.cross_entropy(
             logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
         )
-        del logits  # Backward does not need them, and they are large.
-        (loss / divisor).backward()  # type: ignore[no-untyped-call]
-        return loss.detach()
 
     def _compile(self) -> None:
         self._forward = torch.compile(self._model)
@@ -277,10 +314,12 @@ class Trainer:
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
-        return held_out_loss(self.task, self._weights(values), bytes_max)
+        with _explain_evaluation_out_of_memory():
+            return held_out_loss(self.task, self._weights(values), bytes_max)
 
     def held_out_sample(self) -> HeldOutSample:
-        return held_out_sample(self.task, self.spec.train, self._weights)
+        sample = held_out_sample(self.task, self.spec.train, self._weights)
+        return replace(sample, pieces=[_explain_evaluation_out_of_memory()(piece) for piece in sample.pieces])
 
     def accuracy(self, values: Tensor | None = None) -> float:
         return held_out_accuracy(self.task, self._weights(values))
@@ -307,6 +346,7 @@ class Trainer:
             tokens=self.tokens,
             skipped=self.idle_steps or UNSET,
             reading=msgspec.json.encode(self.reader.state()).decode() if self.reader else UNSET,
+            loss_scale=self.precision.loss_scale if self.precision.dtype == "fp16" else UNSET,
         )
         vectors = self._vectors()
         copies = {
@@ -349,11 +389,19 @@ class Trainer:
         self.step, self.tokens = header.step, header.tokens
         self.idle_steps = min(header.skipped or 0, self.step)
         self._optimizer.resume(self.step - self.idle_steps)
+        self.precision.loss_scale = header.loss_scale or self.precision.loss_scale
         if self.reader and reading:
             self.reader.restore(reading)
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}
+
+
+_explain_evaluation_out_of_memory = partial(
+    explain_out_of_memory,
+    "measuring the held-out loss",
+    remedy="set measure = [] in config.toml; then resume from the last checkpoint: gossamer run",
+)
 
 
 def _model_rate_factor(spec: RunSpec, task: Task) -> float:
@@ -372,7 +420,10 @@ def _model_rate_factor(spec: RunSpec, task: Task) -> float:
 
 
 def resolve_device(name: str) -> torch.device:
-    """Resolve ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps`` to a device. Raises DeviceError."""
+    """Resolve ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps`` to a device. Raises DeviceError.
+
+    Any other accelerator that torch has, such as ``xpu``, is used only if it is named.
+    """
     if name == "auto":
         if torch.cuda.is_available() and has_kernels_for(None):
             return torch.device("cuda")
@@ -382,7 +433,11 @@ def resolve_device(name: str) -> torch.device:
         "cuda": torch.cuda.device_count(),
         "mps": int(torch.backends.mps.is_available()),
     }
-    match = re.fullmatch(r"(cpu|cuda|mps)(?::([0-9]{1,3}))?", name)
+    if name.partition(":")[0] not in present and torch.accelerator.is_available():
+        accelerator = torch.accelerator.current_accelerator()
+        assert accelerator is not None
+        present[accelerator.type] = torch.get_device_module(accelerator).device_count()
+    match = re.fullmatch(rf"({'|'.join(present)})(?::([0-9]{{1,3}}))?", name)
     available = ", ".join(f"{count} {kind}" for kind, count in present.items() if count) + " found"
     exists = match is not None and int(match[2] or 0) < present[match[1]]
     if match is not None and match[1] == "cuda":

@@ -16,7 +16,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 
-BaseDtype: TypeAlias = Literal["fp32", "bf16", "nf4"]
+BaseDtype: TypeAlias = Literal["fp32", "bf16", "fp16", "nf4"]
 """The dtype of the frozen base model under adapters."""
 
 
@@ -48,7 +48,7 @@ class TunedModel:
         model = pretrained_weights.load(
             self.pretrained.config,
             self.pretrained.weights_in(self.folder),
-            dtype=torch.float32 if storage == "fp32" else torch.bfloat16,
+            dtype={"fp32": torch.float32, "fp16": torch.float16}.get(storage, torch.bfloat16),
             device=device,
             quantised=storage == "nf4",
         )

@@ -149,8 +149,8 @@ class TrainSpec(Section, frozen=True):
     batch: Annotated[int, Meta(ge=1, le=65536)] = 8
     """Sequences, or labelled examples, per batch on each node."""
     precision: Literal["auto", "fp32"] = "auto"
-    """`auto` uses bf16 autocast on GPUs that support it, and for adapters also on CPUs that do. `fp32` turns
-    autocast off; try it if training is numerically unstable.
+    """`auto` uses bf16 autocast on GPUs that support it, and for adapters also on CPUs that do. Older NVIDIA and
+    AMD GPUs use fp16 with loss scaling. `fp32` turns autocast off; try it if training is numerically unstable.
     """
     accumulate: Annotated[int, Meta(ge=1, le=4096)] | UnsetType = UNSET
     """Gradient accumulation: the number of batches per optimizer step, 1 if omitted. Raise it for a larger

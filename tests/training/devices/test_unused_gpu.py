@@ -107,7 +107,17 @@ def test_ptx_runs_on_later_cards(monkeypatch):
 def test_amd_cards_are_judged_by_architecture(monkeypatch, gfx, runs, bf16):
     fake_torch(monkeypatch, ROCM, capability=(10, 3), gfx=gfx)
     assert has_kernels_for(0) == runs
-    assert capabilities.detect_capabilities(torch.device("cuda")).fast_bf16 == bf16
+    found = capabilities.detect_capabilities(torch.device("cuda"))
+    assert (found.fast_bf16, found.fast_fp16) == (bf16, True)
+
+
+@pytest.mark.parametrize(
+    ("capability", "bf16", "fp16"), [((6, 1), False, False), ((7, 5), False, True), ((8, 6), True, True)]
+)
+def test_nvidia_cards_are_judged_by_compute_capability(monkeypatch, capability, bf16, fp16):
+    fake_torch(monkeypatch, CU126, capability=capability)
+    found = capabilities.detect_capabilities(torch.device("cuda"))
+    assert (found.fast_bf16, found.fast_fp16) == (bf16, fp16)
 
 
 def test_the_self_test_reports_it_to_the_doctor(tmp_path, monkeypatch, capsys):

@@ -24,7 +24,7 @@ from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.training.conftest import TINY
 
 BASELINE = MemoryPlan(
-    base_dtype="fp32", autocast=False, checkpoint_activations=False, compile=False, rows=4, summary=""
+    base_dtype="fp32", autocast=None, checkpoint_activations=False, compile=False, rows=4, summary=""
 )
 
 

@@ -6,16 +6,27 @@ from dataclasses import replace
 
 import msgspec
 import pytest
+import transformers
 
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_plan import FitError, Workload, memory_needed, plan_memory, workload_of
+from gossamer.training.inner.memory_plan import (
+    FitError,
+    Workload,
+    memory_needed,
+    out_of_memory_remedy,
+    plan_memory,
+    workload_of,
+)
 from gossamer.training.spec.run_spec import RunSpec
+from tests.training.tiny_models import spec_of
 
 GIB = 1 << 30
 LAPTOP = DeviceCapabilities("cpu", 12 * GIB, fast_bf16=False)
 SERVER = DeviceCapabilities("cpu", 256 * GIB, fast_bf16=True)
 GPU = DeviceCapabilities("cuda", 24 * GIB, fast_bf16=True)
 OLD_GPU = DeviceCapabilities("cuda", 8 * GIB, fast_bf16=False)
+T4 = DeviceCapabilities("cuda", 15 * GIB, fast_bf16=False, fast_fp16=True)
+MAC = DeviceCapabilities("mps", 24 * GIB, fast_bf16=False)
 
 SMALL = Workload(
     parameters=135_000_000,
@@ -45,7 +56,7 @@ def test_small_model_needs_no_savings(spec: RunSpec) -> None:
     work = workload_of(spec)
     assert work is not None
     fit = plan_memory(LAPTOP, work)
-    assert (fit.rows, fit.base_dtype, fit.autocast) == (spec.train.batch, "fp32", False)
+    assert (fit.rows, fit.base_dtype, fit.autocast) == (spec.train.batch, "fp32", None)
     assert not fit.checkpoint_activations
     assert "compiled" not in fit.summary
     assert "compiled" in plan_memory(LAPTOP, work, compile=True).summary
@@ -58,23 +69,82 @@ def test_mlp_needs_no_plan(labelled_spec: RunSpec) -> None:
 @pytest.mark.parametrize(
     ("machine", "reduced", "wanted", "held", "autocast"),
     [
-        (LAPTOP, True, "auto", "fp32", False),
-        (LAPTOP, True, "bf16", "bf16", False),
-        (SERVER, True, "auto", "bf16", True),
-        (SERVER, True, "fp32", "fp32", False),
-        (GPU, True, "auto", "bf16", True),
-        (GPU, True, "fp32", "fp32", True),
-        (GPU, True, "4bit", "nf4", True),
-        (GPU, False, "auto", "fp32", False),
-        (OLD_GPU, True, "auto", "fp32", False),
+        (LAPTOP, True, "auto", "fp32", None),
+        (LAPTOP, True, "bf16", "bf16", None),
+        (SERVER, True, "auto", "bf16", "bf16"),
+        (SERVER, True, "fp32", "fp32", None),
+        (GPU, True, "auto", "bf16", "bf16"),
+        (GPU, True, "fp32", "fp32", "bf16"),
+        (GPU, True, "4bit", "nf4", "bf16"),
+        (GPU, False, "auto", "fp32", None),
+        (T4, True, "auto", "fp16", "fp16"),
+        (T4, True, "fp32", "fp32", "fp16"),
+        (T4, True, "bf16", "bf16", None),
+        (T4, True, "4bit", "nf4", "fp16"),
+        (T4, False, "auto", "fp32", None),
+        (OLD_GPU, True, "auto", "fp32", None),
+        (MAC, True, "auto", "fp32", None),
+        (MAC, True, "bf16", "bf16", None),
     ],
 )
 def test_frozen_model_uses_the_fastest_dtype(
-    machine: DeviceCapabilities, reduced: bool, wanted: str, held: str, autocast: bool
+    machine: DeviceCapabilities, reduced: bool, wanted: str, held: str, autocast: str | None
 ) -> None:
-    fit = plan_memory(machine, ADAPTED, allow_bf16=reduced, base_precision=wanted)
+    fit = plan_memory(machine, ADAPTED, allow_half=reduced, base_precision=wanted)
     assert (fit.base_dtype, fit.autocast) == (held, autocast)
     assert f"frozen in {held}" in fit.summary
+
+
+def test_full_fine_tuning_uses_fp16_on_a_gpu_without_bf16() -> None:
+    plan = plan_memory(T4, SMALL)
+    assert (plan.base_dtype, plan.autocast) == ("fp32", "fp16")
+    assert "computed in fp16" in plan.summary
+
+
+@pytest.mark.parametrize(
+    ("name", "autocast"),
+    [("LlamaForCausalLM", "fp16"), ("Gemma2ForCausalLM", None), ("Gemma3ForCausalLM", None)],
+)
+def test_models_that_overflow_in_fp16_avoid_it(name: str, autocast: str | None) -> None:
+    config = getattr(transformers, name).config_class(
+        architectures=[name], num_hidden_layers=1, vocab_size=320
+    )
+    work = workload_of(spec_of(), config.to_json_string())
+    assert plan_memory(T4, work).autocast == autocast
+    assert plan_memory(GPU, work).autocast == "bf16"
+
+
+@pytest.mark.parametrize(
+    ("machine", "work"),
+    [(MAC, LARGE_ADAPTED), (T4, replace(LARGE_ADAPTED, parameters=4 * 10**9, overflows_in_fp16=True))],
+)
+def test_a_gpu_stores_the_base_in_bf16_if_fp32_does_not_fit(
+    machine: DeviceCapabilities, work: Workload
+) -> None:
+    plan = plan_memory(machine, work)
+    assert (plan.base_dtype, plan.autocast) == ("bf16", None)
+    for insisting in ({"base_precision": "fp32"}, {"allow_half": False}):
+        with pytest.raises(FitError) as caught:
+            plan_memory(machine, work, **insisting)
+        assert "base_precision = bf16" in caught.value.fix
+
+
+@pytest.mark.parametrize(
+    ("machine", "work", "remedy"),
+    [
+        (MAC, ADAPTED, "base_precision = bf16"),
+        (T4, ADAPTED, "base_precision = 4bit"),
+        (LAPTOP, ADAPTED, "more memory"),
+        (GPU, SMALL, "more memory"),
+    ],
+)
+def test_out_of_memory_advice_is_a_saving_that_is_not_yet_in_use(
+    machine: DeviceCapabilities, work: Workload, remedy: str
+) -> None:
+    assert "checkpoint_activations = on" in out_of_memory_remedy(machine.device, plan_memory(machine, work))
+    assert remedy in out_of_memory_remedy(
+        machine.device, plan_memory(machine, work, checkpoint_activations="on")
+    )
 
 
 def test_full_fine_tuning_ignores_base_precision() -> None:
@@ -117,6 +187,7 @@ def test_checkpointing_setting_is_respected() -> None:
     ("machine", "work", "fix"),
     [
         (GPU, LARGE, "adapters"),
+        (replace(MAC, memory=28 * GIB), LARGE, "adapters"),
         (replace(GPU, memory=12 * GIB), LARGE, "base_precision = 4bit"),
         (replace(GPU, memory=12 * GIB), LARGE_ADAPTED, "base_precision = 4bit"),
         (LAPTOP, LARGE, "smaller model"),

@@ -37,6 +37,17 @@ def spec(kind: str, spec: RunSpec, labelled_spec: RunSpec) -> RunSpec:
     return spec if kind == "gpt" else labelled_spec
 
 
+@pytest.fixture
+def make_trainer(make_trainer: MakeTrainer, device: str) -> MakeTrainer:
+    """Run each test on every device, in fp32."""
+
+    def make(spec: RunSpec, peer: str = "peer-a") -> Trainer:
+        train = msgspec.structs.replace(spec.train, precision="fp32")
+        return make_trainer(msgspec.structs.replace(spec, train=train), peer, device)
+
+    return make
+
+
 def test_a_trainer_is_a_learner(trainer: Trainer) -> None:
     learner: Learner = trainer
     assert {name for name in vars(Learner) if not name.startswith("_")} <= set(dir(learner))
@@ -47,6 +58,13 @@ def loss_on(trainer: Trainer, step: int) -> float:
     inputs, targets = trainer.task.batch(step)
     with torch.no_grad():
         return F.cross_entropy(trainer.task.model(inputs).flatten(0, -2), targets.flatten()).item()
+
+
+def assert_same_weights(first: Trainer, second: Trainer) -> None:
+    if first.device.type in ("cuda", "mps"):  # Their kernels may add in a different order each time.
+        torch.testing.assert_close(first.read(), second.read(), rtol=0, atol=1e-4)
+    else:
+        assert weights_hash(first.read()) == weights_hash(second.read())
 
 
 def test_loss_falls_and_counters_advance(trainer: Trainer, kind: str) -> None:
@@ -82,7 +100,7 @@ def test_slice_length_does_not_change_the_result(spec: RunSpec, make_trainer: Ma
     whole.run_slice(12)
     for steps in (1, 4, 7):
         sliced.run_slice(steps)
-    assert weights_hash(whole.read()) == weights_hash(sliced.read())
+    assert_same_weights(whole, sliced)
 
 
 def test_slice_ends_early_when_the_weights_are_needed(trainer: Trainer) -> None:
@@ -100,8 +118,8 @@ def test_checkpoint_resumes_bit_for_bit(spec: RunSpec, make_trainer: MakeTrainer
     resumed.load(data)
     assert (resumed.step, resumed.tokens) == (9, stopped.tokens)
     resumed.run_slice(11)
-    assert weights_hash(resumed.read()) == weights_hash(uninterrupted.read())
-    assert resumed.evaluate() == uninterrupted.evaluate()
+    assert_same_weights(resumed, uninterrupted)
+    assert resumed.evaluate() == uninterrupted.evaluate(resumed.read())
 
 
 def test_lazy_reads_reflect_the_moment_they_started(spec: RunSpec, make_trainer: MakeTrainer) -> None:
@@ -217,7 +235,8 @@ def test_given_weights_are_evaluated_without_touching_the_live_ones(trainer: Tra
 
 def test_samples_are_deterministic_and_of_the_requested_length(trainer: Trainer, kind: str) -> None:
     trainer.run_slice(5)
-    weights, task = trainer.layout.views(trainer.read()), trainer.task
+    values = trainer.read().to(trainer.device)
+    weights, task = trainer.layout.views(values), trainer.task
     if kind == "mlp":
         with pytest.raises(TaskError, match="generate text"):
             task.sample(weights, b"file", 40, 0.8)
@@ -225,7 +244,7 @@ def test_samples_are_deterministic_and_of_the_requested_length(trainer: Trainer,
     text = task.sample(weights, b"file", 40, 0.8)
     assert len(text) == 40
     assert task.sample(weights, b"file", 40, 0.8) == text
-    assert len(task.sample(trainer.layout.views(torch.zeros(trainer.layout.total)), b"", 3, 0.0)) == 3
+    assert len(task.sample(trainer.layout.views(torch.zeros_like(values)), b"", 3, 0.0)) == 3
 
 
 @pytest.mark.parametrize("name", ["cuda:99", "cpu:1", "tpu", "cuda:x", "", "cpu:"])

@@ -9,8 +9,6 @@ from gossamer.training.one_byte.byte_code import rate_units
 from gossamer.training.one_byte.directions import KeySequence, direction_words, signs_of
 from gossamer.training.one_byte.integer_state import IntegerState, Move
 
-DEVICES = ["cpu"] + [f"cuda:{number}" for number in range(torch.cuda.device_count())]
-
 SEQUENCE = KeySequence(bytes(range(32)), b"a log of 16 byte")
 SHAPES = {
     "layers.0.weight": (96, 70),
@@ -47,7 +45,6 @@ def moves(count: int) -> list[Move]:
     return [Move(SEQUENCE.key(7 * n), (37 * n + 5) % 256, rates[n % 2]) for n in range(count)]
 
 
-@pytest.mark.parametrize("device", DEVICES)
 def test_words_and_signs(device: str) -> None:
     keys = [SEQUENCE.key(number) for number in (0, 1, 2**33)]
     words = direction_words(keys, 1000, 3, torch.device(device)).cpu()
@@ -56,7 +53,6 @@ def test_words_and_signs(device: str) -> None:
     assert torch.equal(signs, signs_of(words))
 
 
-@pytest.mark.parametrize("device", DEVICES)
 @pytest.mark.parametrize(("count", "digest"), [(0, EMPTY), (5, FEW), (200, MANY)])
 def test_state_digest_after_known_probes(device: str, count: int, digest: str) -> None:
     state = fresh(device)

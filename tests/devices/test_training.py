@@ -1,0 +1,88 @@
+"""Steps, merges and checkpoints on a GPU give the CPU's results."""
+
+import pytest
+import torch
+
+from gossamer.cli.checks.accelerator import ERROR_MAX
+from gossamer.training.data.corpus import Corpus
+from gossamer.training.inner.self_test import self_test
+from gossamer.training.inner.trainer import Trainer, resolve_device
+from gossamer.training.outer.rebasing import Difference
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.devices.runs import relative_error
+
+GPT = """
+name = "gpt"
+[model]
+layers = 1
+width = 16
+heads = 2
+context = 16
+[train]
+batch = 2
+accumulate = 2
+precision = "fp32"
+[optimizer]
+"""
+TEXT = Corpus.of([b"file %d\n" % number * 100 for number in range(40)])
+
+
+def progress_of(trainer: Trainer) -> tuple[float, torch.Tensor]:
+    """Take steps around a merge. Return the held-out loss and the change of the weights."""
+    initial = trainer.read()
+    trainer.run_slice(1)
+    read = trainer.lazy_read()
+    trainer.run_slice(1)
+    trainer.rebase(0, (initial + read()) / 2, Difference(read(), torch.zeros_like(initial)))
+    trainer.run_slice(1)
+    return trainer.evaluate(bytes_max=256), trainer.read() - initial
+
+
+def assert_same_progress(actual: Trainer, expected: Trainer, tolerance: float) -> None:
+    (loss, change), (expected_loss, expected_change) = progress_of(actual), progress_of(expected)
+    assert relative_error(change, expected_change) < tolerance
+    assert loss == pytest.approx(expected_loss, rel=tolerance / 10)
+
+
+def test_the_doctors_self_test_passes(device):
+    assert self_test(resolve_device(device)).error < ERROR_MAX
+
+
+@pytest.mark.parametrize(
+    ("optimizer", "tolerance"),
+    [("adamw", 1e-2), ("sgd", 1e-3), ("muon", 0.2)],  # Muon iterates in bf16 on a GPU that has it.
+)
+def test_each_optimizer_takes_the_cpus_steps(accelerator, optimizer, tolerance):
+    spec = parse_run_spec(f'{GPT}kind = "{optimizer}"\nwarmup_steps = 0\n')
+    trainers = (
+        Trainer(spec, TEXT, run=run_id(spec), peer="a", part=None, device=device)
+        for device in (accelerator, "cpu")
+    )
+    assert_same_progress(*trainers, tolerance)
+
+
+@pytest.mark.parametrize(
+    ("run", "plan", "tolerance"),
+    [
+        ("full_run", {}, 1e-2),
+        ("lora_run", {"rows": 1, "checkpoint_activations": True}, 1e-2),
+        ("lora_run", {"base_dtype": "bf16"}, 0.3),
+    ],
+    ids=["all weights", "adapters with little memory", "adapters on a bf16 base"],
+)
+def test_fine_tuning_takes_the_cpus_steps(accelerator, request, run, plan, tolerance):
+    run = request.getfixturevalue(run)
+    assert_same_progress(run.trainer(accelerator, **plan), run.trainer("cpu"), tolerance)
+
+
+def test_a_checkpoint_moves_between_the_cpu_and_a_gpu(accelerator, lora_run):
+    first, second, third = (lora_run.trainer(device) for device in ("cpu", accelerator, "cpu"))
+    first.run_slice(2)
+    second.load(first.save())
+    assert second.save() == first.save()
+    second.run_slice(1)
+    third.load(second.save())
+    assert first.run_slice(2).tokens > 0
+    third.run_slice(1)
+    assert (third.step, third.tokens) == (first.step, first.tokens)
+    assert relative_error(third.read(), first.read()) < 1e-3

@@ -1,0 +1,92 @@
+"""Assigns the nodes on one machine to its GPUs, and divides each GPU's memory among them.
+
+Nodes that start together would otherwise all choose the first GPU, and each would plan for all of its memory.
+``python -m gossamer.training.devices.placement`` prints the free memory of each GPU as JSON. It runs as a separate
+process because asking a GPU creates a CUDA context, which occupies memory until the process exits.
+"""
+
+from __future__ import annotations
+
+import json
+import subprocess
+import sys
+from collections import Counter
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+
+import torch
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.devices.unused_gpu import has_kernels_for
+
+PROCESS_BYTES = 512 << 20
+"""An allowance for the memory that each process occupies on a GPU apart from its tensors."""
+QUERY_S_MAX = 120.0
+
+_FULL_NAMES = {"cuda": "cuda:0", "mps:0": "mps"}
+
+
+@dataclass(frozen=True, slots=True)
+class Placement:
+    device: str
+    memory_bytes_max: int = 0
+    """0 if the node does not share a GPU."""
+
+
+def place_nodes(requested: Sequence[str], free: Mapping[str, int]) -> list[Placement]:
+    """Place one node per ``requested`` device. ``free`` holds the free bytes of each GPU, as one process sees them.
+
+    A node that requests ``auto`` gets the GPU on which its share is largest.
+    """
+    devices = [_FULL_NAMES.get(name, name) for name in requested]
+    nodes_on = Counter(devices)
+
+    def share(gpu: str, nodes: int) -> int:
+        return max(1, (free[gpu] - (nodes - 1) * PROCESS_BYTES) // nodes)
+
+    for index, name in enumerate(devices):
+        if name == "auto" and free:
+            devices[index] = max(free, key=lambda gpu: share(gpu, nodes_on[gpu] + 1))
+            nodes_on[devices[index]] += 1
+    return [
+        Placement(name, share(name, nodes_on[name]) if name in free and nodes_on[name] > 1 else 0)
+        for name in devices
+    ]
+
+
+def usable_gpus() -> list[str]:
+    if torch.cuda.is_available():
+        return [f"cuda:{index}" for index in range(torch.cuda.device_count()) if has_kernels_for(index)]
+    return ["mps"] if torch.backends.mps.is_available() else []
+
+
+def measure_free_memory() -> dict[str, int]:
+    """Return the free bytes of each usable GPU. Raises GossamerError."""
+    if not usable_gpus():
+        return {}
+    try:
+        command = [sys.executable, "-P", "-m", __name__]
+        output = subprocess.run(command, capture_output=True, check=True, timeout=QUERY_S_MAX).stdout  # noqa: S603
+    except subprocess.SubprocessError as error:
+        raise GossamerError(
+            "cannot measure the free memory of this machine's GPUs",
+            why=str(error),
+            fix="check them: gossamer doctor    or train on the CPU: --device cpu",
+        ) from error
+    free: dict[str, int] = json.loads(output.splitlines()[-1])
+    return free
+
+
+def main() -> None:
+    free = {}
+    for name in usable_gpus():
+        try:
+            free[name] = detect_capabilities(torch.device(name)).memory
+        except RuntimeError:  # Another program fills the GPU or holds it exclusively.
+            free[name] = 0
+    sys.stdout.write(json.dumps(free) + "\n")
+
+
+if __name__ == "__main__":
+    main()
