@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from contextlib import closing, suppress
 from dataclasses import dataclass, replace
-from typing import Any, TypeVar
+from typing import Any, Literal, TypeVar
 
 import torch
 import trio
@@ -85,32 +85,11 @@ async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, s
 
 async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, Any]:
     """Export the model of a node that is not running. Raises GossamerError."""
-    live, progress = await last_checkpoint(home, run)
     model, layout = await _load_model(home, run)
+    values, provenance = await stored_weights(home, run, layout, request.which)
     disk = LocalDisk(home.run_folder(run.id))
-    state, curve = await read_state(disk), await read_curve(disk)
-    chain = MergeChain(disk, run=run.id, limits=Limits())
-    await chain.load()
     history = await read_history(disk)
-    history.count_merges(chain, run.spec)
-    values, provenance = live, Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
-    if request.which == "best":
-        best = best_of(curve)
-        values = await read_best(disk, best, trio.to_thread.run_sync)
-        provenance = replace(provenance, tokens=best.tokens, merge=best.report)
-    elif request.which == "anchor":
-        values = await _global_weights(home, run, chain, live, layout, state)
-        if state.last_merge is not None and state.last_merge.weights_hash == weights_hash(values).hex():
-            provenance = replace(provenance, merge=state.last_merge)
-        if values is not live and chain.head_record is not None:
-            behind = far_behind(
-                run.spec,
-                step=int(progress["step"]),
-                tokens=int(progress["tokens"]),
-                tokens_merged=state.tokens_at_last_merge,
-                point=chain.head_record.record.point,
-            )
-            provenance = replace(provenance, behind=behind)
+    history.count_merges(await _load_chain(disk, run), run.spec)
     return write_result(
         request,
         run.spec,
@@ -118,8 +97,44 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
         Weights(layout.views(values), weights_hash(values)),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=provenance,
-        record=training_record(history, curve.summary()),
+        record=training_record(history, provenance.curve.summary()),
     )
+
+
+async def stored_weights(
+    home: Home, run: PastRun, layout: ParameterLayout, which: Literal["anchor", "live", "best"]
+) -> tuple[Tensor, Provenance]:
+    """Return the flat weights that ``which`` selects, and where they come from. Raises GossamerError."""
+    live, progress = await last_checkpoint(home, run)
+    disk = LocalDisk(home.run_folder(run.id))
+    state, curve = await read_state(disk), await read_curve(disk)
+    provenance = Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
+    if which == "live":
+        return live, provenance
+    if which == "best":
+        best = best_of(curve)
+        values = await read_best(disk, best, trio.to_thread.run_sync)
+        return values, replace(provenance, tokens=best.tokens, merge=best.report)
+    chain = await _load_chain(disk, run)
+    values = await _global_weights(home, run, chain, live, layout, state)
+    if state.last_merge is not None and state.last_merge.weights_hash == weights_hash(values).hex():
+        provenance = replace(provenance, merge=state.last_merge)
+    if values is not live and chain.head_record is not None:
+        behind = far_behind(
+            run.spec,
+            step=int(progress["step"]),
+            tokens=int(progress["tokens"]),
+            tokens_merged=state.tokens_at_last_merge,
+            point=chain.head_record.record.point,
+        )
+        provenance = replace(provenance, behind=behind)
+    return values, provenance
+
+
+async def _load_chain(disk: LocalDisk, run: PastRun) -> MergeChain:
+    chain = MergeChain(disk, run=run.id, limits=Limits())
+    await chain.load()
+    return chain
 
 
 async def _global_weights(
@@ -187,14 +202,14 @@ async def _load_model(home: Home, run: PastRun) -> tuple[TunedModel | None, Para
     spec: RunSpec = run.spec
     if isinstance(spec.model, HuggingFaceSpec):
         folder = home.run_folder(run.id) / FOLDER
-        pretrained = await _pretrained(home, run)
+        pretrained = await stored_pretrained(home, run)
         with closing(ModelEncoder(pretrained)) as encoder:
             tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("cpu"), folder=folder)
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)
     return None, ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
 
 
-async def _pretrained(home: Home, run: PastRun) -> Pretrained:
+async def stored_pretrained(home: Home, run: PastRun) -> Pretrained:
     """Return the model description that the spec refers to, which lists the weight files."""
     store, files = await open_store(home, run), files_ref(run.spec)
     if files is not None:
