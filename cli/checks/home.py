@@ -18,6 +18,7 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.home.config import ConfigError, format_bytes
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import fix_for
+from gossamer.node.hub_data import HubName
 
 FREE_BYTES_MIN = 256 << 20
 FREE_BYTES_WANTED = 2 << 30
@@ -58,7 +59,7 @@ def check_settings(context: CheckContext) -> Sequence[Finding]:
     except (ConfigError, AddressError) as error:
         return [failure("settings", error)]
     paths = {
-        "data_path": config.data_path,
+        "data_path": None if config.data_path and HubName.of(config.data_path) else config.data_path,
         "base_path": config.base_path,
         "log_file": config.log_file and config.log_file.parent,
     }

@@ -5,6 +5,8 @@ from typing import Annotated, Any
 
 import typer
 
+from gossamer.training.data.columns import COLUMNS_HELP
+
 
 def _network(flag: str, text: str, **settings: Any) -> Any:
     return typer.Option(flag, help=text, rich_help_panel="Network", **settings)
@@ -39,9 +41,11 @@ _DEVICE = _training("--device", "Device to train on: auto, cpu, cuda, cuda:N or 
 _THREADS = _training("--threads", "Number of CPU threads for training.", metavar="N")
 _DATA = _training(
     "--data",
-    "File or folder with this node's training data: text, JSON Lines, CSV, Parquet or .npz.",
+    "This node's training data: a file or folder with text, JSON Lines, CSV, Parquet or .npz,"
+    " or the name of a data set on the Hugging Face Hub.",
     metavar="PATH",
 )
+_COLUMNS = _training("--columns", COLUMNS_HELP, metavar="FIELD=COLUMN,...")
 _BASE = _training(
     "--base",
     "Local copy of the model that the run starts from: a Hugging Face model directory or exported weights.",
@@ -83,6 +87,7 @@ class NodeFlags:
     device: Annotated[str | None, _DEVICE] = None
     threads: Annotated[int | None, _THREADS] = None
     data: Annotated[str | None, _DATA] = None
+    columns: Annotated[str | None, _COLUMNS] = None
     base: Annotated[str | None, _BASE] = None
     part: Annotated[str | None, _PART] = None
     wait_for: Annotated[int | None, _WAIT_FOR] = None
@@ -121,6 +126,7 @@ class NodeFlags:
             "device": self.device,
             "threads": self.threads,
             "data_path": self.data,
+            "columns": self.columns,
             "base_path": self.base,
             "part": self.part,
             "wait_for": self.wait_for,

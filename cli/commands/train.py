@@ -20,11 +20,13 @@ from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.inputs.data_files import (
+    ColumnsOption,
     DataSummary,
     data_spec,
     inspect_data,
     is_labelled_file,
     labelled_run,
+    locate_data,
     resolve_data_path,
 )
 from gossamer.cli.inputs.invites import RUN_ID
@@ -32,6 +34,7 @@ from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
+from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -85,6 +88,7 @@ ABOUT_ADAPTIVE = {
 ABOUT_KEYS = {
     "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
     "scale_with_weights": "raise learning_rate for a small model, according to its weights.",
+    "reader": "the version of the rules for reading data. With 2, repeated records keep their weight.",
     "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
     "sampling": '"disjoint" makes members that hold the same data read different parts of it.',
     "variance_correction": "restore the length that the members' pseudo-gradients lose by being averaged.",
@@ -131,10 +135,12 @@ def new(
         typer.Option(
             "--data",
             metavar="PATH",
-            help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz.",
+            help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz,"
+            " or the name of a data set on the Hugging Face Hub.",
             parser=parse_path,
         ),
     ] = None,
+    columns: ColumnsOption = None,
     public: Annotated[
         bool,
         typer.Option(
@@ -155,7 +161,9 @@ def new(
         if data is not None and model is None and is_labelled_file(data):
             result, lines = _write_labelled(file, run_name, data, asked, public=public)
         else:
-            result, lines = _write_new(common, file, run_name, model, data, asked, lora=lora, public=public)
+            result, lines = _write_new(
+                common, file, run_name, model, data, columns, asked, lora=lora, public=public
+            )
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
@@ -165,6 +173,7 @@ def _write_new(
     run_name: str,
     model: str | None,
     data: Path | None,
+    columns: Columns | None,
     asked: LengthOptions,
     *,
     lora: bool,
@@ -173,12 +182,14 @@ def _write_new(
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.training.inner.memory_plan import workload_of
+    from gossamer.training.spec.defaults import for_new_run
 
-    data_info = None if data is None else inspect_data(data)
+    common.show_log()
+    data_info = None if data is None else inspect_data(data, columns)
     model_info = None if model is None else _inspect_model(common, model, data_info)
     if model_info is not None:
         _warn_of_unused_gpu(common)
-    spec = _spec(run_name, model_info, data_info, lora=lora)
+    spec = for_new_run(_spec(run_name, model_info, data_info, lora=lora))
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     if model_info is not None:
@@ -189,10 +200,10 @@ def _write_new(
         result |= {"parameters": parameters, "parameters_trained": work.trained}
         lines += [f"model    {model}: {parameters_text(parameters, work.trained)}", _memory_line(work)]
     if data_info is not None:
-        result["source"] = data_info.source
+        result |= {"source": data_info.source, "data": data_info.description}
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
     directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
-    length = plan_length(spec, asked, data, find_local_model(spec, directory))
+    length = plan_length(spec, asked, locate_data(data, columns), find_local_model(spec, directory))
     if model is not None and data is not None and not asked.is_given:
         length = _limit_to_one_epoch(length)
     write_run(file, length.spec, public=public)
@@ -201,6 +212,7 @@ def _write_new(
     flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
+        flags += ["--columns", str(columns)] if columns else []
     lines += next_step_lines(file, flags, alone=model_info is not None)
     return result, lines
 
@@ -210,7 +222,7 @@ def _write_labelled(
 ) -> tuple[dict[str, object], list[str]]:
     from gossamer.cli.length.plan import plan_length
 
-    length = plan_length(labelled_run(name, data), asked, data, None)
+    length = plan_length(labelled_run(name, data), asked, locate_data(data), None)
     spec = length.spec
     assert isinstance(spec.model, MlpSpec)
     write_run(file, spec, public=public)
@@ -237,6 +249,7 @@ def continue_last(
             parser=parse_path,
         ),
     ] = None,
+    columns: ColumnsOption = None,
     learning_rate: Annotated[
         float | None,
         typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
@@ -276,13 +289,14 @@ def continue_last(
             fix="stop it: gossamer stop",
         )
     with common.activity("measuring the data"):
-        length = _continued_length(common, past, asked, data)
+        length = _continued_length(common, past, asked, data, columns)
     with home.lock(), home.translate_errors():
         spec = trio.run(partial(continue_run, home, past, length.spec, learning_rate=learning_rate))
     write_run(file, spec)
     taken = min(past.step, past.spec.train.steps)
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
     flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
+    flags += ["--columns", str(columns)] if columns else []
     result = {
         "file": str(file),
         "name": spec.name,
@@ -301,20 +315,21 @@ def continue_last(
 
 
 def _continued_length(
-    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None
+    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None, columns: Columns | None
 ) -> Length:
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.node.home.config_file import load_config
     from gossamer.node.model.files import FOLDER
+    from gossamer.training.spec.defaults import for_new_run
 
     common.show_log()
     if data is not None:
         resolve_data_path(past.spec, data, {})
-    else:
-        with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
-            data = load_config(common.home.config_file, os.environ).config.data_path
+    with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
+        config = load_config(common.home.config_file, os.environ).config
+        data, columns = data or config.data_path, columns or Columns.parse(config.columns)
     model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
-    return plan_length(past.spec, asked, data, model)
+    return plan_length(for_new_run(past.spec), asked, locate_data(data, columns), model)
 
 
 def check_not_exists(file: Path) -> None:

@@ -10,9 +10,13 @@ from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import islice
 from pathlib import Path
-from typing import TYPE_CHECKING, Literal
+from typing import TYPE_CHECKING, Annotated, Literal
+
+import typer
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.hub_data import local_data
+from gossamer.training.data.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.sections import (
     DataSpec,
@@ -26,6 +30,7 @@ from gossamer.training.spec.sections import (
 )
 
 if TYPE_CHECKING:
+    from gossamer.training.data.corpus import DataLocation
     from gossamer.training.data.documents import Document
     from gossamer.training.spec.run_spec import RunSpec
 
@@ -42,12 +47,32 @@ class DataSummary:
     sample: tuple[Document, ...]
 
 
-def inspect_data(path: Path) -> DataSummary:
-    """Detect whether ``path`` holds text or structured examples, and count them. Raises DataError for neither."""
+def parse_columns(text: str | Columns) -> Columns:
+    try:
+        return text if isinstance(text, Columns) else Columns.parse(text.split(","))
+    except ValueError as error:
+        raise typer.BadParameter(str(error)) from error
+
+
+ColumnsOption = Annotated[
+    Columns | None,
+    typer.Option("--columns", metavar="FIELD=COLUMN,...", help=COLUMNS_HELP, parser=parse_columns),
+]
+
+
+def locate_data(path: Path | None, columns: Columns | None = None) -> DataLocation:
+    """Return where to read ``path``, downloading it if it names a data set on the hub. Raises GossamerError."""
+    from gossamer.training.data.corpus import DataLocation
+
+    return DataLocation(path and local_data(path), columns=columns or NO_COLUMNS)
+
+
+def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
+    """Detect whether ``path`` holds text or records, and count them as a new run would. Raises GossamerError."""
+    from gossamer.training.data.corpus import UserData
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.read_report import ReadReport, printable_name
-    from gossamer.training.data.structured_files import StructuredFiles, format_of
-    from gossamer.training.data.text_files import TextFiles, find_files
+    from gossamer.training.data.record_formats import CURRENT_READER
 
     if is_labelled_file(path):
         raise DataError(
@@ -55,24 +80,30 @@ def inspect_data(path: Path) -> DataSummary:
             why="an .npz file is for an MLP",
             fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
+    location = locate_data(path, columns).with_reader(CURRENT_READER)
+    source = detect_source(location)
     report = ReadReport()
-    files = find_files(path, None, report)
-    structured_bytes = sum(file.size for file in files if format_of(file.name))
-    is_mostly_structured = 2 * structured_bytes > sum(file.size for file in files)
-    source: Literal["text", "jsonl"] = "jsonl" if is_mostly_structured else "text"
-    reader = StructuredFiles(path, files) if source == "jsonl" else TextFiles(path, files)
-    documents = reader.documents(report)
+    documents = UserData(source, location, report).documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
     count = len(sample) + sum(1 for _ in islice(documents, COUNTED_MAX + 1 - len(sample)))
     singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
-    remarks = list(report.remarks())
-    if source == "text" and (structured := [file.name for file in files if format_of(file.name) == ".jsonl"]):
-        remarks.append(
-            f"read as plain text, because most of the data is not structured: {printable_name(structured[0])}"
-        )
-    description = f"{number} {singular if count == 1 else plural} in {printable_name(path)}"
-    return DataSummary(source, "; ".join([description, *remarks]), sample)
+    parts = [f"{number} {singular if count == 1 else plural} in {printable_name(path)}", *report.remarks()]
+    if count > COUNTED_MAX and len(parts) > 1:
+        parts.append("the rest was not counted")
+    return DataSummary(source, "; ".join(parts), sample)
+
+
+def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
+    """Return the ``data.source`` that suits most of the bytes at ``location``. Raises DataError."""
+    from gossamer.training.data.read_report import ReadReport
+    from gossamer.training.data.structured_files import format_of
+    from gossamer.training.data.text_files import find_files
+
+    assert location.path is not None
+    files = find_files(location.path, None, ReadReport())
+    structured_bytes = sum(file.size for file in files if format_of(file.name))
+    return "jsonl" if 2 * structured_bytes > sum(file.size for file in files) else "text"
 
 
 def is_labelled_file(path: Path) -> bool:
@@ -116,6 +147,12 @@ def _singular_and_plural(document: Document) -> tuple[str, str]:
             return "text", "texts"
 
 
+def resolve_columns(given: Columns | None, environ: Mapping[str, str]) -> Columns:
+    """Return the column mapping. As for a single node, ``given`` takes precedence over GOSSAMER_COLUMNS."""
+    text = environ.get("GOSSAMER_COLUMNS")
+    return given or (parse_columns(text) if text else NO_COLUMNS)
+
+
 def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, str]) -> Path | None:
     """Return the path of the user's data, or None if the run uses built-in data. Raises GossamerError.
 
@@ -136,7 +173,7 @@ def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, s
             why=f'its spec has source = "{spec.data.__struct_config__.tag}"',
             fix="name a file or a folder: gossamer testnet up --data PATH",
         )
-    path = Path(named).expanduser()
+    path = local_data(Path(named).expanduser())
     if not path.exists():
         raise GossamerError(
             f"{path} does not exist", why="it was given as the training data", fix="check the path"

@@ -11,20 +11,23 @@ import heapq
 import json
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from blake3 import blake3
 
 from gossamer.training.data.corpus import DataLocation, UserData, standard_library
-from gossamer.training.data.documents import Completion, Conversation, Document, Text, document_bytes
+from gossamer.training.data.documents import Document, Text, document_bytes
 from gossamer.training.data.held_out import Split
 from gossamer.training.data.labelled import LabelledData
 from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.record_formats import CURRENT_READER
+from gossamer.training.data.records import record_of
 from gossamer.training.inner.language_task import source_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec
+from gossamer.training.spec.sections import JsonlDataSpec, reader_of
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
@@ -47,12 +50,12 @@ class Epoch:
 
 
 def measure_epoch(
-    spec: RunSpec, data: Path | None, pretrained: Pretrained | None, folder: Path, *, read_all: bool
+    spec: RunSpec, data: DataLocation, pretrained: Pretrained | None, folder: Path, *, read_all: bool
 ) -> Epoch:
     """Measure ``data``. For a Hugging Face model, leave a sample at ``sample_in(folder)``. Raises DataError."""
     model = spec.model
     if isinstance(model, MlpSpec):
-        return Epoch(len(LabelledData.load(data, inputs=model.inputs, classes=model.classes).train))
+        return Epoch(len(LabelledData.load(data.path, inputs=model.inputs, classes=model.classes).train))
     sample = _Sample()
     source = source_of(spec.data)
     if source == "stdlib":
@@ -61,14 +64,14 @@ def measure_epoch(
         for unit in train if isinstance(model, HuggingFaceSpec) else ():
             sample.offer(Text(unit.decode(errors="replace")))
     else:
-        documents = UserData(source, DataLocation(data), ReadReport()).documents(ReadReport())
-        split = Split.of(sample.reading(documents, read_all=read_all))
+        user_data = UserData(source, data.with_reader(reader_of(spec.data)), ReadReport())
+        split = user_data.split(ReadReport(), partial(sample.reading, read_all=read_all))
         train_bytes, held_out_bytes = (
             int(split.sizes[split.train].sum()),
             int(split.sizes[split.held_out].sum()),
         )
-        is_partial = next(documents, None) is not None
-        if isinstance(model, GptSpec) and source == "jsonl":
+        is_partial = sample.is_partial
+        if isinstance(model, GptSpec) and user_data.has_records:
             train_bytes += int(split.train.sum())  # A newline follows each example.
     if isinstance(model, GptSpec):
         return Epoch(train_bytes / model.context, held_out_bytes, is_partial)
@@ -78,13 +81,13 @@ def measure_epoch(
 
 
 def sample_in(folder: Path) -> DataLocation:
-    return DataLocation(folder / "sample.jsonl", cache=folder / "tokens")
+    return DataLocation(folder / "sample.jsonl", cache=folder / "tokens", reader=CURRENT_READER)
 
 
 def save_sample(documents: Iterable[Document], folder: Path) -> DataLocation:
     location = sample_in(folder)
     assert location.path is not None
-    location.path.write_text("".join(json.dumps(_example(document)) + "\n" for document in documents))
+    location.path.write_text("".join(json.dumps(record_of(document)) + "\n" for document in documents))
     return location
 
 
@@ -94,20 +97,10 @@ def _sequences_per_byte(
     location = save_sample(documents, folder)
     with contextlib.closing(ModelEncoder(pretrained)) as encoder:
         tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
-    split = Split.of(documents)
+    split = Split.of(documents, keep_repeats=True)
     return len(tokens.batches(part=None, context=context, batch=1, seed=b"")) / int(
         split.sizes[split.train].sum()
     )
-
-
-def _example(document: Document) -> dict[str, object]:
-    match document:
-        case Text(text):
-            return {"text": text}
-        case Completion(prompt, completion):
-            return {"prompt": prompt, "completion": completion}
-        case Conversation(messages):
-            return {"messages": [message.as_dict() for message in messages]}
 
 
 class _Sample:
@@ -119,6 +112,8 @@ class _Sample:
         self._bytes = 0
         self._floor = b""
         """The highest hash that was dropped."""
+        self.is_partial = False
+        """True if reading stopped before the end of the data."""
 
     def documents(self) -> list[Document]:
         return list(self._documents.values())
@@ -130,6 +125,7 @@ class _Sample:
             size += self.offer(document)
             yield document
             if not read_all and (count >= READ_DOCUMENTS_MAX or size >= READ_BYTES_MAX):
+                self.is_partial |= next(documents, None) is not None
                 return
 
     def offer(self, document: Document) -> int:

@@ -18,6 +18,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.model import hub
 from gossamer.node.status import pluralize, rough_duration
 from gossamer.node.time_remaining import evaluation_steps, sequences_per_step
+from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.documents import DataError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError
@@ -155,7 +156,7 @@ class Length:
 
 
 def plan_length(
-    spec: RunSpec, options: LengthOptions, data: Path | None, model: LocalModel | None, *, timed: bool = True
+    spec: RunSpec, options: LengthOptions, data: DataLocation, model: LocalModel | None, *, timed: bool = True
 ) -> Length:
     """Apply ``options`` to ``spec``. Raises GossamerError if they need something that cannot be measured."""
     if options.patience is not None:
@@ -217,9 +218,9 @@ def find_local_model(spec: RunSpec, folder: Path | None) -> LocalModel | None:
 
 
 def _epoch(
-    spec: RunSpec, data: Path | None, model: LocalModel | None, folder: Path, *, read_all: bool
+    spec: RunSpec, data: DataLocation, model: LocalModel | None, folder: Path, *, read_all: bool
 ) -> Epoch | GossamerError:
-    if data is None and not isinstance(spec.data, StdlibDataSpec):
+    if data.path is None and not isinstance(spec.data, StdlibDataSpec):
         return DataError(
             "the size of the data is not known without --data PATH",
             why="the number of steps in an epoch depends on it",
@@ -234,7 +235,7 @@ def _epoch(
 
 
 def _step(
-    spec: RunSpec, data: Path | None, model: LocalModel | None, folder: Path, options: LengthOptions
+    spec: RunSpec, data: DataLocation, model: LocalModel | None, folder: Path, options: LengthOptions
 ) -> StepTime | GossamerError:
     if model is None and isinstance(spec.model, HuggingFaceSpec):
         return _no_model()

@@ -22,7 +22,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.time_remaining import sequences_per_step
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.data.documents import Text
 from gossamer.training.inner.memory_plan import MemoryPlan, Workload, workload_of
 from gossamer.training.inner.precision import HALF_DTYPES
@@ -72,7 +72,7 @@ class StepTime:
 
 
 def step_time(
-    spec: RunSpec, data: Path | None, model: LocalModel | None, folder: Path, effort: Effort
+    spec: RunSpec, data: DataLocation, model: LocalModel | None, folder: Path, effort: Effort
 ) -> StepTime:
     """Return the time of a step. ``folder`` is the one given to ``measure_epoch``.
 

@@ -12,6 +12,7 @@ from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError, IdentityError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
+from gossamer.node.hub_data import HubName
 from gossamer.training.spec.sections import StdlibDataSpec
 
 HIDDEN = (Path("/home"), Path("/root"), Path("/run/user"), Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - not written to
@@ -58,6 +59,8 @@ def _check_data(home: Home, unit: Unit) -> None:
             why="a service reads its settings only from that file",
             fix='add a line to it: data_path = "/PATH/TO/DATA"    and install again',
         )
+    if HubName.of(data_path):
+        return
     if unit.state_folder and any(Path(data_path).resolve().is_relative_to(hidden) for hidden in HIDDEN):
         raise ServiceError(
             f"a system service cannot read {data_path}",

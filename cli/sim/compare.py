@@ -15,6 +15,7 @@ from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, T
 from rich.table import Table
 
 from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
 from gossamer.cli.views.status import duration, plain_table
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec
@@ -49,6 +50,7 @@ def compare(
             "--data", metavar="PATH", help="File or folder with the training data.", parser=parse_path
         ),
     ] = None,
+    columns: ColumnsOption = None,
     base: Annotated[
         Path | None,
         typer.Option(
@@ -78,7 +80,6 @@ def compare(
     """Train on your data in a simulated swarm, and report its worth and the best merge schedule."""
     from gossamer.netsim.run.comparison import DISCOVERY_S, Comparison, ComparisonSetup, recommended, runs_of
     from gossamer.netsim.run.trained_swarm import LinkSpec
-    from gossamer.training.data.corpus import DataLocation
     from gossamer.training.spec.run_spec import load_run_spec
 
     specs = {file.stem: load_run_spec(file) for file in runs}
@@ -90,7 +91,9 @@ def compare(
         _check_comparable(spec, next(iter(specs.values())))
     compared = runs_of(specs, steps)
     common.show_log()
-    setup = ComparisonSetup(DataLocation(data), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home)
+    setup = ComparisonSetup(
+        locate_data(data, columns), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home
+    )
     comparison = Comparison(setup, next(iter(compared.values())), step_s=step_s)
     rows, tuned = _train_all(common, comparison, compared, nodes)
     best = recommended(rows[1:])

@@ -20,10 +20,13 @@ from gossamer.cli.commands.dashboard import show_page
 from gossamer.cli.commands.node import resolve_base_model
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.inputs.data_files import (
+    ColumnsOption,
     data_spec,
     inspect_data,
     is_labelled_file,
     labelled_run,
+    locate_data,
+    resolve_columns,
     resolve_data_path,
 )
 from gossamer.cli.length.options import PANEL, EpochsOption, LengthOptions
@@ -33,6 +36,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import pluralize
+from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
 
 if TYPE_CHECKING:
@@ -117,6 +121,7 @@ def up(
             help="Device for all nodes: cpu, cuda:N or mps. By default they are spread over this machine's GPUs.",
         ),
     ] = None,
+    columns: ColumnsOption = None,
     keep: Annotated[
         bool, typer.Option("--keep", help="Keep the nodes running after the final report.")
     ] = False,
@@ -134,7 +139,8 @@ def up(
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
     with common.activity("preparing the run"):
         common.show_log()
-        spec = _spec(run, seed, steps, base, nodes, data)
+        columns = resolve_columns(columns, os.environ)
+        spec = _spec(run, seed, steps, base, nodes, data, columns)
         data_path = resolve_data_path(spec, data, os.environ)
     folder = folder.resolve()
     folder.mkdir(parents=True, exist_ok=True)
@@ -149,6 +155,7 @@ def up(
             ("--base", base and base.resolve()),
             ("--data", data_path),
             ("--device", device),
+            ("--columns", columns or None),
         ]:
             arguments += [] if value is None else [name, str(value)]
         _detach(common, folder, arguments)
@@ -161,12 +168,22 @@ def up(
     from gossamer.cli.testnet.supervisor import Supervisor
 
     with common.activity("measuring the data"):
-        length = _length(spec, asked, base, data_path)
+        length = _length(spec, asked, base, data_path, columns)
     spec = length.spec
     if run is None and not fresh:
         spec = with_legacy_defaults(folder, spec)
     plan = LaunchPlan(
-        folder, spec, nodes, alone, keep, kill_demo, fresh, base and base.resolve(), data_path, device
+        folder,
+        spec,
+        nodes,
+        alone,
+        keep,
+        kill_demo,
+        fresh,
+        base and base.resolve(),
+        data_path,
+        device,
+        columns,
     )
     err = common.err()
     err.print(
@@ -313,9 +330,10 @@ def _spec(
     base: Path | None,
     nodes: int,
     data: Path | None = None,
+    columns: Columns | None = None,
 ) -> RunSpec:
     from gossamer.cli.length.plan import with_warmup_for
-    from gossamer.training.spec.defaults import default_run
+    from gossamer.training.spec.defaults import default_run, for_new_run
     from gossamer.training.spec.run_spec import check_startable, load_run_spec
     from gossamer.training.spec.schedules import check_fan_out
 
@@ -324,7 +342,7 @@ def _spec(
     elif run is None:
         spec = default_run("testnet")
         if data is not None:
-            spec = msgspec.structs.replace(spec, data=data_spec(inspect_data(data)))
+            spec = for_new_run(msgspec.structs.replace(spec, data=data_spec(inspect_data(data, columns))))
     else:
         spec = load_run_spec(run)
     if seed is not None:
@@ -345,11 +363,19 @@ def _spec(
     return spec
 
 
-def _length(spec: RunSpec, asked: LengthOptions, base: Path | None, data: Path | None) -> Length:
+def _length(
+    spec: RunSpec, asked: LengthOptions, base: Path | None, data: Path | None, columns: Columns | None = None
+) -> Length:
     """Apply ``--epochs`` and measure the coverage. Steps are not timed, because the nodes share this machine."""
     from gossamer.cli.length.plan import find_local_model, plan_length
 
-    return plan_length(spec, replace(asked, steps=None), data, find_local_model(spec, base), timed=False)
+    return plan_length(
+        spec,
+        replace(asked, steps=None),
+        locate_data(data, columns),
+        find_local_model(spec, base),
+        timed=False,
+    )
 
 
 def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:

@@ -27,6 +27,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
+from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.devices.placement import measure_free_memory, place_nodes
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
@@ -55,6 +56,7 @@ class LaunchPlan:
     """The path of the training data. Each node trains on its own part."""
     device: str | None = None
     """The device for all nodes. Without it, each node's settings decide."""
+    columns: Columns = NO_COLUMNS
 
     def adapt(self, text: str) -> str:
         return CommandTarget.for_testnet(self.folder).adapt(text)
@@ -112,6 +114,7 @@ def _node(
         base=plan.base,
         data=plan.data,
     )
+    node.columns = plan.columns
     node.measure = ["own"]
     return node
 
@@ -170,7 +173,7 @@ def with_legacy_defaults(folder: Path, spec: RunSpec) -> RunSpec:
         return spec
 
     def chosen(run: RunSpec) -> tuple[object, ...]:
-        return run.name, run.seed, run.train.steps, run.model, run.data, run.start
+        return run.name, run.seed, run.train.steps, run.model, type(run.data), run.start
 
     return stored if chosen(stored) == chosen(spec) else spec
 

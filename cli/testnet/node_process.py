@@ -26,6 +26,7 @@ from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.status import NodeStatus
+from gossamer.training.data.columns import NO_COLUMNS
 
 STATUS_TIMEOUT_S = 10.0
 WORK_S_MAX = 3600.0
@@ -66,6 +67,7 @@ class NodeProcess:
         self._spec_file = spec_file
         self._base = base
         self._data = data
+        self.columns = NO_COLUMNS
         self.measure: Collection[MeasuredLoss] = ("start", "own", "merged")
         """The held-out losses that the node computes."""
         self.settings: dict[str, str] = {}
@@ -119,6 +121,8 @@ class NodeProcess:
             command += ["--base", str(self._base)]
         if self._data is not None:
             command += ["--data", str(self._data)]
+        if self.columns:
+            command += ["--columns", str(self.columns)]
         for address in bootstrap:
             command += ["--bootstrap", address]
         return command

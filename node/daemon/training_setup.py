@@ -24,11 +24,13 @@ from gossamer.node.daemon.context import AGENT, DaemonContext
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.hub_data import local_data
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_source import BaseSource
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.node import rate_limiter_for
+from gossamer.training.data.columns import Columns
 from gossamer.training.data.corpus import DataLocation, UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.inner.language_task import source_of
@@ -41,7 +43,7 @@ from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_ta
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
-from gossamer.training.spec.sections import OneByteSpec
+from gossamer.training.spec.sections import OneByteSpec, StdlibDataSpec, reader_of
 
 HOLDERS_KNOWN_MAX = 16
 
@@ -174,15 +176,22 @@ def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
     """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
-        next(UserData(source, _data_place(home, config), ReadReport()).documents(ReadReport()))
+        next(UserData(source, _data_place(home, config, spec), ReadReport()).documents(ReadReport()))
 
 
-def _data_place(home: Home, config: NodeConfig) -> DataLocation:
-    return DataLocation(config.data_path, cache=home.data_folder / "tokens", exclude=home.data_folder)
+def _data_place(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
+    if isinstance(spec.data, StdlibDataSpec):
+        return DataLocation(config.data_path, cache=home.data_folder / "tokens")
+    return DataLocation(
+        config.data_path and local_data(config.data_path),
+        cache=home.data_folder / "tokens",
+        exclude=home.data_folder,
+        columns=Columns.parse(config.columns),
+    ).with_reader(reader_of(spec.data))
 
 
 def _load_data(context: DaemonContext) -> TaskData:
-    return load_data(context.spec, _data_place(context.home, context.config))
+    return load_data(context.spec, _data_place(context.home, context.config, context.spec))
 
 
 async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:

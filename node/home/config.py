@@ -19,6 +19,7 @@ from msgspec import Meta
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.presence.names import check_display_name
+from gossamer.training.data.columns import COLUMNS_HELP, Columns
 
 
 class ConfigError(GossamerError):
@@ -222,11 +223,12 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     data_path: Annotated[
         Path | None,
         _about(
-            "File or folder with your training data, in the format that the run expects (text, structured"
-            " examples such as JSONL, or .npz).",
+            "File or folder with your training data, in the format that the run expects (text, records such as"
+            " JSONL, or .npz), or the name of a data set on the Hugging Face hub.",
             "~/texts",
         ),
     ] = None
+    columns: Annotated[tuple[str, ...], _about(COLUMNS_HELP)] = ()
     base_path: Annotated[
         Path | None,
         _about(
@@ -308,6 +310,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         if self.metrics_listen is not None:
             parse_host_and_port(self.metrics_listen)
         check_display_name(self.display_name)
+        Columns.parse(self.columns)
         if self.allow:
             _check_peer_ids(self.allow)
 

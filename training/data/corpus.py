@@ -12,6 +12,7 @@ import os
 import sysconfig
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass, replace
+from functools import cached_property
 from pathlib import Path
 from typing import Any, Literal, TypeAlias
 
@@ -19,12 +20,22 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from gossamer.training.data.columns import NO_COLUMNS, Columns
+from gossamer.training.data.documents import Conversation, Document, document_bytes
 from gossamer.training.data.documents import DataError as DataError
-from gossamer.training.data.documents import Document, document_bytes
-from gossamer.training.data.held_out import Split
-from gossamer.training.data.read_report import ReadProgress, ReadReport, printable_name
-from gossamer.training.data.structured_files import StructuredFiles
-from gossamer.training.data.text_files import DataFile, TextFiles, find_files
+from gossamer.training.data.held_out import Passage, Split
+from gossamer.training.data.read_report import (
+    Correction,
+    ReadProgress,
+    ReadReport,
+    SkipReason,
+    log,
+    printable_name,
+)
+from gossamer.training.data.reading_plan import ReadingPlan, plan_reading
+from gossamer.training.data.record_formats import FIRST_READER
+from gossamer.training.data.structured_files import StructuredFiles, format_of
+from gossamer.training.data.text_files import DataFile, find_files
 
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10
@@ -48,6 +59,12 @@ class DataLocation:
     """Directory of the token cache. None uses a temporary directory."""
     exclude: Path | None = None
     """The node's home, which is never read as data."""
+    columns: Columns = NO_COLUMNS
+    reader: int = FIRST_READER
+    """The run's ``data.reader``."""
+
+    def with_reader(self, reader: int) -> DataLocation:
+        return replace(self, reader=reader)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -61,9 +78,7 @@ class Corpus:
     """A one-line report of what is trained on, held out and skipped."""
 
     @classmethod
-    def load(
-        cls, source: Literal["stdlib", "text", "jsonl"], path: Path | None, *, exclude: Path | None = None
-    ) -> Corpus:
+    def load(cls, source: Literal["stdlib", "text", "jsonl"], path: DataLocation | Path | None) -> Corpus:
         """Load the standard library, or the user's data from the file or directory ``path``. Raises DataError."""
         if source == "stdlib":
             train, held_out = standard_library()
@@ -71,14 +86,16 @@ class Corpus:
                 b"".join(train), b"".join(held_out), "the sources of Python's standard library: {}"
             )
         report = ReadReport()
-        reader = UserData(source, DataLocation(path, exclude=exclude), report)
-        split = Split.of(_bounded(reader.documents(report), reader.root))
-        end = b"" if source == "text" else b"\n"
+        location = path if isinstance(path, DataLocation) else DataLocation(path)
+        data = UserData(source, location, report)
+        split = data.split(report, lambda documents: _bounded(documents, data.root))
+        end = b"\n" if data.has_records else b""
         passages = sorted(
-            (passage.key, number, passage.text + end)
-            for number, passage in split.passages(reader.documents(ReadReport()))
+            (passage.key, number, _learned_bytes(passage, report) + end)
+            for number, passage in split.passages(data.documents(ReadReport()))
             if split.train[number] or split.held_out[number]
         )
+        data.announce_corrections(report)
         return cls._split(
             b"".join(text for _, number, text in passages if split.train[number]),
             b"".join(text for _, number, text in passages if split.held_out[number]),
@@ -127,10 +144,66 @@ class UserData:
             )
         self.root = location.path
         self.files = find_files(location.path, location.exclude, report)
-        reader = TextFiles if source == "text" else StructuredFiles
-        self.documents: Callable[[ReadReport], Iterator[Document]] = reader(
-            location.path, self.files
-        ).documents
+        self._source = source
+        self._location = location
+
+    @property
+    def has_records(self) -> bool:
+        return any(isinstance(reader, StructuredFiles) for reader in self._plan.train)
+
+    @property
+    def options(self) -> tuple[object, ...]:
+        """What decides the documents, apart from the files. Empty if they are read as the first releases did."""
+        location, plan = self._location, self._plan
+        if location.reader == FIRST_READER and not (location.columns or plan.notes or plan.splits.test):
+            return ()
+        return location.reader, location.columns.pairs
+
+    def documents(self, report: ReadReport) -> Iterator[Document]:
+        """Yield the training documents, and then those of any validation files. Raises DataError."""
+        yield from self._train(report)
+        yield from self._validation(report)
+
+    def split(
+        self, report: ReadReport, watch: Callable[[Iterator[Document]], Iterator[Document]] = iter
+    ) -> Split:
+        """Read all documents through ``watch``, and decide which are held out. Raises DataError."""
+        split = Split.of(
+            _with_progress(watch(self._train(report))),
+            _with_progress(watch(self._validation(report))),
+            keep_repeats=self.has_records and self._location.reader > FIRST_READER,
+        )
+        split.report_unused(report)
+        return split
+
+    def announce_corrections(self, report: ReadReport) -> None:
+        """Warn if a run from before ``data.reader`` now learns something other than it did."""
+        if report.corrections and self._location.reader == FIRST_READER:
+            log.warning(
+                "corrected result: earlier releases read this data wrongly, so the run now learns differently",
+                changes="; ".join(report.corrections),
+            )
+
+    def _train(self, report: ReadReport) -> Iterator[Document]:
+        plan = self._plan
+        for what, name in plan.notes:
+            report.note(what, name)
+        for file in plan.splits.test:
+            report.skip(SkipReason.TEST_SPLIT, file.name)
+        if any(format_of(file.name) != ".arrow" for file in plan.splits.validation + plan.splits.test):
+            report.correct(Correction.SPLITS.value)
+        for number, reader in enumerate(plan.train):
+            yield from reader.documents(report, required=number == 0)
+
+    def _validation(self, report: ReadReport) -> Iterator[Document]:
+        for reader in self._plan.validation:
+            yield from reader.documents(report, required=False)
+
+    @cached_property
+    def _plan(self) -> ReadingPlan:
+        return plan_reading(
+            self._source, self.root, self.files, self._location.columns, self._location.reader
+        )
 
 
 def standard_library() -> tuple[list[bytes], list[bytes]]:
@@ -230,11 +303,30 @@ def _stdlib_files(root: Path) -> Iterator[Path]:
                 yield Path(folder, name)
 
 
-def _bounded(documents: Iterator[Document], root: Path) -> Iterator[Document]:
-    progress, total = ReadProgress("reading data"), 0
+def _learned_bytes(passage: Passage, report: ReadReport) -> bytes:
+    """Return a passage's text without the answers that must not be learned, since there is no loss mask."""
+    document = passage.document
+    if not isinstance(document, Conversation):
+        return passage.text
+    unused = {
+        "messages.name": any(message.name for message in document.messages),
+        "chat_template_kwargs": document.template_kwargs,
+    }
+    report.ignore(name for name, value in unused.items() if value)
+    return document_bytes(replace(document, messages=tuple(item for item in document.messages if item.train)))
+
+
+def _with_progress(documents: Iterator[Document]) -> Iterator[Document]:
+    progress = ReadProgress("reading data")
     for document in documents:
-        total += (size := len(document_bytes(document)))
-        progress.add(size)
+        progress.add(len(document_bytes(document)))
+        yield document
+
+
+def _bounded(documents: Iterator[Document], root: Path) -> Iterator[Document]:
+    total = 0
+    for document in documents:
+        total += len(document_bytes(document))
         if total > TEXT_BYTES_MAX:
             raise DataError(
                 f"there is too much text in {printable_name(root)}",

@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO, cast
 
 from gossamer.common.user_text import detect_encoding
-from gossamer.training.data.read_report import SkipReason
+from gossamer.training.data.read_report import ReadProgress, SkipReason
 
 BLOCK = 1 << 20
 HEAD_BYTES = 4096
@@ -90,9 +90,11 @@ class _CharacterCounts(NamedTuple):
         total = cls(0, 0, 0, 0, 0, 0, 0)
         # Surrogate escapes distinguish decoding errors from replacement characters already in the text.
         errors = "replace" if encoding.startswith(("utf-16", "utf-32")) else "surrogateescape"
+        progress = ReadProgress("checking the data's encoding")
         with open_text(path, size, encoding, errors) as stream:
             while (block := stream.read(BLOCK)) and total.controls * 100 <= total.characters:
                 total = cls(*map(sum, zip(total, cls._of_block(block, encoding), strict=True)))
+                progress.add(len(block))
         return total
 
     @classmethod

@@ -2,8 +2,8 @@
 
 About a tenth of the bytes is held out. The documents with the lowest hashes are chosen, so members with
 overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
-first cut into passages at line breaks, and duplicates count once. The split depends only on the text, not on
-how it is stored.
+first cut into passages at line breaks. The split depends only on the text, not on how it is stored. If the user
+supplies validation data, that is held out instead. Equal passages never fall on both sides.
 """
 
 from __future__ import annotations
@@ -19,6 +19,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import DataError, Document, Text, document_bytes
+from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.text_files import line_end
 
 HELD_OUT_SHARE = 10
@@ -41,7 +42,7 @@ class Passage(NamedTuple):
 
 @dataclass(frozen=True, slots=True, eq=False)
 class Split:
-    """The assignment of each passage, in reading order, to training or held-out data. Duplicates get neither."""
+    """The assignment of each passage, in reading order, to training or held-out data. A dropped repeat gets neither."""
 
     whole_max: int
     """Documents with more characters than this are cut."""
@@ -49,28 +50,50 @@ class Split:
     sizes: NDArray[np.int64]
     train: NDArray[np.bool_]
     held_out: NDArray[np.bool_]
+    validation_start: int
+    """The number of the first passage that comes from validation files."""
 
     @classmethod
-    def of(cls, documents: Iterable[Document]) -> Split:
-        """Compute the split in one pass over ``documents``. Raises DataError if nothing can be held out."""
+    def of(
+        cls, documents: Iterable[Document], validation: Iterable[Document] = (), *, keep_repeats: bool = False
+    ) -> Split:
+        """Compute the split in one pass over the documents. Raises DataError if nothing can be held out.
+
+        With ``keep_repeats``, every copy of a training passage is trained on. A held-out one always counts once.
+        """
         whole_max, documents = _whole_max(iter(documents))
         entries = array("Q")
-        for passage in _passages(documents, whole_max):
-            entries.extend((passage.key, len(passage.text)))
+        for source in (documents, validation):
+            validation_start = len(entries) // 2
+            for passage in _passages(source, whole_max):
+                entries.extend((passage.key, len(passage.text)))
         table = np.frombuffer(entries, np.uint64).reshape(-1, 2)
         keys, sizes = table[:, 0], table[:, 1].astype(np.int64)
-        _, first = np.unique(keys, return_index=True)
+        _, first, distinct, copies = np.unique(
+            keys, return_index=True, return_inverse=True, return_counts=True
+        )
         if len(first) < 2:
             raise DataError(
                 f"the text is too short: {sizes.sum():,} bytes in a single passage",
                 why="some of it is held out for evaluation",
                 fix="add text, or another document",
             )
-        train, held_out = np.zeros(len(keys), np.bool_), np.zeros(len(keys), np.bool_)
-        held = _held_out(sizes[first])
-        held_out[first[held]] = True
-        train[first[~held]] = True
-        return cls(whole_max, keys, sizes, train, held_out)
+        held = first >= validation_start
+        if not held.any():
+            held = _held_out(sizes[first], is_repeated=(copies > 1) & keep_repeats)
+        is_first = np.zeros(len(keys), np.bool_)
+        is_first[first] = True
+        train = ~held[distinct] & (is_first | keep_repeats)
+        train[validation_start:] = False
+        return cls(whole_max, keys, sizes, train, held[distinct] & is_first, validation_start)
+
+    def report_unused(self, report: ReadReport) -> None:
+        """Count the passages that are neither trained on nor held out."""
+        unused = ~(self.train | self.held_out)
+        start = self.validation_start
+        also_trained = int(np.isin(self.keys[start:], self.keys[:start]).sum())
+        report.skip(SkipReason.ALSO_TRAINED, count=also_trained)
+        report.skip(SkipReason.REPEAT, count=int(unused.sum()) - also_trained)
 
     @property
     def held_out_share(self) -> float:
@@ -96,10 +119,12 @@ class Split:
             raise _changed()
 
 
-def _held_out(sizes: NDArray[np.int64]) -> NDArray[np.bool_]:
+def _held_out(sizes: NDArray[np.int64], is_repeated: NDArray[np.bool_]) -> NDArray[np.bool_]:
     """Return a mask of the passages to hold out, given their sizes in hash order. Picks at least one, never all."""
     total = sizes.sum()
     fits = sizes * 5 <= total
+    if sizes[is_repeated].sum() * 2 <= total:
+        fits &= ~is_repeated  # Repeating a few records is how users stress them, so those must be learned.
     before = np.cumsum(sizes * fits) - sizes * fits
     held: NDArray[np.bool_] = fits & (before * HELD_OUT_SHARE < total)
     if not held.any():
@@ -112,11 +137,12 @@ def _whole_max(documents: Iterator[Document]) -> tuple[int, Iterator[Document]]:
 
     The length is a power of two, so members with similar amounts of text cut documents at the same positions.
     """
-    first, seen, total = [], set(), 0
+    seen: dict[Document, Document] = {}
+    first, total = [], 0
     for document in documents:
-        first.append(document)
-        if document not in seen:
-            seen.add(document)
+        is_new = document not in seen
+        first.append(seen.setdefault(document, document))  # Copies share one object, to save memory.
+        if is_new:
             total += len(document.text if isinstance(document, Text) else document_bytes(document))
         if total >= PASSAGES_MIN * WHOLE_CHARACTERS_MAX:
             break

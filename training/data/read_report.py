@@ -32,6 +32,29 @@ class SkipReason(Enum):
     MALFORMED_EXAMPLE = "malformed example", "malformed examples"
     REFUSED = "conversation that the chat template refuses", "conversations that the chat template refuses"
     EMPTY_EXAMPLE = "empty example", "empty examples"
+    MEDIA = "example with an image, audio or a file", "examples with images, audio or files"
+    NOT_TRAINED = "example whose answers all have weight 0", "examples whose answers all have weight 0"
+    TRAILING_TEXT = "stray text", "stray texts"
+    TEST_SPLIT = "file of the test split", "files of the test split"
+    REPEAT = "duplicate", "duplicates"
+    ALSO_TRAINED = (
+        "validation example that is also training data",
+        "validation examples that are also training data",
+    )
+
+
+class Correction(Enum):
+    """A way in which data are now read differently from the first releases."""
+
+    TOOLS = "tool calls, tool results and tool definitions are no longer dropped"
+    REASONING = "reasoning is no longer dropped"
+    WEIGHTS = "answers with weight 0, and answers inside a prompt, are no longer learned"
+    SYSTEM = "the system column is no longer dropped"
+    ROLES = "roles such as human and gpt are read as user and assistant"
+    TEMPLATE_INPUTS = "speakers' names and chat_template_kwargs reach the chat template"
+    FORMATS = "records that were skipped or misread are learned"
+    HEADERS = "repeated header rows are no longer learned"
+    SPLITS = "validation and test files are no longer learned"
 
 
 class ReadReport:
@@ -41,13 +64,19 @@ class ReadReport:
         self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)
         self._western = _Names()
         self._repaired = _Names()
+        self._notes: defaultdict[str, _Names] = defaultdict(_Names)
         self.ignored: Counter[str] = Counter()
         """For each ignored field, the number of records that have it."""
         self.corrections: list[str] = []
         """What is now learned differently from the first releases, which read these data wrongly."""
 
-    def skip(self, why: SkipReason, name: str = "") -> None:
-        self._skipped[why].add(name)
+    def skip(self, why: SkipReason, name: str = "", *, count: int = 1) -> None:
+        if count:
+            self._skipped[why].add(name, count)
+
+    def note(self, what: str, name: str = "") -> None:
+        """Remark on how the file ``name``, or the data as a whole, was read."""
+        self._notes[what].add(name)
 
     def ignore(self, fields: Iterable[str]) -> None:
         """Count the ignored ``fields`` of one record."""
@@ -85,6 +114,8 @@ class ReadReport:
         return "; ".join([f"{counted(self.files, 'file')}{documents}: {sizes}", *self.remarks()])
 
     def remarks(self) -> Iterator[str]:
+        for what, names in self._notes.items():
+            yield f"{what}: {names}" if str(names) else what
         if self._western.count:
             yield f"read as Windows-1252: {self._western} (if letters look wrong, save as UTF-8)"
         if self._repaired.count:
@@ -92,7 +123,10 @@ class ReadReport:
         if self._skipped:
             yield f"left out: {self.skipped}"
         if self.ignored:
-            fields = (f"{printable_name(field)} ({count:,})" for field, count in self.ignored.items())
+            fields = (
+                f"{printable_name(field)} ({counted(count, 'record')})"
+                for field, count in self.ignored.items()
+            )
             yield f"ignored fields: {', '.join(fields)}"
 
 
@@ -127,8 +161,8 @@ class _Names:
         self.count = 0
         self._first: list[str] = []
 
-    def add(self, name: str) -> None:
-        self.count += 1
+    def add(self, name: str, count: int = 1) -> None:
+        self.count += count
         if name and len(self._first) < NAMES_SHOWN:
             self._first.append(printable_name(name))
 

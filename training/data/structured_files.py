@@ -1,8 +1,7 @@
-"""Reads examples from .jsonl, .json, .csv, .tsv and .parquet files, optionally compressed.
+"""Reads records from .jsonl, .json, .csv, .tsv, .parquet and .arrow files, optionally compressed.
 
-An example has ``messages``, or ``prompt`` and ``completion``, or ``text``, checked in that order. Files are
-streamed. A few malformed examples are skipped and counted. A file with more is rejected with its name and the
-first bad line, and the error for a file without the expected keys lists the keys it has.
+Files are streamed. A few malformed examples are skipped and counted. A file with more is rejected with its name
+and the first bad line, and the error for a file in no known format lists the keys it has.
 """
 
 from __future__ import annotations
@@ -12,37 +11,47 @@ import json
 import re
 import shutil
 import tempfile
-from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
-from contextlib import ExitStack
+from collections import Counter
+from collections.abc import Callable, Generator, Iterable, Iterator
+from contextlib import ExitStack, closing
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
-from typing import Any, Literal, NamedTuple, TextIO, TypeAlias
+from typing import Any, BinaryIO, Literal, NamedTuple, TextIO, TypeAlias
 
-from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.columns import EXAMPLE, NO_COLUMNS, Columns
+from gossamer.training.data.documents import DataError, Document
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
-from gossamer.training.data.read_report import ReadReport, SkipReason, counted, printable_name
-from gossamer.training.data.text_files import DataFile, FileSource, TextFile, unreadable
+from gossamer.training.data.read_report import (
+    Correction,
+    ReadProgress,
+    ReadReport,
+    SkipReason,
+    counted,
+    printable_name,
+)
+from gossamer.training.data.record_formats import CURRENT_READER, Layout, layout_of
+from gossamer.training.data.record_values import UnusableExample, describe_keys, describe_type
+from gossamer.training.data.records import PreferenceData, Record, RecordReader
+from gossamer.training.data.text_files import FORMAT_ADVICE, DataFile, FileSource, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
 BROKEN_SHARE = 10
 """A file is rejected if more than one in this many examples is malformed."""
 HEADER_ROWS_MAX = 10
 """Spreadsheets may have title rows above the header."""
-KEYS_SHOWN = 12
+PROBE_BYTES, PROBE_RECORDS = 1 << 20, 20
+"""How much of a file is read to tell whether it holds records."""
 
-PARQUET_ROWS = 256
+TEXT_FORMATS = (".jsonl", ".ndjson", ".json", ".csv", ".tsv")
+FORMATS = (*TEXT_FORMATS, ".parquet", ".arrow")
+ARROW_ROWS = 256
 EXTRA_SUFFIXES = (".gz", ".zst", ".txt")
 """Suffixes that compressors and some editors append after the format's own."""
 DELIMITERS = ",;\t|"
 _BETWEEN = re.compile(r"[\s,]*")
 
-KEYS = ("messages", "prompt", "completion", "text")
-
-Example: TypeAlias = Mapping[str, Any]
-
-
-class MalformedExample(Exception):
-    """An example is malformed. The message says how."""
+_Entries: TypeAlias = "Generator[_Entry]"
+_LayoutOf: TypeAlias = Callable[[Iterable[str]], Layout]
 
 
 class _NoExamples(Exception):
@@ -51,71 +60,123 @@ class _NoExamples(Exception):
 
 class _Entry(NamedTuple):
     where: str
-    example: Example | MalformedExample
+    example: Record | UnusableExample
 
 
 class StructuredFiles(FileSource):
-    def documents(self, report: ReadReport) -> Iterator[Document]:
-        """Yield every usable example as a document. Raises DataError if there are none, or a file is malformed."""
-        reasons = []
+    def __init__(
+        self, root: Path, files: list[DataFile], columns: Columns = NO_COLUMNS, reader: int = CURRENT_READER
+    ) -> None:
+        super().__init__(root, files)
+        self._columns = columns
+        self._reader = reader
+
+    def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]:
+        """Yield every usable example as a document.
+
+        Raises DataError if a file is malformed, or if there are no examples and they are ``required``.
+        """
+        records = RecordReader(self._columns, self._reader, report)
+        reasons, files_before = [], report.files
         for file in self._files:
             try:
-                yield from _documents(file, self._entries(file, report), report)
+                yield from _documents(file, self._entries(file, report), records, report)
                 report.files += 1
             except _NoExamples as reason:
                 if str(reason):
                     report.skip(SkipReason.NO_EXAMPLES, file.name)
-                    reasons.append(f"{printable_name(file.name)} {reason}")
+                    reasons.append((format_of(file.name) is None, f"{printable_name(file.name)} {reason}"))
             except PermissionError:
                 report.skip(SkipReason.UNREADABLE, file.name)
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
-        if not report.files:
-            detail = reasons[0] if reasons else report.skipped
-            raise DataError(
-                f"there are no examples in {printable_name(self._root)}" + (f": {detail}" if detail else ""),
-                why="an example needs the key text, or messages, or prompt and completion",
-                fix="pass a .jsonl, .json, .csv, .tsv or .parquet file that has these, or a folder of such files",
+        records.finish()
+        if required and report.files == files_before:
+            raise self._no_examples(
+                min(reasons, key=lambda reason: reason[0])[1] if reasons else report.skipped
             )
 
-    def _entries(self, file: DataFile, report: ReadReport) -> Iterator[_Entry]:
+    def holds_records(self, file: DataFile) -> bool:
+        """Return whether ``file`` begins with records in a known format. Reads only its beginning."""
+        if format_of(file.name) is None:
+            return False
+        head = (
+            file._replace(size=min(file.size, PROBE_BYTES)) if format_of(file.name) in TEXT_FORMATS else file
+        )
+        report = ReadReport()
+        records = RecordReader(self._columns, self._reader, report)
+        try:
+            with closing(StructuredFiles(self._root, [], self._columns)._entries(head, report)) as entries:
+                next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
+        except PreferenceData:
+            return True
+        except (_NoExamples, DataError, *READ_ERRORS):
+            return False
+        return True
+
+    def _entries(self, file: DataFile, report: ReadReport) -> _Entries:
         kind = format_of(file.name)
         if kind is None:
-            raise _NoExamples(f"is not a {', '.join(TEXT_FORMATS)} or .parquet file")
-        if kind == ".parquet":
-            return _parquet(file)
+            raise _NoExamples(f"is not a {', '.join(FORMATS[:-1])} or {FORMATS[-1]} file")
+        if kind not in TEXT_FORMATS:
+            return _columnar(file, self._layout_of)
         if (text := self._detect(file, report)) is None:
             raise _NoExamples
-        return TEXT_FORMATS[kind](text)
+        if kind in (".csv", ".tsv"):
+            return _table(text, file.name, self._layout_of, report)
+        return _json(text, report)
+
+    def _layout_of(self, names: Iterable[str]) -> Layout:
+        return layout_of(tuple(names), self._columns, self._reader)
+
+    def _no_examples(self, detail: str) -> DataError:
+        names = (file.name.lower() for file in self._files)
+        advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
+        if any(format_of(file.name) for file in self._files):
+            fix = f"name your columns: --columns {EXAMPLE}    or --columns text=COLUMN"
+        else:
+            fix = next(advice, "pass a .jsonl, .json, .csv, .tsv or .parquet file, or a folder of such files")
+        return DataError(
+            f"there are no examples in {printable_name(self._root)}" + (f": {detail}" if detail else ""),
+            why="an example needs text, messages, or a pair such as question and answer, prompt and completion,"
+            " or instruction and output",
+            fix=fix,
+        )
 
 
 def format_of(name: str) -> str | None:
     suffixes = Path(name.lower()).suffixes
     while suffixes and suffixes[-1] in EXTRA_SUFFIXES:
         suffixes.pop()
-    return suffixes[-1] if suffixes and suffixes[-1] in (*TEXT_FORMATS, ".parquet") else None
+    return suffixes[-1] if suffixes and suffixes[-1] in FORMATS else None
 
 
-def _documents(file: DataFile, entries: Iterable[_Entry], report: ReadReport) -> Iterator[Document]:
-    used, broken, first = 0, 0, ""
+def _documents(
+    file: DataFile, entries: Iterable[_Entry], records: RecordReader, report: ReadReport
+) -> Iterator[Document]:
+    used, broken, first, first_skipped = 0, 0, "", ""
+    is_original_file = format_of(file.name) != ".arrow"
     for where, example in entries:
         try:
-            if isinstance(example, MalformedExample):
+            if isinstance(example, UnusableExample):
                 raise example
-            document = document_of(example)
-        except MalformedExample as reason:
-            broken += 1
-            first = first or f"{where}: {reason}"
-            report.skip(SkipReason.MALFORMED_EXAMPLE, f"{file.name} {where}")
+            document = records.document(example, is_original_file=is_original_file)
+        except UnusableExample as error:
+            report.skip(error.reason, f"{file.name} {where}")
+            first_skipped = first_skipped or f"{where}: {error}"
+            if error.reason is SkipReason.MALFORMED_EXAMPLE:
+                broken += 1
+                first = first or f"{where}: {error}"
             continue
-        if document is None:
-            report.skip(SkipReason.EMPTY_EXAMPLE, f"{file.name} {where}")
-            continue
+        except PreferenceData as error:
+            raise PreferenceData(
+                f"{printable_name(file.name)} {where}: {error.what}", why=error.why, fix=error.fix
+            ) from error
         used += 1
         report.documents += 1
         yield document
     if not used:
-        raise _NoExamples(f"cannot be used, {first}" if first else "is empty")
+        raise _NoExamples(f"cannot be used, {first or first_skipped}" if first_skipped else "is empty")
     if broken * BROKEN_SHARE > used + broken:
         raise DataError(
             f"{counted(broken, 'example')} of {used + broken:,} in {printable_name(file.name)} cannot be used, {first}",
@@ -124,114 +185,30 @@ def _documents(file: DataFile, entries: Iterable[_Entry], report: ReadReport) ->
         )
 
 
-def document_of(example: Example) -> Document | None:
-    """Convert an example to a document, or None if it is empty. Raises MalformedExample."""
-    messages, prompt, completion, text = (example.get(key) for key in KEYS)
-    if messages is not None:
-        return _conversation(messages)
-    if prompt is not None and completion is not None:
-        if isinstance(prompt, str) and isinstance(completion, str):
-            return Completion(_encodable(prompt), _encodable(completion)) if completion else None
-        return _conversation([*_listed(prompt, "user"), *_listed(completion, "assistant")])
-    if isinstance(text, str):
-        return Text(_encodable(text)) if text.strip() else None
-    if text is not None:
-        raise MalformedExample(f"its text is {_kind(text)}, not a string")
-    if completion is not None and "prompt" in example:
-        raise MalformedExample("its prompt is empty")
-    if any(key in example for key in KEYS):
-        return None
-    raise MalformedExample(f"it needs text, messages, or prompt and completion, but has {_names(example)}")
-
-
-def _conversation(messages: object) -> Conversation | None:
-    if isinstance(messages, str):
-        # Tables store messages as JSON text.
-        try:
-            messages = json.loads(messages)
-        except (ValueError, RecursionError) as error:
-            raise MalformedExample("its messages are not JSON") from error
-    if not isinstance(messages, list):
-        raise MalformedExample(f"its messages are {_kind(messages)}, not a list")
-    parsed = tuple(message for index, item in enumerate(messages) if (message := _message(item, index)))
-    if not parsed:
-        return None
-    if all(message.role != "assistant" or not message.content for message in parsed):
-        raise MalformedExample("it has no assistant message")
-    return Conversation(parsed)
-
-
-def _listed(value: object, role: str) -> list[Any]:
-    if isinstance(value, str):
-        return [{"role": role, "content": value}]
-    if not isinstance(value, list):
-        raise MalformedExample(f"prompt and completion must be text or lists of messages, not {_kind(value)}")
-    return value
-
-
-def _message(item: object, index: int) -> ChatMessage | None:
-    role = item.get("role") if isinstance(item, dict) else None
-    if not isinstance(item, dict) or not isinstance(role, str):
-        raise MalformedExample(f"message {index + 1} has no role")
-    content = item.get("content")
-    if isinstance(content, list):
-        parts = [part.get("text") if isinstance(part, dict) else part for part in content]
-        if not all(isinstance(part, str) for part in parts):
-            raise MalformedExample(f"message {index + 1} has a part that is not text")
-        content = "".join(map(str, parts))
-    if content is None and role == "system":
-        return None
-    if not isinstance(content, str):
-        raise MalformedExample(f"message {index + 1} has no text content")
-    return ChatMessage(_encodable(role.strip().lower()), _encodable(content))
-
-
-def _encodable(text: str) -> str:
-    """Replace lone surrogates, which JSON can express but UTF-8 cannot encode."""
-    return text if text.isascii() else text.encode("utf-16", "surrogatepass").decode("utf-16", "replace")
-
-
-def _names(example: Collection[str]) -> str:
-    names = [printable_name(key) for key in islice(example, KEYS_SHOWN)]
-    if not names:
-        return "nothing"
-    return f"the keys {', '.join(names)}{' and more' if len(example) > KEYS_SHOWN else ''}"
-
-
-def _kind(value: object) -> str:
-    kinds = {
-        dict: "an object",
-        list: "a list",
-        int: "a number",
-        float: "a number",
-        bool: "true or false",
-        str: "text",
-    }
-    return kinds.get(type(value), type(value).__name__)
-
-
-def _json(file: TextFile) -> Iterator[_Entry]:
+def _json(file: TextFile, report: ReadReport) -> _Entries:
+    with file.open() as stream:
+        head = stream.read(BLOCK).lstrip()
+        if head.startswith("[") or head.partition("\n")[0].rstrip() == "{":
+            yield from _values(head, stream, file, report)
+            return
     with file.open() as stream:
         for number, line in enumerate(iter(lambda: stream.readline(EXAMPLE_CHARACTERS_MAX), ""), start=1):
-            if number == 1 and (line.lstrip()[:1] == "[" or line.strip() == "{"):
-                yield from _values(line, stream, file)
-                return
             if len(line) == EXAMPLE_CHARACTERS_MAX:
                 raise _unparsable(file, f"line {number} is longer than {EXAMPLE_CHARACTERS_MAX:,} characters")
-            if line.strip():
+            if not line.isspace():
                 yield _Entry(f"line {number}", _parsed(line))
 
 
-def _parsed(line: str) -> Example | MalformedExample:
+def _parsed(line: str) -> Record | UnusableExample:
     try:
         example = json.loads(line)
     except (ValueError, RecursionError) as error:
-        return MalformedExample(f"not JSON ({_describe(error)})")
+        return UnusableExample(f"not JSON ({_describe(error)})")
     return _as_example(example)
 
 
-def _as_example(value: object) -> Example | MalformedExample:
-    return value if isinstance(value, dict) else MalformedExample(f"{_kind(value)}, not an object")
+def _as_example(value: object) -> Record | UnusableExample:
+    return value if isinstance(value, dict) else UnusableExample(f"{describe_type(value)}, not an object")
 
 
 def _describe(error: Exception) -> str:
@@ -240,14 +217,18 @@ def _describe(error: Exception) -> str:
     return "nested too deeply"
 
 
-def _values(buffered: str, stream: TextIO, file: TextFile) -> Iterator[_Entry]:
-    """Stream the elements of a JSON array, or consecutive objects. ``buffered`` has already been read."""
+def _values(buffered: str, stream: TextIO, file: TextFile, report: ReadReport) -> _Entries:
+    """Stream consecutive objects, and the elements of consecutive arrays. ``buffered`` has already been read."""
     decoder, offset, number = json.JSONDecoder(), 0, 1
-    if listed := buffered.lstrip().startswith("["):
-        offset = buffered.index("[") + 1
+    in_array = after_array = False
     while True:
         offset = _BETWEEN.match(buffered, offset).end()  # type: ignore[union-attr]
-        if listed and buffered[offset : offset + 1] == "]":
+        character = buffered[offset : offset + 1]
+        if character == ("]" if in_array else "["):
+            after_array, in_array, offset = after_array or in_array, not in_array, offset + 1
+            continue
+        if after_array and not in_array and character not in ("", "{"):
+            yield _Entry("after the last example", UnusableExample("not JSON", SkipReason.TRAILING_TEXT))
             return
         try:
             example, offset = decoder.raw_decode(buffered, offset)
@@ -258,20 +239,23 @@ def _values(buffered: str, stream: TextIO, file: TextFile) -> Iterator[_Entry]:
             if block:
                 buffered += block
                 continue
-            if not buffered and not listed:
+            if not buffered and not in_array:
                 return
             raise _unparsable(file, f"example {number} is not JSON ({_describe(error)})") from error
+        if after_array:
+            report.correct(Correction.FORMATS.value)
         yield _Entry(f"example {number}", _as_example(example))
         number += 1
 
 
-def _table(file: TextFile) -> Iterator[_Entry]:
-    """Parse the CSV or TSV rows below the first row that has the expected column names."""
+def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> _Entries:
+    """Parse the CSV or TSV rows below the first row that has known column names."""
     with file.open() as stream:
         head = list(islice(stream, HEADER_ROWS_MAX))
         csv.field_size_limit(sum(map(len, head)) + 1)  # With the wrong delimiter, it may all be one cell.
-        delimiter, skipped, names = _header(head, file)
+        delimiter, skipped, header = _header(head, file, layout)
         csv.field_size_limit(EXAMPLE_CHARACTERS_MAX)
+        names = _column_names(header)
         unquoted = delimiter == "\t" and not _is_quoted(file, names, skipped)
         quoting: Literal[0, 3] = csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL
         reader = csv.reader(chain(head, stream), delimiter=delimiter, quoting=quoting, strict=True)
@@ -286,9 +270,16 @@ def _table(file: TextFile) -> Iterator[_Entry]:
                     raise _unparsable(
                         file, f"a quotation mark that opens in line {line} is never closed"
                     ) from error
-                yield _Entry(f"line {line}", MalformedExample(str(error)))
+                yield _Entry(f"line {line}", UnusableExample(str(error)))
                 continue
-            if row > skipped and any(cells):
+            if row == skipped or not any(cells):
+                continue
+            if row < skipped:
+                report.note("not read, because it is above the header", f"{name} line {line}")
+            elif cells == header and len(header) > 1:
+                report.note("not read, because it repeats the header", f"{name} line {line}")
+                report.correct(Correction.HEADERS.value)
+            else:
                 yield _Entry(f"line {line}", _row(names, cells))
 
 
@@ -298,12 +289,13 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
     Many programs write TSV without quoting, one row per line. Treating their quotation marks as delimiters
     would join rows or fail.
     """
-    lines = 0
+    lines, progress = 0, ReadProgress("checking the data's quotation marks")
     with file.open() as stream:
         for line in filter(str.strip, islice(stream, skipped, None)):
             if line.count("\t") != len(names) - 1:
                 return True
             lines += 1
+            progress.add(len(line))
     try:
         with file.open() as stream:
             rows = sum(map(any, islice(csv.reader(stream, delimiter="\t", strict=True), skipped, None)))
@@ -312,8 +304,8 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
     return len(names) == 1 or rows == lines
 
 
-def _header(head: list[str], file: TextFile) -> tuple[str, int, list[str]]:
-    """Return the delimiter, the header's row number and the column names. Raises _NoExamples if there is no header."""
+def _header(head: list[str], file: TextFile, layout: _LayoutOf) -> tuple[str, int, list[str]]:
+    """Return the delimiter, the header's row number and its cells. Raises _NoExamples if there is no header."""
     delimiters = list(DELIMITERS)
     if format_of(file.path.name) == ".tsv":
         delimiters.sort(key=lambda delimiter: delimiter != "\t")
@@ -321,44 +313,112 @@ def _header(head: list[str], file: TextFile) -> tuple[str, int, list[str]]:
     # Try earlier rows first: a data row split at the wrong delimiter may look like a header.
     for number in range(HEADER_ROWS_MAX):
         for delimiter, rows in tables.items():
-            names = [name.strip().lower() for name in rows[number]] if number < len(rows) else []
-            if _has_expected_keys(names):
-                return delimiter, number, names
-    columns = max((rows[0] for rows in tables.values() if rows), key=len, default=[])
-    raise _NoExamples(f"has {_names(columns)}")
+            if number < len(rows) and _is_usable(layout(_column_names(rows[number]))):
+                return delimiter, number, rows[number]
+    raise _NoExamples(
+        f"has no header with known column names: its header would have {describe_keys(_likely_header(tables))}"
+    )
 
 
-def _row(names: list[str], cells: list[str]) -> Example | MalformedExample:
+def _likely_header(tables: dict[str, list[list[str]]]) -> list[str]:
+    """Return the first full row of the table whose delimiter gives the most rows of one width."""
+
+    def evenness(rows: list[list[str]]) -> tuple[int, int]:
+        widths = Counter(width for row in rows if (width := sum(map(bool, row))) > 1)
+        return max(((times, width) for width, times in widths.items()), default=(0, 1))
+
+    rows = max(tables.values(), key=evenness)
+    return next((row for row in rows if sum(map(bool, row)) >= evenness(rows)[1]), [])
+
+
+def _column_names(header: list[str]) -> list[str]:
+    """Return a distinct name for each column. Of columns with the same name, the last keeps it."""
+    names = [cell.strip().lower() for cell in header]
+    last = {name: number for number, name in enumerate(names, start=1)}
+    return [
+        name if name and last[name] == number else f"column {number}"
+        for number, name in enumerate(names, start=1)
+    ]
+
+
+def _is_usable(layout: Layout) -> bool:
+    """Return whether records with this layout can be read, or at least refused for a precise reason."""
+    return bool(layout.formats or layout.rejected or layout.columns)
+
+
+def _row(names: list[str], cells: list[str]) -> Record | UnusableExample:
     if any(cells[len(names) :]):
-        return MalformedExample(
+        return UnusableExample(
             f"it has {len(cells)} columns but the header has {len(names)}: quote text that contains the separator"
         )
     return {name: cell or None for name, cell in zip_longest(names, cells[: len(names)])}
 
 
-def _parquet(file: DataFile) -> Iterator[_Entry]:
+def _columnar(file: DataFile, layout: _LayoutOf) -> _Entries:
+    """Stream the rows of a Parquet or Arrow file. Unused columns, which may hold images, are not converted."""
     with ExitStack() as stack:
-        source: Any = file.path
-        if file.path.suffix.lower() in EXTRA_SUFFIXES:
-            source = stack.enter_context(tempfile.TemporaryFile())
-            shutil.copyfileobj(stack.enter_context(open_decompressed(file.path, file.size)), source)
-        import pyarrow.parquet  # Imported lazily because it is large.
+        names, batches = _open_columnar(file, stack)
+        known = layout(names)
+        if not _is_usable(known):
+            raise _NoExamples(f"has {describe_keys(names)}")
+        # The refusal of preference data looks at the values of the chosen answers.
+        used = (
+            set(names)
+            if known.rejected
+            else {known.label, *(key for format in known.formats for key in format.slots.values())}
+        )
+        number = 0
+        for batch in batches:
+            for start in range(0, batch.num_rows, ARROW_ROWS):
+                part = batch.slice(start, ARROW_ROWS)
+                columns = [_cells(part.column(at), name in used) for at, name in enumerate(names)]
+                for cells in zip(*columns, strict=True):
+                    number += 1
+                    yield _Entry(f"row {number}", dict(zip(names, cells, strict=True)))
 
-        try:
-            table = stack.enter_context(pyarrow.parquet.ParquetFile(source))
-        except ValueError as error:
-            raise _NoExamples("is not a Parquet file") from error
-        names = table.schema_arrow.names
-        if not _has_expected_keys(names):
-            raise _NoExamples(f"has {_names(names)}")
-        rows = table.iter_batches(batch_size=PARQUET_ROWS, columns=[name for name in names if name in KEYS])
-        examples = chain.from_iterable(batch.to_pylist() for batch in rows)
-        for number, example in enumerate(examples, start=1):
-            yield _Entry(f"row {number}", example)
+
+def _open_columnar(file: DataFile, stack: ExitStack) -> tuple[list[str], Iterator[Any]]:
+    """Return the column names and the record batches of ``file``."""
+    import pyarrow.parquet  # Imported lazily because it is large.
+
+    source: BinaryIO
+    if file.path.suffix.lower() in EXTRA_SUFFIXES:
+        source = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 - the caller closes the stack
+        shutil.copyfileobj(stack.enter_context(open_decompressed(file.path, file.size)), source)
+        source.seek(0)
+    elif file.size > 0:
+        source = stack.enter_context(file.path.open("rb"))
+    else:
+        raise _NoExamples("is empty")
+    is_parquet = format_of(file.name) == ".parquet"
+    try:
+        if is_parquet:
+            table = pyarrow.parquet.ParquetFile(source, buffer_size=BLOCK)
+            return table.schema_arrow.names, table.iter_batches(batch_size=ARROW_ROWS, use_threads=False)
+        has_footer = source.read(6) == b"ARROW1"
+        source.seek(0)
+        if has_footer:
+            table = pyarrow.ipc.open_file(source)
+            return table.schema.names, map(table.get_batch, range(table.num_record_batches))
+        table = pyarrow.ipc.open_stream(source)
+        return table.schema.names, iter(table)
+    except (ValueError, OSError) as error:
+        raise _NoExamples(f"is not {'a Parquet' if is_parquet else 'an Arrow'} file") from error
 
 
-def _has_expected_keys(names: Collection[str]) -> bool:
-    return "text" in names or "messages" in names or ("prompt" in names and "completion" in names)
+def _cells(column: Any, is_used: bool) -> list[object]:
+    if not is_used:
+        return [is_valid or None for is_valid in column.is_valid().to_pylist()]
+    return [_without_nulls(value) for value in column.to_pylist()]
+
+
+def _without_nulls(value: object) -> object:
+    """Remove the null fields that Arrow adds to give all objects in a column the same fields."""
+    if isinstance(value, list):
+        return [_without_nulls(item) for item in value]
+    if isinstance(value, dict):
+        return {key: _without_nulls(item) for key, item in value.items() if item is not None}
+    return value
 
 
 def _unparsable(file: TextFile, reason: str) -> DataError:
@@ -367,12 +427,3 @@ def _unparsable(file: TextFile, reason: str) -> DataError:
         why="the rest of the file cannot be parsed",
         fix="repair the file at that position, or write it again",
     )
-
-
-TEXT_FORMATS: dict[str, Callable[[TextFile], Iterator[_Entry]]] = {
-    ".jsonl": _json,
-    ".ndjson": _json,
-    ".json": _json,
-    ".csv": _table,
-    ".tsv": _table,
-}

@@ -191,8 +191,9 @@ class FileSource:
 
 
 class TextFiles(FileSource):
-    def documents(self, report: ReadReport) -> Iterator[Document]:
-        """Yield the documents of every text file. Raises DataError if there are none."""
+    def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]:
+        """Yield the documents of every text file. Raises DataError if there are none and they are ``required``."""
+        files_before = report.files
         for file in self._files:
             if (text := self._detect(file, report)) is None:
                 continue
@@ -202,7 +203,7 @@ class TextFiles(FileSource):
                 yield from text.documents()
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
-        if not report.files:
+        if required and report.files == files_before:
             names = (file.name.lower() for file in self._files)
             advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
             raise DataError(

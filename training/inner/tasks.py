@@ -27,7 +27,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import NpzDataSpec
+from gossamer.training.spec.sections import NpzDataSpec, reader_of
 
 EVALUATION_TOKENS = 4096
 """Tokens per evaluation forward pass, to bound memory."""
@@ -82,11 +82,12 @@ def load_data(spec: RunSpec, location: DataLocation | Path | None) -> TaskData:
     """
     if not isinstance(location, DataLocation):
         location = DataLocation(location)
+    location = location.with_reader(reader_of(spec.data))
     if isinstance(spec.model, HuggingFaceSpec):
         return location
     if isinstance(spec.model, MlpSpec):
         return LabelledData.load(location.path, inputs=spec.model.inputs, classes=spec.model.classes)
-    return Corpus.load(source_of(spec.data), location.path, exclude=location.exclude)
+    return Corpus.load(source_of(spec.data), location)
 
 
 def build_task(

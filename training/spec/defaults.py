@@ -11,6 +11,7 @@ from __future__ import annotations
 from typing import Literal
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -107,6 +108,13 @@ def default_run(name: str) -> RunSpec:
             rate=1.0, momentum=0.6, warmup=0.3, wire="nf2", variance_correction=True, scale_with_swarm=True
         ),
     )
+
+
+def for_new_run(spec: RunSpec) -> RunSpec:
+    """Return ``spec`` with the current rules for reading data, which existing runs must not adopt."""
+    if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
+        return spec
+    return replace(spec, data=replace(spec.data, reader=2))
 
 
 def tuning_context(positions: int | None, *, accelerated: bool) -> int:

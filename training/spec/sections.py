@@ -38,14 +38,21 @@ class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
     """The source code of the Python standard library, which every node already has. Meant for demos and tests."""
 
 
-class TextDataSpec(_TextSpec, frozen=True, kw_only=True, tag="text"):
+class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
+    reader: Literal[2] | UnsetType = UNSET
+    """With `2`, which generated specs use, a repeated record is learned as often as it occurs, a question and its
+    answer take precedence over a `text` column, and a `text` run reads files of records as records. If omitted,
+    repeats count once, `text` takes precedence, and a `text` run reads every file as plain text.
+    """
+
+
+class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
     """Plain text files. Each node passes its own with `--data`."""
 
 
-class JsonlDataSpec(_TextSpec, frozen=True, kw_only=True, tag="jsonl"):
-    """Examples in .jsonl, .json, .csv, .tsv or .parquet files, optionally compressed. Each example has a
-    `text`, the `messages` of a conversation, or a `prompt` and a `completion`. Each node passes its own files
-    with `--data`.
+class JsonlDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="jsonl"):
+    """Records in .jsonl, .json, .csv, .tsv, .parquet or .arrow files, optionally compressed: texts, conversations,
+    or questions with answers. Each node passes its own files with `--data`.
     """
 
 
@@ -57,6 +64,12 @@ class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="n
 
 
 DataSpec: TypeAlias = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
+
+
+def reader_of(data: DataSpec) -> int:
+    """Return the version of the rules by which a run reads its members' files."""
+    return (data.reader or 1) if isinstance(data, _OwnDataSpec) else 1
+
 
 LearningRate: TypeAlias = Annotated[float, Meta(gt=0, le=1)]
 Steps: TypeAlias = Annotated[int, Meta(ge=0, le=1_000_000)]

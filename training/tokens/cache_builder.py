@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from array import array
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 from itertools import groupby
 from pathlib import Path
 from typing import NamedTuple
@@ -20,7 +20,6 @@ from gossamer.training.data.documents import (
     RefusedDocument,
     Text,
     TokenizedDocument,
-    document_bytes,
 )
 from gossamer.training.data.held_out import HELD_OUT_SHARE, Passage, Split
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
@@ -48,7 +47,7 @@ def write_tokens(
         parts, count, size = _standard_parts(train, held), len(train) + len(held), sum(map(len, train))
         share = 1 / HELD_OUT_SHARE
     else:
-        split = Split.of(_with_progress(user_data.documents(report)))
+        split = user_data.split(report)
         parts, count = _user_parts(user_data, split, held_out_bytes), len(split.keys)
         size, share = int(split.sizes[split.train].sum()), split.held_out_share
     tolerant = _TolerantEncoder(encoder, report, count)
@@ -64,6 +63,8 @@ def write_tokens(
             why="a token is predicted from the earlier tokens of its document",
             fix="add longer documents",
         )
+    if user_data:
+        user_data.announce_corrections(report)
     sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
     stats = TokenStats(
         vocabulary=encoder.vocabulary,
@@ -167,10 +168,3 @@ def _truncate_held_out(parts: list[_Part], bytes_max: int) -> tuple[list[_Part],
         evaluated.append(part)
         left -= len(part.text)
     return evaluated, b"".join(part.text for part in parts)[:bytes_max]
-
-
-def _with_progress(documents: Iterable[Document]) -> Iterator[Document]:
-    progress = ReadProgress("reading data")
-    for document in documents:
-        progress.add(len(document_bytes(document)))
-        yield document

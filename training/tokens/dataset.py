@@ -139,7 +139,13 @@ class TokenData:
         report = ReadReport()
         user_data = None if source == "stdlib" else UserData(source, location, report)
         files = user_data.files if user_data else standard_library_files()
-        options = (FORMAT, encoder.digest, encoder.vocabulary, held_out_bytes)
+        options = (
+            FORMAT,
+            encoder.digest,
+            encoder.vocabulary,
+            held_out_bytes,
+            *(user_data.options if user_data else ()),
+        )
         return cls(
             cached(
                 location.cache,

@@ -109,6 +109,7 @@ class RunSummary:
     def _resume_command(self) -> str:
         data, part = self._config.data_path, self._config.part
         flags = [] if data is None else ["--data", str(data)]
+        flags += ["--columns", ",".join(self._config.columns)] if self._config.columns else []
         flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
         return self._adapt_commands(shlex.join(["gossamer", "run", *flags]))
 

@@ -78,12 +78,12 @@ def test_unexpected_encoding_or_format_is_reported(tmp_path: Path) -> None:
     (tmp_path / "old.txt").write_text("Früh am Fluß.\n" * 20, "cp1252")
     description = inspect_data(tmp_path).description
     assert "Windows-1252: old.txt" in description
-    assert description.endswith("a.jsonl")
+    assert "read as records: a.jsonl" in description
 
 
 def test_unknown_keys_are_named_in_the_error(tmp_path: Path) -> None:
-    file = write_examples(tmp_path / "a.jsonl", {"question": "1 + 1?", "answer": "2"})
-    with pytest.raises(GossamerError, match="question, answer"):
+    file = write_examples(tmp_path / "a.jsonl", {"frage": "1 + 1?", "antwort": "2"})
+    with pytest.raises(GossamerError, match="frage, antwort"):
         inspect_data(file)
 
 

@@ -14,6 +14,7 @@ from gossamer.training.data.corpus import (
     WHOLE_FILE_BYTES_MAX,
     Corpus,
     DataError,
+    DataLocation,
     TextBatches,
     held_out_windows,
 )
@@ -107,9 +108,9 @@ def test_too_much_text_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPat
 def test_corpus_excludes_the_nodes_home(tmp_path: Path) -> None:
     home = write_stories(tmp_path / "home")
     (tmp_path / "a.txt").write_text(story(99))
-    assert Corpus.load("text", tmp_path, exclude=home).summary.startswith("1 file: ")
+    assert Corpus.load("text", DataLocation(tmp_path, exclude=home)).summary.startswith("1 file: ")
     with pytest.raises(DataError, match="own home"):
-        Corpus.load("text", home, exclude=home)
+        Corpus.load("text", DataLocation(home, exclude=home))
 
 
 def test_held_out_limit_changes_only_the_held_out_text() -> None:

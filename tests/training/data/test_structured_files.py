@@ -178,8 +178,8 @@ def test_a_few_malformed_examples_are_skipped_and_reported(tmp_path: Path) -> No
 @pytest.mark.parametrize(
     ("name", "text", "expected"),
     [
-        ("a.jsonl", '{"instruction": "a", "output": "b"}\n' * 9, "the keys instruction, output"),
-        ("a.csv", "instruction;output\na;b\n", "a.csv has the keys instruction, output"),
+        ("a.jsonl", '{"frage": "a", "antwort": "b"}\n' * 9, "the keys frage, antwort"),
+        ("a.csv", "My sheet\nFrage;Antwort\na;b\n", "its header would have the keys Frage, Antwort"),
         (
             "a.jsonl",
             lines(ROWS[:4]) + "{'text': 1}\n",
@@ -214,9 +214,9 @@ def test_malformed_file_is_rejected_with_the_reason(
 
 def test_parquet_error_lists_the_columns_found(tmp_path: Path) -> None:
     pyarrow.parquet.write_table(
-        pyarrow.Table.from_pylist([{"question": "a", "answer": "b"}]), tmp_path / "a.parquet"
+        pyarrow.Table.from_pylist([{"frage": "a", "antwort": "b"}]), tmp_path / "a.parquet"
     )
-    assert "a.parquet has the keys question, answer" in refusal(tmp_path / "a.parquet")
+    assert "a.parquet has the keys frage, antwort" in refusal(tmp_path / "a.parquet")
 
 
 def test_other_files_in_a_folder_are_skipped_and_reported(tmp_path: Path) -> None:

@@ -1,0 +1,197 @@
+"""Data sets on the Hugging Face hub, named in place of a path as ``OWNER/NAME[@REVISION][:CONFIG[:SPLIT]]``.
+
+The datasets library downloads and converts a data set into its own cache. It runs no code from the repository.
+This module then links the splits into a folder, which is read like any other. That folder is reused without
+contacting the hub, so a node that restarts continues on the same records.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shutil
+import sys
+import tempfile
+from collections.abc import Mapping
+from pathlib import Path
+from typing import Any, NamedTuple
+from urllib.parse import quote
+
+import structlog
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.models.extras import INSTALL
+
+TIMEOUT_S = 10.0
+
+_PREFIX = re.compile(r"hf:(/datasets)?/?|https:/huggingface\.co/datasets/")
+"""Marks a name as a data set, whatever files exist. ``Path`` has already collapsed double slashes."""
+_NAME = re.compile(r"(\w[\w.-]*/\w[\w.-]*)(?:@([\w./-]+))?(?::([^:/]*)(?::([\w.]+))?)?", re.ASCII)
+_FILE_SUFFIX = re.compile(
+    r"\.(jsonl?|ndjson|[ct]sv|parquet|arrow|txt|md|npz|gz|zst|zip|xlsx?)$", re.IGNORECASE
+)
+
+log = structlog.get_logger()
+
+
+class HubDataError(GossamerError):
+    """A data set cannot be found or downloaded."""
+
+
+class HubName(NamedTuple):
+    repository: str
+    revision: str | None
+    config: str | None
+    split: str | None
+    may_be_path: bool
+    """True if the user may have meant a local path."""
+
+    @classmethod
+    def of(cls, path: Path) -> HubName | None:
+        """Return the data set that ``path`` names, or None if it exists or looks like a mistyped path."""
+        prefix = _PREFIX.match(str(path))
+        match = _NAME.fullmatch(str(path)[prefix.end() if prefix else 0 :])
+        if match is None or (
+            not prefix and (os.path.lexists(path.parts[0]) or _FILE_SUFFIX.search(match[1]))
+        ):
+            return None
+        repository, revision, config, split = (part or None for part in match.groups())
+        return cls(
+            str(repository), revision, config, split, may_be_path=not prefix and match[0] == repository
+        )
+
+
+def local_data(path: Path) -> Path:
+    """Return ``path``, or the folder of the data set that it names, downloading it once. Raises HubDataError."""
+    if (name := HubName.of(path)) is None:
+        return path
+    try:
+        folder = _folder_of(name)
+        if not _is_complete(folder):
+            _link(_choose_splits(name, _download(name)), folder)
+    except GossamerError:
+        raise
+    except Exception as error:  # From either library, their HTTP client or the OS.
+        raise _explained(name, error) from error
+    return folder
+
+
+def _folder_of(name: HubName) -> Path:
+    from huggingface_hub import constants
+
+    parts = (*name.repository.split("/"), name.revision, name.config, name.split)
+    folder = "+".join(quote(part or "", safe="") for part in parts).rstrip("+")
+    return Path(constants.HF_HOME).absolute() / "gossamer" / folder
+
+
+def _is_complete(folder: Path) -> bool:
+    """Return whether ``folder`` exists, and the library's cache still has the files that it links to."""
+    links = [link for split in folder.glob("*") for link in split.iterdir()]
+    return bool(links) and all(link.exists() for link in links)
+
+
+def _download(name: HubName) -> dict[str, list[Path]]:
+    """Return the Arrow files of each split."""
+    import huggingface_hub
+
+    log.info("looking for the data set on the Hugging Face hub", name=name.repository)
+    # Unlike the datasets library, this fails at once and with a precise error.
+    huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
+    log.info("downloading the data set", name=name.repository)
+    splits = _library().load_dataset(name.repository, name.config, revision=name.revision)
+    return {
+        str(split): [Path(file["filename"]) for file in data.cache_files] for split, data in splits.items()
+    }
+
+
+def _library() -> Any:
+    import datasets
+
+    # Both would contact servers other than the hub.
+    datasets.config.HF_UPDATE_DOWNLOAD_COUNTS = datasets.config.USE_PARQUET_EXPORT = False
+    if not sys.stderr.isatty():
+        datasets.disable_progress_bars()
+    return datasets
+
+
+def _choose_splits(name: HubName, splits: Mapping[str, list[Path]]) -> dict[str, list[Path]]:
+    """Return the files to train on, to hold out and to leave out, by the name of the folder they belong in."""
+    from gossamer.training.data.named_splits import label_of
+
+    labels = {split: label_of(split) for split in splits}
+    trainable = [split for split, label in labels.items() if label and label.split == "train"]
+    candidates = [name.split] if name.split else ["train"] if "train" in splits else trainable or list(splits)
+    if len(candidates) != 1 or (train := candidates[0]) not in splits:
+        problem = f"no split {name.split}" if name.split else "no single training split"
+        raise HubDataError(
+            f"the data set {name.repository} has {problem}",
+            why=f"its splits are {', '.join(splits)}",
+            fix=f"name one: --data {name.repository}:{name.config or ''}:{(trainable or list(splits))[0]}",
+        )
+    chosen = {"train": splits[train]}
+    others = label.others if (label := labels[train]) else ()
+    for split, label in labels.items():
+        if split != train and label and label.split != "train" and label.others == others:
+            chosen.setdefault(label.split, splits[split])
+    if unused := [split for split, files in splits.items() if files not in chosen.values()]:
+        log.info("these splits of the data set are not used", splits=", ".join(unused))
+    return chosen
+
+
+def _link(splits: Mapping[str, list[Path]], folder: Path) -> None:
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".") as scratch:
+        unfinished = Path(scratch, folder.name)
+        for split, files in splits.items():
+            (unfinished / split).mkdir(parents=True)
+            for number, file in enumerate(files):
+                (unfinished / split / f"{number:05}.arrow").symlink_to(file.absolute())
+        if not _is_complete(folder):
+            shutil.rmtree(folder, ignore_errors=True)
+            with contextlib.suppress(OSError):  # Another process has just created it.
+                unfinished.rename(folder)
+
+
+def _explained(name: HubName, error: Exception) -> HubDataError:
+    repository, kind, text = name.repository, type(error).__name__, " ".join(str(error).split())[:400]
+    status = getattr(getattr(error, "response", None), "status_code", None)
+    if isinstance(error, ImportError):
+        return _not_found(name, f"the datasets library is not installed ({text})", f"install it: {INSTALL}")
+    if kind == "OfflineModeIsEnabled":
+        return _not_found(name, "HF_HUB_OFFLINE is set", "unset HF_HUB_OFFLINE")
+    if kind == "GatedRepoError" or status == 403 or "gated dataset" in text:
+        why = "you must accept its terms first, or your token lacks read access"
+        fix = f"accept the terms at https://huggingface.co/datasets/{repository} and log in: hf auth login"
+    elif kind == "RevisionNotFoundError":
+        why, fix = (
+            f"it has no revision {name.revision}",
+            "name a branch, a tag or a commit    or leave it out",
+        )
+    elif kind in ("RepositoryNotFoundError", "HFValidationError") or status in (401, 404):
+        why = "the Hugging Face hub has no such data set, or it is private"
+        return _not_found(name, why, "check the name and log in: hf auth login")
+    elif "scripts are no longer supported" in text:
+        why = "it is a Python script, and code from the hub is never run"
+        fix = f"use the hub's Parquet copy: --data {repository}@refs/convert/parquet"
+    elif isinstance(error, ValueError) and "config" in text.lower():
+        why, fix = text.partition(" Example of usage")[0], f"name a config: --data {repository}:CONFIG"
+    elif (
+        status
+        or type(error).__module__.startswith("http")
+        or isinstance(error, ConnectionError | TimeoutError)
+    ):
+        return _not_found(name, f"the Hugging Face hub is not responding ({kind})", "try again later")
+    else:
+        why, fix = f"{kind}: {text}", "download its files yourself, and pass their folder"
+    return HubDataError(f"cannot download the data set {repository}", why=why, fix=fix)
+
+
+def _not_found(name: HubName, why: str, fix: str) -> HubDataError:
+    if not name.may_be_path:
+        return HubDataError(f"cannot download the data set {name.repository}", why=why, fix=fix)
+    return HubDataError(
+        f"{name.repository} does not exist in {Path.cwd()}",
+        why=f"it was also tried as the name of a data set, but {why}",
+        fix=f"check the path    or, if you meant a data set, {fix}",
+    )

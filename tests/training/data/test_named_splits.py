@@ -1,0 +1,148 @@
+"""Splits, repeats and saved data sets: what is learned, what is held out, and what the user is told."""
+
+from __future__ import annotations
+
+import json
+
+import pyarrow
+import pytest
+
+from gossamer.training.data.corpus import Corpus, DataLocation, UserData
+from gossamer.training.data.documents import Completion, Conversation, DataError, Text
+from gossamer.training.data.read_report import ReadReport
+
+
+def write(path, texts):
+    path.parent.mkdir(parents=True, exist_ok=True)
+    is_json = path.suffix == ".jsonl"
+    path.write_text("".join(json.dumps({"text": text}) + "\n" if is_json else text for text in texts))
+
+
+def divide(path, source="jsonl", reader=2):
+    """Return the training documents, the held-out documents and the summary."""
+    report = ReadReport()
+    data = UserData(source, DataLocation(path, reader=reader), report)
+    split = data.split(report)
+    passages = list(split.passages(data.documents(ReadReport())))
+    train, held = ([p.document for at, p in passages if mask[at]] for mask in (split.train, split.held_out))
+    return train, held, report.summary("")
+
+
+@pytest.mark.parametrize("reader", [1, 2])
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("train.jsonl", "valid.jsonl", "test.jsonl"),
+        ("Train.jsonl", "DEV.jsonl", "Test2.jsonl"),
+        ("chats.jsonl", "eval.jsonl", "test.jsonl"),
+        ("sft_train.jsonl", "sft_val.jsonl", "sft_test.jsonl"),
+        tuple(f"data/{split}-00000-of-00001-3fa9.jsonl" for split in ("train", "validation", "test")),
+        ("training/a.jsonl", "validation/a.jsonl", "testing/deep/a.jsonl"),
+        ("dev/train.jsonl", "dev/val.jsonl", "dev/test.jsonl"),
+        ("wiki.train.raw", "wiki.valid.raw", "wiki.test.raw"),
+        ("train/a.txt", "val/a.txt", "test/a.txt"),
+    ],
+)
+def test_validation_is_held_out_and_test_is_left_out(tmp_path, names, reader):
+    for name, text in zip(names, "abc", strict=True):
+        write(tmp_path / name, [text])
+    train, held, summary = divide(tmp_path, "jsonl" if names[0].endswith("l") else "text", reader)
+    assert (train, held) == ([Text("a")], [Text("b")])
+    assert f"held out: {names[1]}; left out: 1 file of the test split ({names[2]})" in summary
+
+
+@pytest.mark.parametrize(
+    ("source", "names"),
+    [
+        ("jsonl", ["history.jsonl", "driving_test_questions.jsonl"]),
+        ("jsonl", ["test.jsonl", "test2.jsonl"]),
+        ("text", ["night_train.txt", "the_test.txt"]),
+        ("text", ["notes.txt", "test.txt"]),
+        ("text", ["train.py", "test.py", "test/fixture.json", "eval.py"]),
+    ],
+)
+def test_other_names_are_not_splits(tmp_path, source, names):
+    for name in names:
+        write(tmp_path / name, [name])
+    train, held, summary = divide(tmp_path, source)
+    assert {document.text for document in train + held} == set(names)
+    assert "held out" not in summary
+
+
+def test_folder_without_a_training_split_is_refused(tmp_path):
+    for name in ("valid.jsonl", "test.jsonl", "README.md"):
+        write(tmp_path / name, "ab")
+    with pytest.raises(DataError, match="no training split"):
+        divide(tmp_path)
+    assert len(divide(tmp_path / "test.jsonl")[0]) == 1
+
+
+def test_validation_examples_that_are_trained_on_are_not_held_out(tmp_path):
+    write(tmp_path / "train.jsonl", "aab")
+    write(tmp_path / "valid.jsonl", "acc")
+    train, held, summary = divide(tmp_path)
+    assert (train, held) == ([Text("a"), Text("a"), Text("b")], [Text("c")])
+    assert summary.endswith("1 validation example that is also training data, 1 duplicate")
+    write(tmp_path / "valid.jsonl", "")
+    assert divide(tmp_path)[:2] == ([Text("a"), Text("a")], [Text("b")])
+
+
+def test_repeated_records_keep_their_weight_in_new_runs(tmp_path):
+    texts = [f"record {number}" for number in range(100)]
+    write(tmp_path / "a.jsonl", texts)
+    before = divide(tmp_path, reader=1)
+    stressed = before[1][0]
+    write(tmp_path / "a.jsonl", [*texts, *[stressed.text] * 9])
+    train, held, _ = divide(tmp_path)
+    assert (train.count(stressed), len(train) + len(held)) == (10, 109)
+    assert not set(train) & set(held)
+    *documents, summary = divide(tmp_path, reader=1)
+    assert (tuple(documents), summary.endswith("left out: 9 duplicates")) == (before[:2], True)
+
+
+def test_copies_of_a_held_out_record_are_never_trained_on(tmp_path):
+    write(tmp_path / "a.jsonl", [f"record {number}" for number in range(100, 200)] * 3)
+    train, held, _ = divide(tmp_path)
+    assert (len(train), len(held), set(train) & set(held)) == (270, 10, set())
+
+
+@pytest.mark.parametrize("open_writer", [pyarrow.ipc.new_stream, pyarrow.ipc.new_file])
+def test_folder_from_save_to_disk_is_read(tmp_path, open_writer):
+    (tmp_path / "dataset_dict.json").write_text('{"splits": ["train", "validation", "test"]}')
+    for split in ("train", "validation", "test"):
+        (folder := tmp_path / split).mkdir()
+        table = pyarrow.table({"prompt": [split] * 300, "completion": list(map(str, range(300)))})
+        for name in ("data-00000-of-00001.arrow", "cache-1f.arrow"):
+            with open_writer(str(folder / name), table.schema) as writer:
+                writer.write_table(table)
+        (folder / "state.json").write_text('{"_data_files": [{"filename": "data-00000-of-00001.arrow"}]}')
+        (folder / "dataset_info.json").write_text('{"description": ""}')
+    train, held, summary = divide(tmp_path)
+    assert train == [Completion("train", str(number)) for number in range(300)]
+    assert {document.prompt for document in held} == {"validation"}
+    assert ".json" not in summary
+
+
+def test_records_in_a_text_run_are_read_as_records_or_pointed_out(tmp_path):
+    records = [{"question": f"Box {number}?", "answer": "Attic."} for number in range(20)]
+    (tmp_path / "chats.json").write_text(json.dumps(records))
+    (tmp_path / "package.json").write_text('{"name": "a"}')
+    train, held, summary = divide(tmp_path, "text")
+    assert sum(isinstance(document, Conversation) for document in train + held) == 20
+    assert Text('{"name": "a"}') in train + held
+    assert "read as records: chats.json" in summary
+    train, held, summary = divide(tmp_path, "text", reader=1)
+    assert all(isinstance(document, Text) for document in train + held)
+    assert summary.endswith('(to avoid that, set data.source = "jsonl"): chats.json')
+
+
+@pytest.mark.parametrize(("reader", "warnings"), [(1, 1), (2, 0)])
+def test_corrections_are_announced_once_and_only_to_existing_runs(tmp_path, log_entries, reader, warnings):
+    bad, good = {"role": "assistant", "content": "Go away.", "weight": 0}, {"role": "assistant"}
+    records = [{"messages": [bad, good | {"content": f"Box {number}."}]} for number in range(20)]
+    (tmp_path / "train.jsonl").write_text("\n".join(map(json.dumps, records)))
+    write(tmp_path / "test.jsonl", ["Secret."])
+    learned = Corpus.load("jsonl", DataLocation(tmp_path, reader=reader)).train.tobytes()
+    assert (b"Box" in learned, b"Go away" in learned, b"Secret" in learned) == (True, False, False)
+    changes = [entry["changes"] for entry in log_entries if "corrected result" in entry["event"]]
+    assert ["weight 0" in text and "test files" in text for text in changes] == [True] * warnings

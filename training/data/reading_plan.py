@@ -1,0 +1,59 @@
+"""Decides for each of the user's files whether it is read as text or as records, and which split it belongs to."""
+
+from __future__ import annotations
+
+from functools import cache
+from pathlib import Path
+from typing import Literal, NamedTuple, TypeAlias
+
+from gossamer.training.data.columns import Columns
+from gossamer.training.data.named_splits import NamedSplits, find_splits, without_saved_metadata
+from gossamer.training.data.record_formats import FIRST_READER
+from gossamer.training.data.structured_files import TEXT_FORMATS, StructuredFiles, format_of
+from gossamer.training.data.text_files import DataFile, TextFiles
+
+Reader: TypeAlias = StructuredFiles | TextFiles
+
+RAW_RECORDS = 'records learned as plain text, keys and all (to avoid that, set data.source = "jsonl")'
+
+
+class ReadingPlan(NamedTuple):
+    splits: NamedSplits
+    train: list[Reader]
+    """The first of these must yield a document."""
+    validation: list[Reader]
+    notes: list[tuple[str, str]]
+    """Remarks for the read report, each with a file name."""
+
+
+def plan_reading(
+    source: Literal["text", "jsonl"], root: Path, files: list[DataFile], columns: Columns, reader: int
+) -> ReadingPlan:
+    """Plan how to read ``files``. Raises DataError if none of them is training data."""
+
+    def records(files: list[DataFile]) -> StructuredFiles:
+        return StructuredFiles(root, files, columns, reader)
+
+    @cache
+    def holds_records(file: DataFile) -> bool:
+        return format_of(file.name) is not None if source == "jsonl" else records([]).holds_records(file)
+
+    def readers(files: list[DataFile]) -> list[Reader]:
+        if source == "jsonl":
+            return [records(files)]
+        structured = [file for file in files if reader > FIRST_READER and holds_records(file)]
+        if not structured:
+            return [TextFiles(root, files)]
+        return [records(structured), TextFiles(root, [file for file in files if not holds_records(file)])]
+
+    splits = find_splits(without_saved_metadata(files), holds_records)
+    notes = [("held out", file.name) for file in splits.validation]
+    if source == "text":
+        found = [file for file in splits.train if holds_records(file)]
+        if reader > FIRST_READER:
+            notes += [("read as records", file.name) for file in found]
+        else:
+            notes += [(RAW_RECORDS, file.name) for file in found if format_of(file.name) in TEXT_FORMATS]
+        if columns and not (found and reader > FIRST_READER):
+            notes.append(("the column mapping is not used, because the data is read as plain text", ""))
+    return ReadingPlan(splits, readers(splits.train), readers(splits.validation), notes)

@@ -1,0 +1,315 @@
+"""Converts records to documents. Every field of a record is either used or reported as ignored."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Mapping
+from typing import Any, TypeAlias
+
+from gossamer.training.data.columns import IGNORE, Columns, normal_name
+from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.messages import is_message_list, parse_messages
+from gossamer.training.data.read_report import Correction, ReadReport, SkipReason, printable_name
+from gossamer.training.data.record_formats import NAMES, Format, Layout, layout_of
+from gossamer.training.data.record_values import (
+    Findings,
+    UnusableExample,
+    decoded,
+    describe_keys,
+    describe_type,
+    encodable,
+    flag_of,
+    is_blank,
+    is_missing,
+    json_text,
+)
+
+Record: TypeAlias = Mapping[str, Any]
+
+_INCOMPLETE_KEYS = ("messages", "prompt", "completion", "text")
+"""A record with one of these keys and no usable format counts as empty rather than malformed."""
+
+
+class PreferenceData(DataError):
+    """The records compare or rate answers, which supervised fine-tuning cannot use."""
+
+
+class RecordReader:
+    """Converts the records of one pass over the data, and counts what it ignores in ``report``."""
+
+    def __init__(self, columns: Columns, reader: int, report: ReadReport) -> None:
+        self._columns = columns
+        self._reader = reader
+        self._report = report
+        self._columns_seen: set[str] = set()
+        self._first_keys: tuple[str, ...] = ()
+        self._has_original = self._has_other = False
+
+    def document(self, record: Record, *, is_original_file: bool = True) -> Document:
+        """Raises UnusableExample or PreferenceData. ``is_original_file`` is false if releases skipped the file."""
+        keys = tuple(record)
+        layout = layout_of(keys, self._columns, self._reader)
+        self._first_keys = self._first_keys or keys
+        self._columns_seen |= layout.columns
+        format = next((format for format in layout.formats if _applies(format, record)), None)
+        if format is None:
+            _refuse_pairs(layout, record)
+            raise _no_format(layout, record)
+        findings = Findings()
+        document = _document(format, layout, record, findings)
+        for key in format.unused:
+            findings.ignore(key, record[key])
+        self._report.ignore(findings.ignored)
+        if format.is_original and is_original_file:
+            self._has_original = True
+            for correction in (*findings.corrections, *_corrections(document)):
+                self._report.correct(correction.value)
+        else:
+            self._has_other = True
+        return document
+
+    def finish(self) -> None:
+        """Call after the last record. Raises DataError if no record had a column that the user mapped."""
+        if self._has_original and self._has_other and not self._columns:
+            self._report.correct(Correction.FORMATS.value)
+        for field, column in self._columns.pairs:
+            if field != IGNORE and column not in self._columns_seen and self._first_keys:
+                raise DataError(
+                    f"no record has the column {printable_name(column)};"
+                    f" the first has {describe_keys(self._first_keys)}",
+                    why=f"--columns or the setting columns maps it to {field}",
+                    fix=f"name one of the record's own columns: --columns {field}=COLUMN",
+                )
+
+
+def record_of(document: Document) -> dict[str, object]:
+    """Return a record that is read as ``document``."""
+    match document:
+        case Text(text):
+            return {"text": text}
+        case Completion(prompt, completion):
+            return {"prompt": prompt, "completion": completion}
+        case Conversation(messages, tools, template_kwargs):
+            return {
+                "messages": [item.as_dict() | ({} if item.train else {"weight": 0}) for item in messages],
+                "tools": tools and json.loads(tools),
+                "chat_template_kwargs": template_kwargs and json.loads(template_kwargs),
+            }
+
+
+def _applies(format: Format, record: Record) -> bool:
+    if (key := format.slots.get("messages")) and key != "messages" and isinstance(record[key], str):
+        # A column such as "conversation" often holds a plain transcript or an id.
+        return str(record[key]).lstrip().startswith("[")
+    if "input" in format.slots and all(
+        is_missing(record[format.slots[slot]]) for slot in ("question", "input")
+    ):
+        return False
+    return not any(is_missing(record[key]) for key in format.required)
+
+
+def _no_format(layout: Layout, record: Record) -> UnusableExample:
+    for format in layout.formats:
+        if "answer" in format.slots and not is_missing(record[format.slots["answer"]]):
+            return UnusableExample(f"its {format.slots['question']} is empty")
+    if layout.formats and is_missing(record[key := layout.formats[0].required[-1]]):
+        return _empty(key)
+    is_incomplete = any(key in record for key in _INCOMPLETE_KEYS)
+    return UnusableExample(
+        f"its format is not recognized: it has {describe_keys(record)}",
+        SkipReason.EMPTY_EXAMPLE if is_incomplete else SkipReason.MALFORMED_EXAMPLE,
+    )
+
+
+def _empty(key: str) -> UnusableExample:
+    return UnusableExample(f"its {printable_name(key)} is empty", SkipReason.EMPTY_EXAMPLE)
+
+
+def _document(format: Format, layout: Layout, record: Record, findings: Findings) -> Document:
+    values = {slot: record[key] for slot, key in format.slots.items() if not is_missing(record[key])}
+    if "text" in values:
+        if not isinstance(text := values["text"], str):
+            raise UnusableExample(f"its text is {describe_type(text)}, not a string")
+        if not text.strip():
+            raise _empty(format.slots["text"])
+        return Text(encodable(text))
+    _refuse_bad_label(format, layout, record)
+    if "messages" in values:
+        messages = parse_messages(values["messages"], format.slots["messages"], findings)
+        if not messages:
+            raise _empty(format.slots["messages"])
+        if messages[-1].role != "assistant":
+            _refuse_pairs(layout, record)
+    else:
+        messages = _pair(format, values, findings)
+    conversation = _conversation(messages, format, values, findings)
+    if format.is_completion and _is_plain_pair(conversation, values):
+        return Completion(messages[0].content or "", messages[1].content or "")
+    return conversation
+
+
+def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessage]:
+    """Return the turns of a question and its answer, each of which may be text or a list of messages."""
+    question, answer = values.get("question", ""), values["answer"]
+    if _holds_messages(question) and _holds_messages(answer):
+        question, answer = decoded(question), decoded(answer)
+        findings.corrections.append(Correction.FORMATS)
+    if isinstance(answer, dict) and not format.is_completion:
+        answer = [answer]  # A single message.
+    messages = _history(format, values, findings)
+    if isinstance(question, list):
+        turns = parse_messages(question, format.slots["question"], findings)
+        messages += [turn._replace(train=turn.role != "assistant") for turn in turns]
+        findings.ignore(format.slots.get("input", ""), values.get("input"))
+    else:
+        texts = [_text(question, format, findings), _optional_text("input", format, values, findings)]
+        if not any(texts) and not format.is_completion:
+            raise UnusableExample(f"its {format.slots['question']} is empty")
+        messages.append(ChatMessage("user", "\n\n".join(filter(None, texts))))
+    if isinstance(answer, list):
+        findings.ignore(format.slots.get("reasoning", ""), values.get("reasoning"))
+        return messages + parse_messages(answer, format.slots["answer"], findings)
+    if not (text := _text(answer, format, findings)):
+        raise _empty(format.slots["answer"])
+    reasoning = _optional_text("reasoning", format, values, findings)
+    return [*messages, ChatMessage("assistant", text, reasoning=reasoning or None)]
+
+
+def _holds_messages(value: object) -> bool:
+    return isinstance(value, str) and value.startswith("[") and is_message_list(decoded(value))
+
+
+def _history(format: Format, values: Record, findings: Findings) -> list[ChatMessage]:
+    """Return the earlier turns of an Alpaca record, which are pairs of a question and an answer."""
+    history = decoded(values.get("history", []))
+    if is_message_list(history):
+        return parse_messages(history, format.slots["history"], findings)
+    if isinstance(history, list) and all(_is_text_pair(turn) for turn in history):
+        roles = ("user", "assistant")
+        return [ChatMessage(role, encodable(turn[at])) for turn in history for at, role in enumerate(roles)]
+    findings.ignore(format.slots["history"], history)
+    return []
+
+
+def _is_text_pair(value: object) -> bool:
+    return isinstance(value, list) and len(value) == 2 and all(isinstance(text, str) for text in value)
+
+
+def _text(value: object, format: Format, findings: Findings) -> str:
+    if isinstance(value, str):
+        return encodable(value)
+    if not isinstance(value, int | float):
+        names = " and ".join(printable_name(format.slots[slot]) for slot in ("question", "answer"))
+        raise UnusableExample(f"{names} must be text or lists of messages, not {describe_type(value)}")
+    findings.corrections.append(Correction.FORMATS)
+    return json.dumps(value)
+
+
+def _optional_text(slot: str, format: Format, values: Record, findings: Findings) -> str:
+    value = values.get(slot, "")
+    if isinstance(value, str):
+        return encodable(value)
+    if slot == "input" and not is_blank(value):
+        return json_text(value)
+    findings.ignore(format.slots[slot], value)
+    return ""
+
+
+def _conversation(
+    messages: list[ChatMessage], format: Format, values: Record, findings: Findings
+) -> Conversation:
+    answers = [m for m in messages if m.role == "assistant" and (m.content or m.tool_calls or m.reasoning)]
+    if not answers:
+        raise UnusableExample("it has no assistant message")
+    if not any(answer.train for answer in answers):
+        raise UnusableExample("all its answers are marked as not to be learned", SkipReason.NOT_TRAINED)
+    if system := _optional_text("system", format, values, findings):
+        if messages[0].role != "system":
+            messages = [ChatMessage("system", system), *messages]
+            findings.corrections.append(Correction.SYSTEM)
+        elif messages[0].content != system:
+            findings.ignore(format.slots["system"], system)
+    variables = decoded(values.get("template_kwargs", {}))
+    if not isinstance(variables, dict):
+        findings.ignore(format.slots["template_kwargs"], variables)
+    return Conversation(
+        tuple(messages),
+        tools=_tools(format, values, findings),
+        template_kwargs=json_text(variables) if variables and isinstance(variables, dict) else None,
+    )
+
+
+def _tools(format: Format, values: Record, findings: Findings) -> str | None:
+    if is_blank(value := decoded(values.get("tools"))):
+        return None
+    tools = [decoded(tool) for tool in (value if isinstance(value, list) else [value])]
+    if not all(isinstance(tool, dict) for tool in tools):
+        findings.ignore(format.slots["tools"], value)
+        return None
+    if not (format.is_original and format.slots["tools"] == "tools"):
+        # ShareGPT and OpenAI's older format list bare functions, but chat templates expect them wrapped.
+        tools = [
+            tool if isinstance(tool, dict) and "function" in tool else {"type": "function", "function": tool}
+            for tool in tools
+        ]
+    return json_text(tools)
+
+
+def _is_plain_pair(conversation: Conversation, values: Record) -> bool:
+    has_lists = any(isinstance(values.get(slot), list) for slot in ("question", "answer"))
+    if has_lists or len(conversation.messages) != 2 or _holds_messages(values.get("question")):
+        return False
+    return not (conversation.tools or conversation.template_kwargs or conversation.messages[1].reasoning)
+
+
+def _corrections(document: Document) -> list[Correction]:
+    """Return the corrections for those parts of ``document`` that the first releases dropped."""
+    if not isinstance(document, Conversation):
+        return []
+    found = [Correction.TOOLS] if document.tools else []
+    if document.template_kwargs:
+        found.append(Correction.TEMPLATE_INPUTS)
+    for message in document.messages:
+        if message.tool_calls or message.tool_call_id:
+            found.append(Correction.TOOLS)
+        elif message.name:
+            found.append(Correction.TEMPLATE_INPUTS)
+        if message.reasoning:
+            found.append(Correction.REASONING)
+        if not message.train:
+            found.append(Correction.WEIGHTS)
+    return found
+
+
+def _refuse_pairs(layout: Layout, record: Record) -> None:
+    if layout.rejected is None or is_blank(record[layout.rejected]):
+        return
+    chosen = next((key for key in record if "chosen" in normal_name(key)), "COLUMN")
+    asking = ("prompt", *NAMES["question"], *NAMES["messages"])
+    question = next((key for name in asking for key in record if normal_name(key) == name), None)
+    is_whole = question is None or (isinstance(value := decoded(record.get(chosen)), list) and len(value) > 1)
+    mapping = f"messages={chosen}" if is_whole else f"question={question},answer={chosen}"
+    raise PreferenceData(
+        f"this is preference data: it has chosen and rejected answers ({printable_name(layout.rejected)})",
+        why="Gossamer does supervised fine-tuning, which cannot learn from a comparison",
+        fix=f"train it with DPO, for example with TRL's DPOTrainer"
+        f"    or learn only the chosen answers: --columns {printable_name(mapping)}",
+    )
+
+
+def _refuse_bad_label(format: Format, layout: Layout, record: Record) -> None:
+    if layout.label is None or flag_of(label := record[layout.label]) is not False:
+        return
+    # Next to a question or a chat, a label of 0 is more likely to be a class number.
+    if (
+        str(label).strip().lower() == "false"
+        or format.is_completion
+        or normal_name(layout.label) == "kto_tag"
+    ):
+        name = printable_name(layout.label)
+        raise PreferenceData(
+            f"this is preference data in the KTO format: {name} marks an answer as bad",
+            why="Gossamer does supervised fine-tuning, which would learn the bad answers too",
+            fix="train it with TRL's KTOTrainer    or remove the bad answers from the file"
+            f"    or, if {name} means something else: --columns {IGNORE}={name}",
+        )
