@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare quick test test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install demo docs compare quick test test-gpu test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -42,6 +42,9 @@ test: $(READY)  ## what every change must pass
 
 test-full: check stand-in  ## everything, the slow tests included
 	$(PYTEST) tests
+
+test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
+	@$(BIN)/python -m benchmarks.throughput.gpu_report $(WITH_DEVICES)
 
 # Run the unit tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
 # torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0

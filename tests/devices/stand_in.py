@@ -19,7 +19,8 @@ from __future__ import annotations
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
-from functools import partial
+from functools import cache, partial
+from itertools import compress
 
 import torch
 from torch import Tensor
@@ -172,14 +173,15 @@ def _run_on_cpu(operator, *args, **kwargs):
         return original if original.shape == value.shape else _attach(original, value)  # A resized output.
 
     # A Python number in a tensor's place, as in x + 1, is accepted only if torch chooses the overload itself.
-    declared = (parameter.type for parameter in operator._schema.arguments)
-    has_number = any(
-        isinstance(kind, torch.TensorType) and isinstance(value, int | float)
-        for kind, value in zip(declared, args, strict=False)
-    )
+    has_number = any(isinstance(value, int | float) for value in compress(args, _takes_tensors(operator)))
     call = operator.overloadpacket if has_number else operator
     results = call(*_map(to_cpu, args), **{name: _map(to_cpu, value) for name, value in kwargs.items()})
     return _map(to_device, results)
+
+
+@cache
+def _takes_tensors(operator) -> list[bool]:
+    return [isinstance(parameter.type, torch.TensorType) for parameter in operator._schema.arguments]
 
 
 def _map(function, value):

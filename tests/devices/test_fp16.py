@@ -49,7 +49,7 @@ def test_steps_are_those_of_fp32(device, request, run, base_dtype):
     trainer, exact = run.trainer(device, base_dtype=base_dtype, autocast="fp16"), run.trainer("cpu")
     assert 1e-5 < relative_error(change_after(trainer, 2), change_after(exact, 2)) < 1e-2
     assert trainer.precision.dtype == "fp16"
-    assert trainer.evaluate() == pytest.approx(exact.evaluate(), rel=1e-3)
+    assert trainer.evaluate(bytes_max=128) == pytest.approx(exact.evaluate(bytes_max=128), rel=1e-3)
 
 
 def test_scaling_keeps_small_gradients_from_underflowing(tmp_path):
@@ -95,7 +95,7 @@ def test_the_scale_grows_and_is_restored_from_a_checkpoint(lora_run, monkeypatch
 def test_a_model_that_overflows_is_evaluated_and_trained_in_bf16(device, overflowing_run, log_entries):
     trainer, exact = overflowing_run.trainer(device, **FP16), overflowing_run.trainer("cpu")
     assert frozen_dtypes(trainer) == {torch.bfloat16}
-    assert trainer.evaluate() == pytest.approx(exact.evaluate(), rel=1e-2)
+    assert trainer.evaluate(bytes_max=128) == pytest.approx(exact.evaluate(bytes_max=128), rel=1e-2)
     assert relative_error(change_after(trainer, 1), change_after(exact, 1)) < 0.1
     assert sum("overflows in fp16" in entry["event"] for entry in log_entries) == 1
 

@@ -128,6 +128,12 @@ class Daemon:
         return await ask(self.home.control_socket, method, params, timeout_s=WAIT_S_MAX)
 
     async def finished(self):
+        # A restarted node reports that it has finished before it has restored its last merge.
+        return await self.until(
+            lambda status: status.phase == "finished" and (status.merges or status.records)
+        )
+
+    async def until(self, condition):
         with trio.fail_after(WAIT_S_MAX):
             while True:
                 await trio.sleep(0.1)
@@ -135,7 +141,7 @@ class Daemon:
                     status = await ask(self.home.control_socket, "status", result_type=NodeStatus)
                 except NoDaemon:
                     continue
-                if status.phase == "finished":
+                if condition(status):
                     return status
 
     async def export(self, out, **options):
@@ -157,6 +163,8 @@ async def test_daemons_merge_restart_and_export_from_their_training_threads(
     on_cpu = Daemon(tmp_path / "cpu", run, "cpu", wait_for=2)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(on_cpu.run)
+        # Loading a model patches torch for the whole process, so the two nodes take turns.
+        await on_cpu.until(lambda status: status.device)
         async with trio.open_nursery() as until_stopped:
             until_stopped.start_soon(on_gpu.run, on_cpu.address)
             before, other = await on_gpu.finished(), await on_cpu.finished()
@@ -167,16 +175,16 @@ async def test_daemons_merge_restart_and_export_from_their_training_threads(
 
         nursery.start_soon(on_gpu.run, on_cpu.address)
         assert (await on_gpu.finished()).step == before.step
-        for merged in (False, True):
-            exported = await on_gpu.export(tmp_path / "from-gpu", merged=merged)
-            expected = await on_cpu.export(tmp_path / "from-cpu", merged=merged)
-            assert expected
-            torch.testing.assert_close(exported, expected, rtol=0, atol=0)
         loss, cpu_loss = [
             (await node.ask("evaluate", Evaluate(which="anchor")))["loss"] for node in (on_gpu, on_cpu)
         ]
         assert loss == pytest.approx(cpu_loss, rel=1e-4)
         assert (await on_gpu.ask("sample", Sample(prompt="file", count=2, temperature=0.0)))["text"]
+        for merged in (False, True):
+            exported = await on_gpu.export(tmp_path / "from-gpu", merged=merged)
+            expected = await on_cpu.export(tmp_path / "from-cpu", merged=merged)
+            assert expected
+            torch.testing.assert_close(exported, expected, rtol=0, atol=0)
         nursery.cancel_scope.cancel()
 
 

@@ -1,0 +1,128 @@
+"""Tests Gossamer on this machine's GPU, and prints a short report to send to the maintainers.
+
+    make test-gpu
+
+The arguments are the files and folders that contain device tests. Exits with 1 if there is no usable GPU or
+something fails. Each line is printed as soon as it is known, so a crash of the driver still leaves a report.
+"""
+
+from __future__ import annotations
+
+import logging
+import platform
+import statistics
+import subprocess
+import sys
+from collections.abc import Sequence
+from importlib.metadata import version
+
+import structlog
+import torch
+import transformers
+
+from benchmarks.harness import ratios
+from benchmarks.throughput.on_device import GPT2, compare
+from gossamer.common.errors import GossamerError
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.devices.torch_builds import find_gpus
+from gossamer.training.inner.trainer import resolve_device, unused_gpu
+from gossamer.training.models.huggingface import first_line
+
+ROUNDS, STEPS = 3, 20
+FAILURES_SHOWN = 10
+TESTS_S_MAX = 1800
+
+
+def main(test_paths: Sequence[str]) -> int:
+    device = resolve_device("auto")
+    if device.type == "cpu":
+        _explain_missing_gpu()
+        return 1
+    structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
+    transformers.logging.set_verbosity_error()
+    transformers.logging.disable_progress_bar()
+    print("Testing the GPU takes a few minutes. Please send us the following lines, even if all is well.\n")
+    _describe_machine(device)
+    results = [_run_tests(test_paths), *(_measure_speed(device, adapters) for adapters in (True, False))]
+    return int(not all(results))
+
+
+def _line(label: str, text: str) -> None:
+    print(f"{label:<12}{text}", flush=True)
+
+
+def _explain_missing_gpu() -> None:
+    print("Nothing was tested: PyTorch finds no usable GPU on this machine.")
+    if unused := unused_gpu("auto"):
+        _line("why", f"{unused.what}: {unused.why}")
+        if unused.fix:
+            _line("fix", unused.fix)
+    print("To run the device tests on a stand-in for a GPU: make stand-in")
+
+
+def _describe_machine(device: torch.device) -> None:
+    found = detect_capabilities(device)
+    name = torch.cuda.get_device_name(device) if device.type == "cuda" else device.type
+    drivers = sorted({f"driver {gpu.driver}" for gpu in find_gpus() if gpu.driver})
+    formats = "bf16" if found.fast_bf16 else "fp16" if found.fast_fp16 else "fp32"
+    _line("system", f"{platform.platform()}, Python {platform.python_version()}")
+    _line(
+        "packages",
+        ", ".join(f"{name} {version(name)}" for name in ("gossamer", "torch", "transformers", "peft")),
+    )
+    _line(
+        "device",
+        ", ".join([name, *drivers, f"{found.memory / 2**30:.1f} GiB free", f"computes in {formats}"]),
+    )
+
+
+def _run_tests(paths: Sequence[str]) -> bool:
+    command = [
+        sys.executable,
+        "-m",
+        "pytest",
+        "-q",
+        "-m",
+        "accelerator",
+        "--tb=no",
+        "-rfE",
+        "--color=no",
+        *paths,
+    ]
+    try:
+        result = subprocess.run(command, capture_output=True, text=True, timeout=TESTS_S_MAX, check=False)
+    except subprocess.TimeoutExpired:
+        _line("tests", f"FAILED: not finished after {TESTS_S_MAX} s")
+        return False
+    lines = result.stdout.splitlines()
+    if result.returncode in (0, 1):
+        _line("tests", lines[-1])
+    else:
+        _line("tests", f"FAILED: pytest ended with code {result.returncode}")
+    failures = [line for line in lines if line.startswith(("FAILED", "ERROR"))]
+    for line in (failures or (result.stderr.splitlines() if result.returncode else []))[:FAILURES_SHOWN]:
+        _line("", line)
+    if result.returncode:
+        _line("details", f".venv/bin/python -m pytest -m accelerator {' '.join(paths)}")
+    return result.returncode == 0
+
+
+def _measure_speed(device: torch.device, adapters: bool) -> bool:
+    label = "LoRA" if adapters else "all weights"
+    try:
+        result = compare(str(device), GPT2, adapters=adapters, rounds=ROUNDS, steps=STEPS)
+    except (GossamerError, RuntimeError) as error:
+        _line(label, f"FAILED: {first_line(error)}")
+        return False
+    relative = ratios(result.trainer, result.plain_loop)
+    _line(label, result.plan.summary)
+    _line(
+        "",
+        f"{statistics.median(result.trainer):,.0f} tokens/s against {statistics.median(result.plain_loop):,.0f} in a "
+        f"plain loop: {statistics.median(relative):.2f} times ({min(relative):.2f} to {max(relative):.2f})",
+    )
+    return True
+
+
+if __name__ == "__main__":
+    sys.exit(main(sys.argv[1:]))
