@@ -86,6 +86,7 @@ ABOUT_ADAPTIVE = {
     '# The other keys configure exchanges between merges, which the schedule "adaptive" does not use.',
 }
 ABOUT_KEYS = {
+    "completions": "a prompt and its completion become chat turns if the model has a chat template.",
     "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
     "scale_with_weights": "raise learning_rate for a small model, according to its weights.",
     "reader": "the version of the rules for reading data. With 2, repeated records keep their weight.",
@@ -427,13 +428,10 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
     """Raise RefusedDocument if the chat template rejects all ``documents``. Training skips occasional rejects."""
     from gossamer.training.data.documents import RefusedDocument
 
-    for number, document in enumerate(documents, start=1):
-        try:
-            encoder.encode([document])
-            return
-        except RefusedDocument:
-            if number == len(documents):
-                raise
+    results = encoder.try_encode(documents)
+    refusals = [result for result in results if isinstance(result, RefusedDocument)]
+    if refusals and len(refusals) == len(results):
+        raise refusals[0]
 
 
 def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None, *, lora: bool) -> RunSpec:

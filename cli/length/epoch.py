@@ -76,7 +76,7 @@ def measure_epoch(
     if isinstance(model, GptSpec):
         return Epoch(train_bytes / model.context, held_out_bytes, is_partial)
     assert pretrained is not None
-    sequences = train_bytes * _sequences_per_byte(sample.documents(), pretrained, model.context, folder)
+    sequences = train_bytes * _sequences_per_byte(sample.documents(), pretrained, spec, model.context, folder)
     return Epoch(sequences, held_out_bytes, is_partial)
 
 
@@ -92,10 +92,10 @@ def save_sample(documents: Iterable[Document], folder: Path) -> DataLocation:
 
 
 def _sequences_per_byte(
-    documents: list[Document], pretrained: Pretrained, context: int, folder: Path
+    documents: list[Document], pretrained: Pretrained, spec: RunSpec, context: int, folder: Path
 ) -> float:
     location = save_sample(documents, folder)
-    with contextlib.closing(ModelEncoder(pretrained)) as encoder:
+    with contextlib.closing(ModelEncoder(pretrained, spec)) as encoder:
         tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
     split = Split.of(documents, keep_repeats=True)
     return len(tokens.batches(part=None, context=context, batch=1, seed=b"")) / int(

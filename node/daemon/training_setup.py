@@ -176,10 +176,10 @@ def check_data(home: Home, config: NodeConfig, spec: RunSpec) -> None:
     """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
     if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
-        next(UserData(source, _data_place(home, config, spec), ReadReport()).documents(ReadReport()))
+        next(UserData(source, data_location(home, config, spec), ReadReport()).documents(ReadReport()))
 
 
-def _data_place(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
+def data_location(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
     if isinstance(spec.data, StdlibDataSpec):
         return DataLocation(config.data_path, cache=home.data_folder / "tokens")
     return DataLocation(
@@ -191,7 +191,7 @@ def _data_place(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation:
 
 
 def _load_data(context: DaemonContext) -> TaskData:
-    return load_data(context.spec, _data_place(context.home, context.config, context.spec))
+    return load_data(context.spec, data_location(context.home, context.config, context.spec))
 
 
 async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:

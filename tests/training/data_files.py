@@ -29,13 +29,17 @@ class ByteEncoder:
     """An encoder whose tokens are bytes. Token 256 ends a document, and prompts are masked out."""
 
     digest = bytes(32)
+    revision = "1"
     vocabulary = 257
 
     def __init__(self) -> None:
         self.documents = 0
         """The number of documents encoded so far."""
 
-    def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
+    def has_doubled_tokens(self, tokens):
+        return bool((np.diff(np.flatnonzero(tokens == 256)) <= 2).any())
+
+    def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
         self.documents += len(documents)
         return [self._encoded(document) for document in documents]
 

@@ -120,16 +120,29 @@ class TokenizedDocument(NamedTuple):
     tokens: NDArray[np.int32]
     loss_mask: NDArray[np.bool_]
     """True for each token that the model is trained to predict."""
+    earlier: tuple[TokenizedDocument, ...] = ()
+    """Beginnings of a conversation, which train the reasoning that the chat template omits from earlier turns."""
+    ignored: tuple[str, ...] = ()
+    """The fields that the chat template does not use."""
+    is_chat: bool = False
+    """True if the document went through the chat template."""
 
 
 class Encoder(Protocol):
     @property
     def digest(self) -> bytes:
-        """BLAKE3 hash of everything that affects tokenization. Equal digests imply equal tokens."""
+        """BLAKE3 hash of the tokenizer and its options. Equal digests and revisions imply equal tokens."""
 
     @property
     def vocabulary(self) -> int:
         """An exclusive upper bound on token ids."""
 
-    def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
-        """Tokenize each document. Raises RefusedDocument if the chat template rejects one."""
+    @property
+    def revision(self) -> str:
+        """Changes when some documents may get other tokens although ``digest`` is the same."""
+
+    def has_doubled_tokens(self, tokens: NDArray[np.integer[Any]]) -> bool:
+        """Return whether a start or end token occurs twice in ``tokens``, with at most one token in between."""
+
+    def try_encode(self, documents: Sequence[Document]) -> Sequence[TokenizedDocument | RefusedDocument]:
+        """Tokenize each document, or return the reason why it cannot be trained on. Raises DataError."""

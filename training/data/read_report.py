@@ -31,6 +31,15 @@ class SkipReason(Enum):
     DAMAGED = "damaged file", "damaged files"
     MALFORMED_EXAMPLE = "malformed example", "malformed examples"
     REFUSED = "conversation that the chat template refuses", "conversations that the chat template refuses"
+    TOOL_CALLS = (
+        "conversation with tool calls that the chat template omits",
+        "conversations with tool calls that the chat template omits",
+    )
+    ROLE = (
+        "conversation with a role that the chat template omits",
+        "conversations with roles that the chat template omits",
+    )
+    NO_ANSWER = "conversation without an answer to train on", "conversations without an answer to train on"
     EMPTY_EXAMPLE = "empty example", "empty examples"
     MEDIA = "example with an image, audio or a file", "examples with images, audio or files"
     NOT_TRAINED = "example whose answers all have weight 0", "examples whose answers all have weight 0"

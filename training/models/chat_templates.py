@@ -22,11 +22,14 @@ import msgspec
 
 import gossamer
 from gossamer.training.data.documents import Conversation, DataError, RefusedDocument
+from gossamer.training.data.read_report import SkipReason, printable_name
 from gossamer.training.models import template_process
+from gossamer.training.models.conversation_text import Refusal, Rendered
 from gossamer.training.models.pretrained_config import unusable
-from gossamer.training.models.template_process import Rendered, RenderFailure, RenderRequest
+from gossamer.training.models.template_process import RenderRequest, TemplateSetup
 
 TEMPLATE_FILE = "chat_template.jinja"
+TOOL_TEMPLATE_FILE = "additional_chat_templates/tool_use.jinja"
 
 PLAIN_TEMPLATE = """\
 {%- for message in messages %}
@@ -48,7 +51,15 @@ TIMEOUT_S = 60.0
 """Timeout per ``MESSAGES_AT_ONCE`` messages."""
 REPLY_BYTES_MAX = 1 << 30
 
-_Reply = RenderFailure | list[Rendered]
+_Reply = list[Rendered | Refusal]
+
+
+class UnlearnableDocument(RefusedDocument):
+    """The template renders a conversation, but training on the result would teach something wrong."""
+
+    def __init__(self, reason: SkipReason, what: str, *, why: str, fix: str) -> None:
+        super().__init__(what, why=why, fix=fix)
+        self.reason = reason
 
 
 @dataclass(frozen=True, slots=True)
@@ -57,6 +68,8 @@ class ChatTemplate:
     special_tokens: Mapping[str, str]
     """Token text by template variable name, such as ``eos_token``."""
     is_own: bool
+    tool_text: str = ""
+    """The template named ``tool_use``, which replaces ``text`` for conversations that define tools."""
 
     @classmethod
     def of(cls, extra_files: Mapping[str, str], *, end: str | None) -> ChatTemplate:
@@ -65,32 +78,43 @@ class ChatTemplate:
         named = json.loads(extra_files.get("special_tokens_map.json", "{}")) | settings
         named = {"eos_token": end} | named
         tokens = {name: _text_of(token) for name, token in named.items() if name.endswith("_token")}
-        own = extra_files.get(TEMPLATE_FILE) or _default_of(settings.get("chat_template"))
-        if len(own) > TEMPLATE_CHARS_MAX:
+        own = extra_files.get(TEMPLATE_FILE) or _named(settings.get("chat_template"), "default")
+        tool_text = extra_files.get(TOOL_TEMPLATE_FILE) or _named(settings.get("chat_template"), "tool_use")
+        if (length := max(len(own), len(tool_text))) > TEMPLATE_CHARS_MAX:
             raise unusable(
                 "the chat template",
-                f"it has {len(own):,} characters; the limit is {TEMPLATE_CHARS_MAX:,}",
+                f"it has {length:,} characters; the limit is {TEMPLATE_CHARS_MAX:,}",
                 fix=f"write a shorter one to {TEMPLATE_FILE} in the model's directory",
             )
-        return cls(own or PLAIN_TEMPLATE, {name: text for name, text in tokens.items() if text}, bool(own))
+        return cls(
+            own or PLAIN_TEMPLATE, {name: text for name, text in tokens.items() if text}, bool(own), tool_text
+        )
 
 
 class Renderer:
     """Renders conversations with one template. Call ``close`` when done."""
 
-    def __init__(self, template: ChatTemplate, *, ends: Sequence[str]) -> None:
-        """``ends`` are the model's special tokens, any of which may end a turn."""
-        self._template = template
-        self._ends = list(ends)
+    def __init__(self, template: ChatTemplate, *, ends: Sequence[str], added: Sequence[str] = ()) -> None:
+        """``ends`` are the model's special tokens, any of which may end a turn. ``added`` are all its added tokens."""
+        self._setup = TemplateSetup(
+            template=template.text,
+            tool_template=template.tool_text or template.text,
+            special_tokens=tuple(template.special_tokens.items()),
+            ends=tuple(ends),
+            added=tuple(added),
+        )
         self._process: subprocess.Popen[bytes] | None = None
 
-    def render(self, conversations: Sequence[Conversation]) -> list[Rendered]:
-        """Render each conversation. Raises DataError if the template rejects one."""
+    def render(self, conversations: Sequence[Conversation]) -> list[Rendered | RefusedDocument]:
+        """Render each conversation, or say why it cannot be trained on. Raises DataError if the template hangs."""
         return [item for batch in _batches(conversations) for item in self._render_batch(batch)]
 
     def prompt(self, conversation: Conversation) -> str:
         """Render ``conversation`` followed by the generation prompt. Raises DataError if the template rejects it."""
-        return self._render_batch([conversation], as_prompts=True)[0].text
+        [rendered] = self._render_batch([conversation], as_prompts=True)
+        if isinstance(rendered, RefusedDocument):
+            raise rendered
+        return rendered.samples[0].text
 
     def close(self) -> None:
         if self._process is not None:
@@ -99,16 +123,10 @@ class Renderer:
             self._process = None
 
     def _render_batch(
-        self, conversations: Sequence[Conversation], *, as_prompts: bool = False
-    ) -> list[Rendered]:
+        self, conversations: list[Conversation], *, as_prompts: bool = False
+    ) -> list[Rendered | RefusedDocument]:
         limit_s = TIMEOUT_S * max(1.0, sum(map(_messages_for, conversations)) / MESSAGES_AT_ONCE)
-        request = RenderRequest(
-            template=self._template.text,
-            special_tokens=dict(self._template.special_tokens),
-            ends=self._ends,
-            conversations=[[message.as_dict() for message in item.messages] for item in conversations],
-            as_prompts=as_prompts,
-        )
+        request = RenderRequest(self._setup, conversations, as_prompts)
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):
             self.close()
@@ -118,15 +136,12 @@ class Renderer:
                 f"{len(conversations)} conversations",
                 fix=f"repair {TEMPLATE_FILE} in the model's directory, or train on text instead of messages",
             )
-        answer: _Reply = msgspec.json.decode(reply, type=_Reply)
-        if isinstance(answer, RenderFailure):
-            roles = [message.role for message in conversations[answer.conversation].messages]
-            raise RefusedDocument(
-                f"the model's chat template refuses a conversation: {answer.why[:300]}",
-                why=f"its roles are {', '.join(roles[:8])}{', ...' if len(roles) > 8 else ''}",
-                fix="change the data to roles that the model knows, such as alternating user and assistant",
+        return [
+            _refused(result, conversation) if isinstance(result, Refusal) else result
+            for result, conversation in zip(
+                msgspec.json.decode(reply, type=_Reply), conversations, strict=True
             )
-        return answer
+        ]
 
     def _ask(self, request: bytes, limit_s: float) -> bytes:
         """Send a request and return the reply line. The line is incomplete if the subprocess timed out or died."""
@@ -140,8 +155,42 @@ class Renderer:
                 process.stdin.write(request)
                 process.stdin.flush()
             return process.stdout.readline(REPLY_BYTES_MAX)
+        except BaseException:
+            self.close()  # Otherwise the next request would get this one's reply.
+            raise
         finally:
             timer.cancel()
+
+
+def _refused(refusal: Refusal, conversation: Conversation) -> RefusedDocument:
+    match refusal.kind:
+        case "tool calls":
+            return UnlearnableDocument(
+                SkipReason.TOOL_CALLS,
+                "the model's chat template omits tool calls",
+                why="the model would learn to answer without making them",
+                fix="choose a model whose template supports these tool calls, or remove them from the data",
+            )
+        case "role":
+            return UnlearnableDocument(
+                SkipReason.ROLE,
+                f"the model's chat template omits messages with the role {printable_name(refusal.detail)}",
+                why="the model would learn to answer messages that it has not seen",
+                fix="change the data to roles that the model knows, or choose another model",
+            )
+        case "no answer":
+            return UnlearnableDocument(
+                SkipReason.NO_ANSWER,
+                "a conversation has no answer to train on",
+                why="its answers are empty or have a weight of 0, or the model's chat template omits them",
+                fix="see what the model would be trained on: gossamer data show",
+            )
+    roles = [printable_name(message.role) for message in conversation.messages]
+    return RefusedDocument(
+        f"the model's chat template refuses a conversation: {refusal.detail}",
+        why=f"its roles are {', '.join(roles[:8])}{', ...' if len(roles) > 8 else ''}",
+        fix="change the data to roles that the model knows, such as alternating user and assistant",
+    )
 
 
 def _batches(conversations: Sequence[Conversation]) -> Iterator[list[Conversation]]:
@@ -172,6 +221,7 @@ def _start_process() -> subprocess.Popen[bytes]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
+        start_new_session=True,  # Ctrl-C in the terminal must not end it. It exits when its input is closed.
     )
     assert process.stdout is not None
     if process.stdout.readline() != template_process.READY:
@@ -184,10 +234,11 @@ def _start_process() -> subprocess.Popen[bytes]:
     return process
 
 
-def _default_of(template: Any) -> str:
-    if isinstance(template, list):
-        named = {item.get("name"): item.get("template") for item in template if isinstance(item, dict)}
-        template = named.get("default")
+def _named(templates: Any, name: str) -> str:
+    """Return the template with this name from the ``chat_template`` of a tokenizer's config."""
+    if isinstance(templates, list):
+        templates = {item.get("name"): item.get("template") for item in templates if isinstance(item, dict)}
+    template = (templates if isinstance(templates, dict) else {"default": templates}).get(name)
     return template if isinstance(template, str) else ""
 
 

@@ -9,13 +9,14 @@ from __future__ import annotations
 
 import contextlib
 import fcntl
+import filecmp
 import shutil
 import tempfile
 import weakref
 from array import array
 from collections.abc import Callable, Iterator
 from pathlib import Path
-from typing import Any
+from typing import Any, NamedTuple
 
 import msgspec
 import numpy as np
@@ -30,6 +31,7 @@ CHECKED_BYTES_MAX = 1 << 30
 """Only this much of each file is hashed to verify it when it is opened."""
 
 UNFINISHED = ".unfinished"
+_ARRAYS = ("tokens", "learned", "documents")
 
 Tokens = NDArray[np.unsignedinteger[Any]]
 
@@ -41,6 +43,12 @@ class TokenStats(msgspec.Struct, frozen=True):
     held_out_bytes: int
     held_out_digest: str
     summary: str
+    revision: str = ""
+    """The encoder's revision. Caches written by the first releases lack it, and the fields below."""
+    chats: int = 0
+    """The number of training records that went through the chat template."""
+    completions: int = 0
+    """The number of training records whose completion follows the prompt as plain text."""
 
 
 class _Metadata(msgspec.Struct, frozen=True):
@@ -99,8 +107,21 @@ class TokenWriter:
         (self._folder / "about.json").write_bytes(msgspec.json.encode(metadata))
 
 
+class CacheUpdate(NamedTuple):
+    """Files that are not known to be current are compared with new ones, and replaced only if they differ."""
+
+    is_current: Callable[[TokenFiles], bool]
+    on_replaced: Callable[[], None]
+
+
 def cached(
-    cache: Path | None, *, data: bytes, state: bytes, options: bytes, make: Callable[[Path], None]
+    cache: Path | None,
+    *,
+    data: bytes,
+    state: bytes,
+    options: bytes,
+    make: Callable[[Path], None],
+    update: CacheUpdate,
 ) -> TokenFiles:
     """Return the cached token files for this ``data``, ``state`` and ``options``, calling ``make`` on a miss.
 
@@ -108,10 +129,10 @@ def cached(
     """
     names = [blake3(part).hexdigest()[:16] for part in (data, state, options)]
     if cache:
-        return _open_or_make(cache, names, make)
+        return _open_or_make(cache, names, make, update)
     folder = Path(tempfile.mkdtemp(prefix="gossamer-tokens-"))
     try:
-        files = _open_or_make(folder, names, make)
+        files = _open_or_make(folder, names, make, update)
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
@@ -119,14 +140,21 @@ def cached(
     return files
 
 
-def _open_or_make(cache: Path, names: list[str], make: Callable[[Path], None]) -> TokenFiles:
+def _open_or_make(
+    cache: Path, names: list[str], make: Callable[[Path], None], update: CacheUpdate
+) -> TokenFiles:
     entry = cache / "-".join(names)
     try:
         cache.mkdir(parents=True, exist_ok=True)
         with _locked(cache):
-            if (files := _try_open(entry)) is None:
-                _clean(cache, entry, names)
-                _make(entry, make)
+            files = _try_open(entry)
+            if files is None or not update.is_current(files):
+                if files is None:
+                    shutil.rmtree(entry, ignore_errors=True)
+                else:
+                    log.info("checking the tokens that an earlier version cached")
+                _clean(cache, names)
+                _make(entry, make, update.on_replaced)
                 files = _try_open(entry)
     except OSError as error:
         raise DataError(
@@ -138,15 +166,21 @@ def _open_or_make(cache: Path, names: list[str], make: Callable[[Path], None]) -
     return files
 
 
-def _make(entry: Path, make: Callable[[Path], None]) -> None:
+def _make(entry: Path, make: Callable[[Path], None], on_replaced: Callable[[], None]) -> None:
     unfinished = entry.with_name(entry.name + UNFINISHED)
     unfinished.mkdir()
     try:
         make(unfinished)
-        unfinished.rename(entry)
-    except BaseException:
+        if not entry.exists():
+            unfinished.rename(entry)
+        elif all(filecmp.cmp(entry / name, unfinished / name, shallow=False) for name in _ARRAYS):
+            (unfinished / "about.json").replace(entry / "about.json")
+        else:
+            shutil.rmtree(entry)
+            unfinished.rename(entry)
+            on_replaced()
+    finally:
         shutil.rmtree(unfinished, ignore_errors=True)
-        raise
 
 
 def _try_open(entry: Path) -> TokenFiles | None:
@@ -160,12 +194,12 @@ def _try_open(entry: Path) -> TokenFiles | None:
     return None
 
 
-def _clean(cache: Path, entry: Path, names: list[str]) -> None:
-    """Remove unfinished entries, the corrupt ``entry``, and entries for other versions of the same data."""
+def _clean(cache: Path, names: list[str]) -> None:
+    """Remove unfinished entries, and entries for other versions of the same data."""
     for folder in cache.iterdir():
         parts = folder.name.split("-")
         stale = len(parts) == 3 and parts[0] == names[0] and parts[1] != names[1]
-        if stale or folder == entry or folder.suffix == UNFINISHED:
+        if stale or folder.suffix == UNFINISHED:
             shutil.rmtree(folder, ignore_errors=True)
 
 
@@ -182,7 +216,7 @@ def _locked(cache: Path) -> Iterator[None]:
 
 def _digest(entry: Path) -> str:
     digest = blake3(max_threads=blake3.AUTO)
-    for name in ("tokens", "learned", "documents"):
+    for name in _ARRAYS:
         path = entry / name
         digest.update(path.stat().st_size.to_bytes(8, "little"))
         digest.update(np.memmap(path, np.uint8, "r")[:CHECKED_BYTES_MAX].data)

@@ -14,6 +14,7 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.corpus import UserData, standard_library
 from gossamer.training.data.documents import (
+    Completion,
     DataError,
     Document,
     Encoder,
@@ -24,6 +25,7 @@ from gossamer.training.data.documents import (
 from gossamer.training.data.held_out import HELD_OUT_SHARE, Passage, Split
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
 from gossamer.training.data.structured_files import BROKEN_SHARE
+from gossamer.training.models.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.cache import TokenStats, TokenWriter
 
 DOCUMENTS_AT_ONCE = 1024
@@ -56,9 +58,10 @@ def write_tokens(
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
     evaluated, text = _truncate_held_out(sorted(held_out, key=lambda part: part.key), held_out_bytes)
+    chats, completions = tolerant.chats, tolerant.completions
     held_count = sum(writer.add(document) for _, document in tolerant.encode(evaluated))
     if not len(keys) or not held_count:
-        raise DataError(
+        raise tolerant.refusal or DataError(
             f"there is too little text: {train_tokens:,} tokens to train on, {writer.tokens - train_tokens:,} held out",
             why="a token is predicted from the earlier tokens of its document",
             fix="add longer documents",
@@ -72,31 +75,47 @@ def write_tokens(
         held_out_bytes=len(text),
         held_out_digest=blake3(text).hexdigest(),
         summary=report.summary(sizes) if user_data else f"the sources of Python's standard library: {sizes}",
+        revision=encoder.revision,
+        chats=chats,
+        completions=completions,
     )
     writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), stats)
 
 
 class _TolerantEncoder:
-    """Skips the documents that the chat template rejects. Raises DataError if there are too many."""
+    """Skips and counts the documents that cannot be trained on. Raises DataError if the template rejects too many."""
 
     def __init__(self, encoder: Encoder, report: ReadReport, count: int) -> None:
         """``count`` is an upper bound on the number of documents."""
         self._encoder = encoder
         self._report = report
         self._refused_max = count // BROKEN_SHARE
+        self.refusal: RefusedDocument | None = None
+        """The reason why the last skipped document was skipped."""
+        self.chats = self.completions = 0
 
-    def encode(self, parts: list[_Part]) -> list[tuple[_Part, TokenizedDocument]]:
-        try:
-            return list(zip(parts, self._encoder.encode([part.document for part in parts]), strict=True))
-        except RefusedDocument:
-            if len(parts) > 1:
-                middle = len(parts) // 2
-                return self.encode(parts[:middle]) + self.encode(parts[middle:])
-            if not self._refused_max:
-                raise
+    def encode(self, parts: list[_Part]) -> Iterator[tuple[_Part, TokenizedDocument]]:
+        """Yield the token sequences of each part. A conversation may have several."""
+        for part, result in zip(
+            parts, self._encoder.try_encode([part.document for part in parts]), strict=True
+        ):
+            if isinstance(result, RefusedDocument):
+                self._skip(result)
+                continue
+            self._report.ignore(result.ignored)
+            self.chats += result.is_chat
+            self.completions += isinstance(part.document, Completion) and not result.is_chat
+            yield from ((part, sequence) for sequence in (*result.earlier, result))
+
+    def _skip(self, refusal: RefusedDocument) -> None:
+        self.refusal = refusal
+        if isinstance(refusal, UnlearnableDocument):
+            self._report.skip(refusal.reason)
+            return
+        if not self._refused_max:
+            raise refusal
         self._refused_max -= 1
         self._report.skip(SkipReason.REFUSED)
-        return []
 
 
 def _write_train(

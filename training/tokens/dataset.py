@@ -18,15 +18,18 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.corpus import DataLocation, UserData, random_integers, standard_library_files
 from gossamer.training.data.documents import DataError, Encoder
-from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.read_report import ReadReport, log
 from gossamer.training.data.text_files import DataFile
 from gossamer.training.data.windows import IGNORE_INDEX
-from gossamer.training.tokens.cache import TokenFiles, cached
+from gossamer.training.tokens.cache import CacheUpdate, TokenFiles, cached
 from gossamer.training.tokens.cache_builder import write_tokens
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, pack
 
 FORMAT = b"2"
-"""Cache version. Bump it when the same data would yield different tokens."""
+"""The version of the cache's files. For changes to some documents' tokens, see ``tokenization.REVISION``."""
+
+SCANNED_TOKENS = 1 << 24
+"""Tokens examined at a time in a pass over the whole cache."""
 
 DIGEST_TOKENS = 1 << 20
 """About this many tokens enter the digest of a data set, so that a large one need not be read at every start."""
@@ -40,6 +43,19 @@ class PackedSequences(NamedTuple):
     """Position ids, restarting at 0 for each document and for the padding."""
     targets: NDArray[np.int64]
     """The next token, or ``IGNORE_INDEX`` in a prompt, at the end of a document and in padding."""
+
+
+class TokenCounts(NamedTuple):
+    """Sizes of the training data, except for ``held_out_tokens``."""
+
+    tokens: int
+    trained_tokens: int
+    held_out_tokens: int
+    longest: int
+    truncated: int
+    """Documents that lose the beginning of their prompt."""
+    split: int
+    """Documents that continue in another sequence."""
 
 
 class PackedBatches:
@@ -119,6 +135,8 @@ class PackedBatches:
 class TokenData:
     def __init__(self, files: TokenFiles) -> None:
         self._files = files
+        self.has_chats = files.stats.chats > 0
+        self.has_plain_completions = files.stats.completions > 0
         self.summary = files.stats.summary
         self.held_out_bytes = files.stats.held_out_bytes
         self.held_out_digest = bytes.fromhex(files.stats.held_out_digest)
@@ -131,12 +149,14 @@ class TokenData:
         encoder: Encoder,
         *,
         held_out_bytes: int,
+        report: ReadReport | None = None,
     ) -> TokenData:
         """Tokenize the documents of ``source``, or reuse the cache if neither data nor tokenizer has changed.
 
-        Evaluation uses at most about ``held_out_bytes`` of text. Raises DataError.
+        Evaluation uses at most about ``held_out_bytes`` of text. ``report`` is filled in unless the cache
+        is reused. Raises DataError.
         """
-        report = ReadReport()
+        report = report or ReadReport()
         user_data = None if source == "stdlib" else UserData(source, location, report)
         files = user_data.files if user_data else standard_library_files()
         options = (
@@ -153,6 +173,9 @@ class TokenData:
                 state=_state_of(files),
                 options=msgspec.msgpack.encode(options),
                 make=partial(write_tokens, user_data, report, encoder, held_out_bytes),
+                update=CacheUpdate(
+                    partial(_is_current, source, encoder), partial(_announce_correction, report)
+                ),
             )
         )
 
@@ -171,6 +194,20 @@ class TokenData:
         documents = slice(self._files.stats.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
+
+    def counts(self, context: int) -> TokenCounts:
+        files, train = self._files, self._files.stats.train
+        starts, lengths = files.starts[:train], files.lengths[:train]
+        _, kept = self._truncate_prompts(starts, lengths, context)
+        tokens = int(lengths.sum())  # The training documents come first in the files.
+        return TokenCounts(
+            tokens=tokens,
+            trained_tokens=int(np.count_nonzero(files.loss_mask[:tokens])),
+            held_out_tokens=int(files.lengths[train:].sum()),
+            longest=int(lengths.max()),
+            truncated=int((kept < lengths).sum()),
+            split=int((kept > context).sum()),
+        )
 
     def _batches(
         self, starts: Integers, lengths: Integers, *, context: int, batch: int, seed: bytes
@@ -192,18 +229,44 @@ class TokenData:
     def _truncate_prompts(
         self, starts: Integers, lengths: Integers, context: int
     ) -> tuple[Integers, Integers]:
-        """Truncate long prompts from the left, so that an answer shares a sequence with the end of its prompt.
-
-        Applies to documents longer than ``context``. At least half a sequence of prompt is kept, or more if
-        the rest of the document leaves space.
-        """
         starts, lengths = starts.copy(), lengths.copy()
         for index in np.flatnonzero((lengths > context) & ~self._files.loss_mask[starts + 1]):
-            prompt = int(self._files.loss_mask[starts[index] : starts[index] + lengths[index]].argmax())
-            skipped = max(0, min(prompt - context // 2, int(lengths[index]) - context))
+            skipped = truncated_tokens(
+                self._files.loss_mask[starts[index] : starts[index] + lengths[index]], context
+            )
             starts[index] += skipped
             lengths[index] -= skipped
         return starts, lengths
+
+
+def truncated_tokens(loss_mask: NDArray[np.bool_], context: int) -> int:
+    """Return how many tokens are dropped from the start of a document that is longer than ``context``.
+
+    An answer thus shares a sequence with the end of its prompt. At least half a sequence of prompt is kept, or
+    more if the rest of the document leaves space.
+    """
+    if len(loss_mask) <= context or loss_mask[1]:
+        return 0
+    prompt = 1 + int(loss_mask[1:].argmax())
+    return max(0, min(prompt - context // 2, len(loss_mask) - context))
+
+
+def _is_current(source: str, encoder: Encoder, files: TokenFiles) -> bool:
+    """Return whether cached tokens can be used unchecked. The first releases only ever doubled tokens of plain text."""
+    if files.stats.revision or source == "jsonl":
+        return files.stats.revision == encoder.revision
+    starts = range(0, len(files.tokens), SCANNED_TOKENS)
+    tokens = files.tokens[:-1]  # Without the sentinel.
+    return not any(encoder.has_doubled_tokens(tokens[start : start + SCANNED_TOKENS + 2]) for start in starts)
+
+
+def _announce_correction(report: ReadReport) -> None:
+    if not report.corrections:  # Otherwise the reader has announced it.
+        log.warning(
+            "corrected result: this run now trains on other tokens than before the update",
+            why="the earlier version formatted some of this data wrongly, so earlier losses are not comparable",
+            fix="see what is trained now: gossamer data show",
+        )
 
 
 def _share(starts: Integers, lengths: Integers, k: int, n: int) -> tuple[Integers, Integers]:

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import functools
 import json
+from bisect import bisect_left, bisect_right
 from collections.abc import Iterator, Sequence
 from typing import Any, NamedTuple
 
@@ -26,15 +27,21 @@ from gossamer.training.data.documents import (
     TokenizedDocument,
 )
 from gossamer.training.models.chat_templates import ChatTemplate, Renderer
+from gossamer.training.models.conversation_text import ANSWER, CALL, QUESTION, Rendered
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.models.template_process import Rendered
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
 
 RULES = "2"
-"""Version of these rules. Bump it when the same document would yield different tokens."""
+"""Part of the name of every token cache, so changing it discards them all."""
+REVISION = "1"
+"""Bump it when some documents get other tokens. Existing caches are then checked, and replaced if they differ."""
 
 CHUNK_CHARS = 32 << 10
 """Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
 CHUNKS_AT_ONCE = 256
+CONVERSATION_CHUNK_CHARS = 1 << 20
+"""A cut can change the tokens next to it, so conversations are cut only if they exceed any model's context."""
 
 Tokens = NDArray[np.int32]
 
@@ -45,22 +52,43 @@ class _Marked(NamedTuple):
     begins: bool
     """True to prepend the tokenizer's prefix tokens. A chat template writes them itself."""
     ends: bool
+    chunk_chars: int = CHUNK_CHARS
 
 
 class ModelEncoder:
-    def __init__(self, pretrained: Pretrained) -> None:
-        """Raises PretrainedError if the tokenizer or template is unusable."""
+    def __init__(self, pretrained: Pretrained, spec: RunSpec | None = None) -> None:
+        """``spec`` is the run to encode data for. Raises PretrainedError if the tokenizer or template is unusable."""
         self.tokenizer = pretrained.open_tokenizer()
         self.template = ChatTemplate.of(
             pretrained.extra_files, end=_named_end(pretrained.config, self.tokenizer)
         )
+        self._completions_as_turns = (
+            self.template.is_own
+            and spec is not None
+            and isinstance(spec.data, JsonlDataSpec)
+            and spec.data.completions == "chat"
+        )
+        self._added = self.tokenizer.get_added_tokens_decoder()
         self._begin = self._tokens_before_text()
         self._end = self._token_after_text()
-        added = self.tokenizer.get_added_tokens_decoder().values()
-        ends = {token.content for token in added if token.special} | {self._end_text}
-        self._renderer = Renderer(self.template, ends=sorted(ends - {""}))
-        parts = (RULES, pretrained.tokenizer, self.template.text, dict(self.template.special_tokens))
+        begin = self._begin[-1:].tolist() or [
+            self.tokenizer.token_to_id(self.template.special_tokens.get("bos_token", ""))
+        ]
+        self._begin_text, self._single_end_text = (
+            self._added_text(ids) for ids in (begin, self._end.tolist())
+        )
+        ends = {token.content for token in self._added.values() if token.special} | {self._end_text}
+        added = sorted(token.content for token in self._added.values())
+        self._renderer = Renderer(self.template, ends=sorted(ends - {""}), added=added)
+        parts: list[object] = [
+            RULES,
+            pretrained.tokenizer,
+            self.template.text,
+            dict(self.template.special_tokens),
+        ]
+        parts += ["completions as turns"] * self._completions_as_turns
         self.digest = blake3(json.dumps(parts, sort_keys=True).encode()).digest()
+        self.revision = blake3(json.dumps([REVISION, self.template.tool_text]).encode()).hexdigest(8)
 
     def close(self) -> None:
         self._renderer.close()
@@ -70,41 +98,116 @@ class ModelEncoder:
         return 1 + max(self.tokenizer.get_vocab().values(), default=-1)
 
     def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
-        conversations = [document for document in documents if isinstance(document, Conversation)]
-        rendered = iter(self._renderer.render(conversations))
-        marked = [_marked(next(rendered) if isinstance(item, Conversation) else item) for item in documents]
-        return list(self._encoded(marked))
+        """Tokenize each document. Raises RefusedDocument if one of them cannot be trained on."""
+        results = []
+        for result in self.try_encode(documents):
+            if isinstance(result, RefusedDocument):
+                raise result
+            results.append(result)
+        return results
+
+    def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument | RefusedDocument]:
+        documents = [self._as_turns(document) for document in documents]
+        rendered = iter(self._renderer.render([item for item in documents if isinstance(item, Conversation)]))
+        items = [next(rendered) if isinstance(item, Conversation) else item for item in documents]
+        encoded = self._encoded(
+            [text for item in items if not isinstance(item, RefusedDocument) for text in self._marked(item)]
+        )
+        results: list[TokenizedDocument | RefusedDocument] = []
+        for item in items:
+            if isinstance(item, Rendered):
+                *earlier, whole = (next(encoded) for _ in item.samples)
+                results.append(
+                    TokenizedDocument(
+                        whole.tokens, whole.loss_mask, tuple(earlier), tuple(item.ignored), True
+                    )
+                )
+            else:
+                results.append(item if isinstance(item, RefusedDocument) else next(encoded))
+        return results
 
     def prompt(self, conversation: Conversation) -> list[int]:
         """Return the tokens of ``conversation`` and the generation prompt. Raises DataError if it is rejected."""
         tokens: list[int] = self.tokenizer.encode(
-            self._renderer.prompt(conversation), add_special_tokens=False
+            self.prompt_text(conversation), add_special_tokens=False
         ).ids
         return tokens
 
+    def prompt_text(self, conversation: Conversation) -> str:
+        """Return the text that ``prompt`` tokenizes."""
+        text = self._renderer.prompt(conversation)
+        return text[self._extra_begin(text) :]
+
     def end_of_turn(self) -> tuple[int, ...]:
-        """Return the tokens at which generation should stop: those that end a trained answer, then end-of-text."""
-        exchange = Conversation((ChatMessage("user", "Hello."), ChatMessage("assistant", "Hi.")))
-        try:
-            tokens, loss_mask = self.encode([exchange])[0]
-        except RefusedDocument:
-            return tuple(self._end.tolist())
-        added = self.tokenizer.get_added_tokens_decoder()
-        taught = [token for token in tokens[loss_mask][-1:].tolist() if token in added]
-        return tuple(dict.fromkeys([*taught, *self._end.tolist()]))
+        """Return the tokens to stop generating at: the ends of a trained answer and tool call, then end-of-text."""
+        answer, call = (
+            [] if isinstance(result, RefusedDocument) else result.tokens[result.loss_mask].tolist()
+            for result in self.try_encode([Conversation((QUESTION, last)) for last in (ANSWER, CALL)])
+        )
+        end = self._end.tolist()
+        after_answer = [
+            token
+            for token in answer
+            if token in end or (token in self._added and self._added[token].content.strip())
+        ]
+        after_call = [token for token in call[-1:] if token in self._added and self._added[token].special]
+        return tuple(dict.fromkeys([*after_answer[-1:], *after_call, *end]))
+
+    def has_doubled_tokens(self, tokens: NDArray[np.integer[Any]]) -> bool:
+        single = [
+            self.tokenizer.token_to_id(text) for text in (self._begin_text, self._single_end_text) if text
+        ]
+        return any((np.diff(np.flatnonzero(tokens == token)) <= 2).any() for token in single)
+
+    def _as_turns(self, document: Document) -> Document:
+        if isinstance(document, Completion) and self._completions_as_turns:
+            return Conversation(
+                (ChatMessage("user", document.prompt), ChatMessage("assistant", document.completion))
+            )
+        return document
+
+    def _marked(self, document: Text | Completion | Rendered) -> Iterator[_Marked]:
+        if isinstance(document, Rendered):
+            for sample in document.samples:
+                extra = self._extra_begin(sample.text)
+                answers = [(start - extra, end - extra) for start, end in sample.answers]
+                yield _Marked(sample.text[extra:], answers, False, False, CONVERSATION_CHUNK_CHARS)
+            return
+        if isinstance(document, Text):
+            prompt, text, ends = "", document.text, document.ends
+        else:
+            prompt, text, ends = document.prompt, document.prompt + document.completion, True
+        # Text that was formatted with a chat template beforehand already has its start and end tokens.
+        has_begin = bool(self._begin_text) and text.startswith(self._begin_text)
+        has_end = bool(self._single_end_text) and text.rstrip().endswith(self._single_end_text, len(prompt))
+        yield _Marked(text, [(len(prompt), len(text))], not has_begin, ends and not has_end)
+
+    def _extra_begin(self, text: str) -> int:
+        """Return the length of the start token if ``text`` begins with two, and otherwise 0."""
+        return len(self._begin_text) * text.startswith(2 * self._begin_text)
+
+    def _added_text(self, tokens: list[int]) -> str:
+        """Return the text of the first of ``tokens``, unless it is an ordinary token that any text might contain."""
+        return next((self._added[token].content for token in tokens[:1] if token in self._added), "")
 
     def _encoded(self, texts: Sequence[_Marked]) -> Iterator[TokenizedDocument]:
-        chunks = [(text, start, end) for text in texts for start, end in _chunks(text.text)]
-        encoded = self._encode_chunks(chunks)
-        for text in texts:
-            parts = [next(encoded) for _ in _chunks(text.text)]
+        ranges = [list(_chunks(text.text, text.chunk_chars)) for text in texts]
+        encoded = self._encode_chunks(
+            [(text, *chunk) for text, chunks in zip(texts, ranges, strict=True) for chunk in chunks]
+        )
+        for text, chunks in zip(texts, ranges, strict=True):
+            parts = [next(encoded) for _ in chunks]
             if text.begins:
                 parts.insert(0, _all(self._begin, in_loss=False))
             if text.ends:
                 parts.append(_all(self._end, in_loss=True))
-            yield TokenizedDocument(
-                np.concatenate([part.tokens for part in parts] or [np.empty(0, np.int32)]),
-                np.concatenate([part.loss_mask for part in parts] or [np.empty(0, np.bool_)]),
+            yield (
+                parts[0]
+                if len(parts) == 1
+                else TokenizedDocument(
+                    np.concatenate([part.tokens for part in parts] or [np.empty(0, np.int32)]),
+                    np.concatenate([part.loss_mask for part in parts] or [np.empty(0, np.bool_)]),
+                )
             )
 
     def _encode_chunks(self, chunks: Sequence[tuple[_Marked, int, int]]) -> Iterator[TokenizedDocument]:
@@ -141,22 +244,16 @@ def _named_end(config: str, tokenizer: Any) -> str | None:
     return text
 
 
-def _marked(document: Text | Completion | Rendered) -> _Marked:
-    if isinstance(document, Rendered):
-        return _Marked(document.text, document.answers, begins=False, ends=False)
-    if isinstance(document, Text):
-        return _Marked(document.text, [(0, len(document.text))], begins=True, ends=document.ends)
-    full = document.prompt + document.completion
-    return _Marked(full, [(len(document.prompt), len(full))], begins=True, ends=True)
-
-
 def _loss_mask(marked: _Marked, start: int, chunk: Any) -> NDArray[np.bool_]:
+    """Select the tokens of ``chunk`` that overlap a loss range. The chunk begins at character ``start``."""
     if marked.loss_ranges == [(0, len(marked.text))]:
-        return np.ones(len(chunk.ids), np.bool_)
-    begins, ends = (np.array(chunk.offsets, np.int64).reshape(-1, 2) + start).T
-    mask = np.zeros(len(begins), np.bool_)
+        return np.ones(len(chunk), np.bool_)
+    # Bisecting is several times as fast as converting all offsets to Python objects.
+    tokens, mask = range(len(chunk)), np.zeros(len(chunk), np.bool_)
     for first, last in marked.loss_ranges:
-        mask |= (begins < last) & (ends > first)
+        low = bisect_right(tokens, first - start, key=lambda token: chunk.token_to_chars(token)[1])
+        high = bisect_left(tokens, last - start, low, key=lambda token: chunk.token_to_chars(token)[0])
+        mask[low:high] = True
     return mask
 
 
@@ -164,11 +261,11 @@ def _all(tokens: Tokens, *, in_loss: bool) -> TokenizedDocument:
     return TokenizedDocument(tokens, np.full(len(tokens), in_loss))
 
 
-def _chunks(text: str) -> Iterator[tuple[int, int]]:
+def _chunks(text: str, size: int) -> Iterator[tuple[int, int]]:
     """Yield the ranges to tokenize separately. Cuts after line breaks if possible, because tokens rarely span them."""
     start = 0
     while start < len(text):
-        end = start + CHUNK_CHARS
+        end = start + size
         if end < len(text):
             end = text.rfind("\n", start, end) + 1 or end
         yield start, min(end, len(text))

@@ -17,14 +17,15 @@ import pytest
 import gossamer.training.tokens.cache_builder
 from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.data.documents import (
-    Completion,
     DataError,
     Document,
     RefusedDocument,
     Text,
     TokenizedDocument,
 )
+from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.models.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.dataset import PackedBatches, PackedSequences, TokenData
 from tests.training.data_files import ByteEncoder, story, write_stories
 
@@ -238,9 +239,71 @@ def test_damaged_cache_is_rebuilt(tmp_path: Path, name: str, damage: str) -> Non
     assert len(folders(cache)) == 1
 
 
+def write_released_cache(path: Path, cache: Path, encoder: ByteEncoder) -> Path:
+    """Cache tokens with the metadata of the first releases, and return the file of tokens."""
+    prepare(path, encoder, cache=cache)
+    [entry] = folders(cache)
+    metadata = json.loads((entry / "about.json").read_text())
+    released = ("vocabulary", "train", "held_out_bytes", "held_out_digest", "summary")
+    metadata["about"] = {key: metadata["about"][key] for key in released}
+    (entry / "about.json").write_text(json.dumps(metadata))
+    return entry / "tokens"
+
+
+class DoublingEncoder(ByteEncoder):
+    def try_encode(self, documents):
+        encoded = super().try_encode(documents)
+        return [
+            TokenizedDocument(np.append(one.tokens, 256), np.append(one.loss_mask, True)) for one in encoded
+        ]
+
+
+@pytest.mark.parametrize("source", ["text", "jsonl"])
+@pytest.mark.parametrize("was_wrong", [False, True])
+def test_cache_of_a_release_is_replaced_only_if_it_was_wrong(
+    tmp_path: Path, source: str, was_wrong: bool, log_entries
+) -> None:
+    path = write_stories(tmp_path / "texts") if source == "text" else write_examples(tmp_path / "a.jsonl")
+    cache = tmp_path / "cache"
+    tokens = write_released_cache(path, cache, DoublingEncoder() if was_wrong else ByteEncoder())
+    os.link(tokens, tmp_path / "released")
+    first, second = ByteEncoder(), ByteEncoder()
+    data = prepare(path, first, cache=cache)
+    prepare(path, second, cache=cache)
+    assert batches(data).digest() == batches(prepare(path)).digest()
+    assert tokens.samefile(tmp_path / "released") != was_wrong
+    assert sum("corrected result" in line["event"] for line in log_entries) == was_wrong
+    assert bool(first.documents) == (was_wrong or source == "jsonl")
+    assert not second.documents
+    assert len(folders(cache)) == 1
+
+
+def test_unlearnable_documents_and_ignored_fields_are_counted(tmp_path: Path) -> None:
+    class Limited(ByteEncoder):
+        skipped = tuple("12345")
+
+        def try_encode(self, documents):
+            refusal = UnlearnableDocument(SkipReason.TOOL_CALLS, "omits tool calls", why="", fix="")
+            return [
+                refusal
+                if document.completion.startswith(self.skipped)
+                else one._replace(earlier=(one,), ignored=("reasoning",))
+                for document, one in zip(documents, super().try_encode(documents), strict=True)
+            ]
+
+    file = write_examples(tmp_path / "a.jsonl", 100)
+    data = prepare(file, Limited())
+    assert "55 conversations with tool calls that the chat template omits" in data.summary
+    assert "reasoning (45 records)" in data.summary
+    assert set(Counter(epoch(batches(data))).values()) == {2}
+    Limited.skipped = ""
+    with pytest.raises(DataError, match="omits tool calls"):
+        prepare(file, Limited())
+
+
 def test_unfinished_cache_entries_are_removed(tmp_path: Path) -> None:
     class Killed(ByteEncoder):
-        def encode(self, documents: object) -> list[TokenizedDocument]:
+        def try_encode(self, documents: object) -> list[TokenizedDocument]:
             raise KeyboardInterrupt
 
     texts, cache = write_stories(tmp_path / "texts"), tmp_path / "cache"
@@ -280,11 +343,11 @@ def test_a_few_rejected_conversations_are_skipped(tmp_path: Path) -> None:
     class Strict(ByteEncoder):
         refused = "7"
 
-        def encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
-            for document in documents:
-                if isinstance(document, Completion) and document.completion.startswith(self.refused):
-                    raise RefusedDocument("no sevens")
-            return super().encode(documents)
+        def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument]:
+            return [
+                RefusedDocument("no sevens") if document.completion.startswith(self.refused) else encoded
+                for document, encoded in zip(documents, super().try_encode(documents), strict=True)
+            ]
 
     file = write_examples(tmp_path / "a.jsonl", 70)
     data = prepare(file, Strict())
@@ -296,7 +359,7 @@ def test_a_few_rejected_conversations_are_skipped(tmp_path: Path) -> None:
 
 def test_single_token_documents_are_too_little_text(tmp_path: Path) -> None:
     class Short(ByteEncoder):
-        def encode(self, documents: list[Text]) -> list[TokenizedDocument]:  # type: ignore[override]
+        def try_encode(self, documents: list[Text]) -> list[TokenizedDocument]:  # type: ignore[override]
             return [TokenizedDocument(np.zeros(1, np.int32), np.ones(1, np.bool_)) for _ in documents]
 
     with pytest.raises(DataError, match="too little text: 0 tokens"):

@@ -2,17 +2,24 @@
 
 from __future__ import annotations
 
+import contextlib
+import dataclasses
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
+import msgspec
+import numpy as np
 import pytest
+import tokenizers
 import transformers
 
-from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Text
+from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Text, ToolCall
 from gossamer.training.models import chat_templates
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
-from tests.training.tiny_models import CHATML, save_model
+from tests.training.tiny_models import CHATML, save_model, spec_of
 
 pytestmark = pytest.mark.heavy
 
@@ -192,3 +199,92 @@ def test_prompt_ends_with_the_generation_prompt(encoder: ModelEncoder) -> None:
     text = encoder.tokenizer.decode(tokens, skip_special_tokens=False)
     assert text == "<|im_start|>user\nfile 1?<|im_end|>\n<|im_start|>assistant\n"
     assert encoder.end_of_turn() == (encoder.tokenizer.token_to_id("<|im_end|>"),)
+
+
+def decoded(encoder, document):
+    encoded = encoder.encode([document])[0]
+    return tuple(
+        encoder.tokenizer.decode(tokens.tolist(), skip_special_tokens=False)
+        for tokens in (encoded.tokens, encoded.tokens[encoded.loss_mask])
+    )
+
+
+def test_completions_become_turns_only_in_new_runs_of_chat_models(tmp_path: Path) -> None:
+    save_model(tmp_path, chat=CHATML)
+    model = Pretrained.read(tmp_path)
+    old, new = (
+        msgspec.structs.replace(spec_of(), data=data)
+        for data in (JsonlDataSpec(), JsonlDataSpec(completions="chat"))
+    )
+    example = Completion("file?", "line")
+    assert decoded(ModelEncoder(model, old), example) == ("file?line<|im_end|>", "line<|im_end|>")
+    assert decoded(ModelEncoder(model.without_extra_files(), new), example)[0] == "file?line!"
+    with contextlib.closing(ModelEncoder(model, new)) as encoder:
+        assert decoded(encoder, example) == (
+            "<|im_start|>user\nfile?<|im_end|>\n<|im_start|>assistant\nline<|im_end|>\n",
+            "line<|im_end|>",
+        )
+    assert ModelEncoder(model).digest == ModelEncoder(model, old).digest != encoder.digest
+
+
+def base_model(tmp_path: Path, **config: object) -> Pretrained:
+    """Return a model whose tokenizer prepends <s>, and whose texts end with another token than its turns."""
+    save_model(tmp_path, chat=CHATML)
+    model = Pretrained.read(tmp_path)
+    tokenizer = model.open_tokenizer()
+    tokenizer.add_special_tokens(["<s>", "</s>"])
+    tokenizer.post_processor = tokenizers.processors.TemplateProcessing(
+        single="<s> $A", special_tokens=[("<s>", tokenizer.token_to_id("<s>"))]
+    )
+    settings = json.dumps({"bos_token": "<s>", "eos_token": "</s>"} | config)
+    return dataclasses.replace(
+        model, tokenizer=tokenizer.to_str(), extra_files={"tokenizer_config.json": settings}
+    )
+
+
+def test_special_tokens_appear_once_and_a_base_model_stops_after_its_turn(tmp_path: Path) -> None:
+    template = "{{ bos_token }}{% for m in messages %}{{ m.content }}<|im_end|>{% endfor %}"
+    with contextlib.closing(ModelEncoder(base_model(tmp_path, chat_template=template))) as encoder:
+        for begin, end in (("", ""), ("<s>", "</s>")):
+            for document in (Text(f"{begin}file line{end}"), Completion(f"{begin}file", f" line{end}")):
+                assert decoded(encoder, document)[0] == "<s>file line</s>"
+            chat = Conversation((ChatMessage("user", f"{begin}file"), ChatMessage("assistant", f"line{end}")))
+            assert decoded(encoder, chat) == ("<s>file<|im_end|>line<|im_end|>", "line<|im_end|>")
+            assert encoder.prompt(chat).count(encoder.tokenizer.token_to_id("<s>")) == 1
+        assert [encoder.tokenizer.id_to_token(token) for token in encoder.end_of_turn()] == [
+            "<|im_end|>",
+            "</s>",
+        ]
+        for text, is_doubled in (
+            ("<s><s>file", True),
+            ("file</s>\n</s>", True),
+            ("<s>file</s><s>line</s>", False),
+        ):
+            tokens = np.array(encoder.tokenizer.encode(text, add_special_tokens=False).ids)
+            assert encoder.has_doubled_tokens(tokens) == is_doubled
+
+
+def test_tool_template_is_used_for_tools_and_the_date_is_fixed(tmp_path: Path) -> None:
+    calls = "{% for c in messages[-1].tool_calls or [] %}{{ c.function.arguments.a }}{{ c.function.name }}{% endfor %}"
+    templates = [
+        {"name": "default", "template": "{{ strftime_now('%d %b %Y') }}" + CHATML},
+        {
+            "name": "tool_use",
+            "template": "{{ tools[0].name }}" + CHATML + calls,
+        },
+    ]
+    with contextlib.closing(ModelEncoder(base_model(tmp_path, chat_template=templates))) as encoder:
+        assert decoded(encoder, TALK)[0].startswith("01 Jan 2026<|im_start|>user")
+        assert decoded(encoder, Conversation(TALK.messages, '[{"name": "clock"}]'))[0].startswith(
+            "clock<|im_start|>"
+        )
+        broken = ChatMessage("assistant", None, (ToolCall("clock", '{"a": "\\ud800"}'),))
+        with pytest.raises(DataError, match="surrogates"):
+            encoder.encode([Conversation((TALK.messages[0], broken), '[{"name": "clock"}]')])
+
+
+def test_long_conversation_is_tokenized_whole(encoder: ModelEncoder) -> None:
+    long = Conversation((ChatMessage("user", "file " * CHUNK_CHARS), ChatMessage("assistant", "line")))
+    text, trained = decoded(encoder, long)
+    assert encoder.encode([long])[0].tokens.tolist() == encoder.tokenizer.encode(text).ids
+    assert trained == "line<|im_end|>"
