@@ -79,6 +79,8 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     swarm[0].measure = ["own"] if plan.alone else _losses_of_first_node(plan.spec)
     for node in swarm if plan.spec.train.patience else swarm[:1]:  # Early stopping needs a majority's curves.
         node.measure = [*node.measure, "curve"]
+    for node in swarm:
+        node.settings["wait_for"] = str(plan.nodes)
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     _assign_devices([*swarm, *alone], plan.device)
     return swarm, alone

@@ -161,11 +161,15 @@ class Lobby:
     def _presence(self) -> Presence:
         return Presence(
             name=self.name,
-            stage=READY if self._node is not None else DOWNLOADING if self._downloads else LOADING,
+            stage=READY if self._is_prepared() else DOWNLOADING if self._downloads else LOADING,
             wait_for=self.gate.wait_for,
             inherited=self.gate.state.inherited,
             started=self.gate.state.started,
         )
+
+    def _is_prepared(self) -> bool:
+        """Return whether the node has loaded its checkpoint and measured the initial loss, so that it can train."""
+        return self._node is not None and self._node.phase != "starting"
 
     def _on_presence(self, peer: PeerId, presence: Presence) -> None:
         if presence.started:
@@ -178,9 +182,12 @@ class Lobby:
         return self._node.contact.connections.peers()
 
     def _ready(self) -> list[PeerId]:
+        stages = {peer: presence.stage for peer, presence in self.presence.present().items()}
         if self._node is None:
-            return [peer for peer, presence in self.presence.present().items() if presence.stage == READY]
-        return [self._transport.local.peer, *self._node.contact.members.alive(trio.current_time())]
+            return [peer for peer, stage in stages.items() if stage == READY]
+        # Members that are not connected, or run an older release, report no stage.
+        alive = self._node.contact.members.alive(trio.current_time())
+        return [self._transport.local.peer, *(peer for peer in alive if stages.get(peer, READY) == READY)]
 
     def _label(self, peer: PeerId) -> str:
         is_local = peer == self._transport.local.peer
@@ -192,8 +199,7 @@ class Lobby:
         self.gate.open()
 
     async def _release_when_due(self) -> None:
-        # The node's step is known only after it has loaded its checkpoint.
-        while self._node is None or self._node.phase == "starting":  # noqa: ASYNC110 - a phase has no event
+        while self._node is None or not self._is_prepared():  # noqa: ASYNC110 - a phase has no event
             await trio.sleep(TICK_S)
         node, since_s = self._node, trio.current_time()
         while not self.gate.state.started:

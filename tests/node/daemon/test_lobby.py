@@ -21,6 +21,8 @@ from gossamer.node.daemon.control.socket import Start
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
+from gossamer.node.weights.merges import MergeTracker
+from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import run_id
@@ -121,6 +123,19 @@ async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
         assert len(global_weights_by_node(nodes)) == 1
         assert len(nodes[0].mode.merges.last.contributors) == 3
         await until(lambda: {peer.phase for peer in friends.status(0).peers} == {"finished"}, seconds=10)
+
+
+async def test_founder_that_measures_the_initial_loss_is_not_ready_yet(autojump_clock, monkeypatch):
+    async with open_friends() as friends:
+        monkeypatch.setattr(WeightsMode, "_is_pretrained", lambda mode: mode is founder.node.mode)
+        monkeypatch.setattr(MergeTracker, "measure_start", lambda merges: trio.sleep(20))
+        founder = friends.world.machines[0]
+        nodes = [await friends.start(0, wait_for=2), await friends.start(1, bootstrap=0)]
+        await trio.sleep(15)
+        assert [(node.phase, node.step) for node in nodes] == [("starting", 0), ("waiting", 0)]
+        assert [each.stage for each in friends.status(1).newcomers] == ["loading"]
+        await until(lambda: any(node.step for node in nodes), seconds=60)
+        await until(lambda: all(node.step for node in nodes), seconds=3)
 
 
 async def test_measuring_the_final_merge_is_not_shown_as_merging(autojump_clock):
