@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
+from msgspec.structs import replace
 from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.markup import escape
@@ -16,13 +17,14 @@ from rich.markup import escape
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.views.contributions import contributions_table
-from gossamer.cli.views.status import peers_table, printable, status_text
+from gossamer.cli.views.model_text import model_text
+from gossamer.cli.views.status import peers_table, status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import MergePreview, MergeReport, NodeStatus, pluralize
 
 if TYPE_CHECKING:
-    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.daemon.control.socket import NoDaemon, Sample
     from gossamer.node.model.export_request import Export
 
 
@@ -294,9 +296,11 @@ def evaluate(
 
 def sample(
     common: CommandContext,
-    prompt: Annotated[str, typer.Argument(metavar="PROMPT", help="Text for the model to continue.")] = "",
+    prompt: Annotated[
+        str, typer.Argument(metavar="PROMPT", help="Text for the model to continue, or a question to answer.")
+    ] = "",
     count: Annotated[
-        int, typer.Option("--count", min=1, max=65536, help="Number of bytes to generate.")
+        int, typer.Option("--count", min=1, max=65536, help="Maximum number of bytes to generate.")
     ] = 400,
     temperature: Annotated[
         float,
@@ -305,14 +309,40 @@ def sample(
         ),
     ] = 0.8,
     which: Which = "live",
+    raw: Annotated[
+        bool,
+        typer.Option("--raw", help="Continue PROMPT as it is, without the chat template or stop tokens."),
+    ] = False,
 ) -> None:
-    """Generate text with the model."""
+    """Generate text with the model.
+
+    In a run on conversations, the model answers PROMPT and stops at the end of its turn. Otherwise it continues PROMPT.
+    """
     from gossamer.node.daemon.control.socket import Sample
 
-    request = Sample(prompt=prompt, count=count, temperature=temperature, which=which)
+    request = Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
     with common.activity("generating text"):
-        answer: dict[str, Any] = common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
-    common.print(answer, escape(printable(answer["text"])))
+        answer = _request_sample(common, request)
+    if answer.get("question") and not prompt:
+        common.hint(f"> {answer['question']}")
+    common.print(answer, escape(model_text(answer["text"])))
+    if not raw and "question" not in answer and common.request("status").get("unit") == "token":
+        common.hint(
+            "the node runs an older version, which does not use the chat template; to update it: gossamer stop"
+            "    then: gossamer run"
+        )
+
+
+def _request_sample(common: CommandContext, request: Sample) -> dict[str, Any]:
+    from gossamer.node.daemon.control.socket import ControlError
+
+    try:
+        return common.request("sample", request, timeout_s=WORK_TIMEOUT_S)
+    except ControlError as error:
+        if error.code != "BadRequest" or not request.raw:
+            raise
+    # Older nodes reject the parameter, and always continue the prompt.
+    return common.request("sample", replace(request, raw=False), timeout_s=WORK_TIMEOUT_S)
 
 
 def stop(

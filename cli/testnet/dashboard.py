@@ -11,8 +11,7 @@ from msgspec.structs import replace
 
 from gossamer.cli.testnet.folder import LaunchPlan
 from gossamer.cli.testnet.node_process import NodeProcess
-from gossamer.node.daemon.control.socket import Sample
-from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of
+from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, sample_request, shown_text
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import serve_dashboard
 from gossamer.node.home.config import NodeConfig
@@ -54,5 +53,5 @@ class SwarmDashboard:
             return None
         self._turn += 1
         node = up[self._turn % len(up)]
-        answer = await node.ask("sample", Sample(prompt=self._prompt, count=count))
-        return GeneratedSample(node.name, self._prompt + answer["text"], answer["cpu_s"], writers=len(up))
+        answer = await node.ask("sample", sample_request(self._plan.spec, count))
+        return GeneratedSample(node.name, shown_text(self._prompt, answer), answer["cpu_s"], writers=len(up))

@@ -30,7 +30,7 @@ from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_l
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
-from gossamer.node.daemon.dashboard.samples import prompt_of
+from gossamer.node.daemon.dashboard.samples import prompt_of, shown_text
 from gossamer.node.daemon.process.signals import StopSignals
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
@@ -238,7 +238,7 @@ class Supervisor:
             evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
         async with self._showing("generating a sample"):
             tries = [
-                request.prompt + (await reporter.ask("sample", request))["text"]
+                shown_text(request.prompt, await reporter.ask("sample", request))
                 for request in sample_requests(plan.spec)
             ]
         return msgspec.structs.replace(

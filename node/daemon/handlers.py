@@ -1,8 +1,7 @@
-"""Control-socket handlers of a training node. Only ``evaluate`` and ``sample`` pause training beyond one slice."""
+"""Control-socket handlers of a training node. Only ``evaluate`` and a raw ``sample`` pause training for long."""
 
 from __future__ import annotations
 
-import time
 from collections.abc import Callable, Iterable
 from dataclasses import replace
 from functools import partial
@@ -22,9 +21,9 @@ from gossamer.node.daemon.control.socket import (
     HandOver,
     MergeNow,
     PreviewMerge,
-    Sample,
     VerifyLogs,
 )
+from gossamer.node.daemon.generation import TextGenerator
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.history.training_record import training_record
@@ -54,6 +53,7 @@ class NodeHandlers(ContactHandlers):
         """Listed once, because an evaluation temporarily replaces the model's parameters."""
         self._lobby = lobby
         self._recorder = recorder
+        self._generator = TextGenerator(node, task, self._on_training_worker)
 
     def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
         self._stop_now = stop_now
@@ -66,7 +66,8 @@ class NodeHandlers(ContactHandlers):
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
-            "sample": self.sample,
+            "sample": self._generator.sample,
+            "chat": self._generator.chat,
             "logs": self.logs,
             "verify_logs": self.verify_logs,
         }
@@ -133,18 +134,6 @@ class NodeHandlers(ContactHandlers):
             "held_out_bytes": min(held_out_bytes, request.bytes_max or held_out_bytes),
             "held_out_digest": self._task.held_out_digest.hex(),
         }
-
-    async def sample(self, request: Sample) -> dict[str, Any]:
-        weights = await self._mode.weights(request.which)
-
-        def generate() -> tuple[bytes, float]:
-            began_s = time.thread_time()
-            prompt = request.prompt.encode()
-            output = self._task.sample(self._on_device(weights), prompt, request.count, request.temperature)
-            return output, time.thread_time() - began_s
-
-        output, cpu_s = await self._on_training_worker(generate)
-        return {"text": output.decode(errors="replace"), "cpu_s": cpu_s}
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return self._mode.describe_logs()

@@ -6,6 +6,8 @@ Each connection carries one request and one reply. Both are single JSON lines of
     {"method": "stop", "params": {"now": false}}
     {"result": ...}    or    {"error": {"code": ..., "what": ..., "why": ..., "fix": ...}}
 
+The reply to ``chat`` is preceded by any number of lines ``{"part": ...}``. Closing the connection ends it early.
+
 It is a unix socket with mode 0600 in a private folder, and never TCP. An exception in a handler fails only
 that request. A stale socket is replaced, which is safe because the server holds the home's lock.
 """
@@ -17,6 +19,7 @@ import errno
 import os
 import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping
+from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
 from typing import Annotated, Any, Literal, TypeVar
@@ -28,6 +31,7 @@ from msgspec import Meta
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
+from gossamer.node.model.chat_request import Chat
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
 
@@ -88,13 +92,18 @@ class Evaluate(Params, frozen=True):
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
 
 
-class Sample(Params, frozen=True):
-    """``sample`` -> {text, cpu_s}: generate ``count`` bytes after ``prompt``, and report the CPU time used."""
+class Sample(Params, frozen=True, omit_defaults=True):
+    """``sample`` -> {text, cpu_s, question}: generate up to ``count`` bytes, and report the CPU time used.
+
+    In a run on conversations, ``text`` answers ``question``, which is ``prompt`` or a default. In other runs, or
+    with ``raw``, it continues ``prompt`` and ``question`` is None.
+    """
 
     prompt: str = ""
     count: Annotated[int, Meta(ge=1, le=65536)] = 400
     temperature: Annotated[float, Meta(ge=0, le=10)] = 0.8
     which: Literal["anchor", "live", "best"] = "live"
+    raw: bool = False
 
 
 EXPIRES_S_MAX = 100 * 365 * 86400
@@ -149,6 +158,7 @@ METHODS: Mapping[str, type[Params]] = {
     "export": Export,
     "evaluate": Evaluate,
     "sample": Sample,
+    "chat": Chat,
     "invite": MakeInvite,
     "advert": MakeAdvert,
     "adverts": GetAdverts,
@@ -160,6 +170,15 @@ METHODS: Mapping[str, type[Params]] = {
 
 Handler = Callable[[Any], Awaitable[object]]
 """Takes the method's Params and returns a struct or plain data; a GossamerError it raises reaches the caller."""
+
+SendPart = Callable[[object], Awaitable[None]]
+
+
+@dataclass(frozen=True, slots=True)
+class Streamed:
+    """A handler's result that is sent in parts. ``run`` sends them, and then returns the final result."""
+
+    run: Callable[[SendPart], Awaitable[object]]
 
 
 class _Request(msgspec.Struct, forbid_unknown_fields=True):
@@ -227,7 +246,7 @@ async def _answer(
     stream: trio.SocketStream,
 ) -> None:
     with trio.move_on_after(limits.stream_timeout_s) as reading:
-        line = await _read_line(stream, limits.control_line_bytes_max)
+        line = await _read_line(stream, bytearray(), limits.control_line_bytes_max)
     if reading.cancelled_caught:
         return
     reply: dict[str, object]
@@ -236,7 +255,12 @@ async def _answer(
         if request.method not in methods or request.method not in handlers:
             raise ValueError(f"unknown method {request.method!r}; the methods are {', '.join(handlers)}")
         params = msgspec.json.decode(request.params, type=methods[request.method])
-        reply = {"result": await handlers[request.method](params)}
+        result = await handlers[request.method](params)
+        if isinstance(result, Streamed):
+            result = await result.run(partial(_send_part, stream, limits.stream_timeout_s))
+        reply = {"result": result}
+    except _ClientGone:
+        return
     except GossamerError as error:
         code = error.code if isinstance(error, ControlError) else type(error).__name__
         reply = _error_reply(code, error.what, error.why, error.fix)
@@ -248,6 +272,18 @@ async def _answer(
     # Shielded, because the request may have been to stop immediately, which cancels this task too.
     with trio.CancelScope(shield=True, deadline=trio.current_time() + limits.stream_timeout_s):
         await stream.send_all(msgspec.json.encode(reply) + b"\n")
+
+
+class _ClientGone(Exception):
+    """The client closed the connection, or stopped reading."""
+
+
+async def _send_part(stream: trio.SocketStream, timeout_s: float, part: object) -> None:
+    try:
+        with trio.fail_after(timeout_s):
+            await stream.send_all(msgspec.json.encode({"part": part}) + b"\n")
+    except (trio.BrokenResourceError, trio.TooSlowError) as error:
+        raise _ClientGone from error
 
 
 def _error_reply(code: str, what: str, why: str = "", fix: str = "") -> dict[str, object]:
@@ -262,13 +298,22 @@ async def ask(
     result_type: type[T] = dict,  # type: ignore[assignment]
     timeout_s: float = 30.0,
     limits: Limits = LIMITS,
+    on_part: Callable[[Any], None] = lambda _: None,
 ) -> T:
-    """Return the daemon's reply. Raises NoDaemon if none is listening, and ControlError on rejection or timeout."""
+    """Return the daemon's reply. Raises NoDaemon if none is listening, and ControlError on rejection or timeout.
+
+    Each part of a streamed reply is passed to ``on_part``, and restarts the timeout.
+    """
+    received = bytearray()
     try:
-        with trio.fail_after(timeout_s):
-            async with await trio.open_unix_socket(os.fspath(path)) as stream:
+        with trio.fail_after(timeout_s) as timeout:
+            async with await _connect(path) as stream:
                 await stream.send_all(msgspec.json.encode({"method": method, "params": params or {}}) + b"\n")
-                line = await _read_line(stream, limits.control_line_bytes_max)
+                while line := await _read_line(stream, received, limits.control_line_bytes_max):
+                    if "part" not in (reply := msgspec.json.decode(line)):
+                        break
+                    on_part(reply["part"])
+                    timeout.deadline = trio.current_time() + timeout_s
     except trio.TooSlowError as error:
         raise ControlError(
             "Timeout",
@@ -276,6 +321,23 @@ async def ask(
             why="it is overloaded or stuck",
             fix="wait and check its log    or stop it immediately: gossamer stop --now",
         ) from error
+    except trio.BrokenResourceError:
+        line = b""
+    if not line:
+        raise ControlError(
+            "Gone",
+            "the node closed the connection before it answered",
+            why="it has stopped, or was stopped",
+            fix="check whether it is running: gossamer status",
+        )
+    if "error" in reply:
+        raise ControlError(**reply["error"])
+    return msgspec.convert(reply["result"], result_type)
+
+
+async def _connect(path: Path) -> trio.SocketStream:
+    try:
+        return await trio.open_unix_socket(os.fspath(path))
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ECONNREFUSED):
             raise GossamerError(
@@ -288,19 +350,6 @@ async def ask(
             why=f"nothing is listening on {path}",
             fix="start one: gossamer run    or pass the home that it runs in: --home PATH",
         ) from error
-    except trio.BrokenResourceError:
-        line = b""
-    if not line:
-        raise ControlError(
-            "Gone",
-            "the node closed the connection before it answered",
-            why="it has stopped, or was stopped",
-            fix="check whether it is running: gossamer status",
-        )
-    reply = msgspec.json.decode(line)
-    if "error" in reply:
-        raise ControlError(**reply["error"])
-    return msgspec.convert(reply["result"], result_type)
 
 
 def call(
@@ -310,19 +359,25 @@ def call(
     *,
     result_type: type[T] = dict,  # type: ignore[assignment]
     timeout_s: float = 30.0,
+    on_part: Callable[[Any], None] = lambda _: None,
 ) -> T:
     """Synchronous version of ``ask``, for callers without an event loop."""
-    return trio.run(partial(ask, path, method, params, result_type=result_type, timeout_s=timeout_s))
+    return trio.run(
+        partial(ask, path, method, params, result_type=result_type, timeout_s=timeout_s, on_part=on_part)
+    )
 
 
-async def _read_line(stream: trio.SocketStream, bytes_max: int) -> bytes:
-    """Read one line without its newline. Return empty bytes if the stream ends early or the line is too long."""
-    received = bytearray()
-    while len(received) <= bytes_max:
-        chunk = await stream.receive_some()
-        if not chunk:
+async def _read_line(stream: trio.SocketStream, received: bytearray, bytes_max: int) -> bytes:
+    """Read one line without its newline. Return empty bytes if the stream ends early or the line is too long.
+
+    ``received`` holds the bytes that have arrived beyond the previous line, and afterwards those beyond this one.
+    """
+    searched = 0
+    while (end := received.find(b"\n", searched)) < 0:
+        searched = len(received)
+        if searched > bytes_max or not (chunk := await stream.receive_some()):
             return b""
         received += chunk
-        if chunk.endswith(b"\n"):
-            return bytes(received[:-1])
-    return b""
+    line = bytes(received[:end])
+    del received[: end + 1]
+    return line

@@ -7,8 +7,8 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from gossamer.node.daemon.control.socket import GetStatus, Sample
-from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of
+from gossamer.node.daemon.control.socket import GetStatus
+from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, sample_request, shown_text
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.status import WAIT_ADVICE, phase_text
@@ -34,8 +34,7 @@ class LocalNodeSource:
 
     async def generate_sample(self, count: int) -> GeneratedSample | None:
         spec = self._startup.spec
-        prompt = "" if spec is None else prompt_of(spec)
-        if prompt is None:
+        if spec is None or (prompt := prompt_of(spec)) is None:
             return None
-        answer: Any = await self._startup.handlers["sample"](Sample(prompt=prompt, count=count))
-        return GeneratedSample("", prompt + answer["text"], answer["cpu_s"])
+        answer: Any = await self._startup.handlers["sample"](sample_request(spec, count))
+        return GeneratedSample("", shown_text(prompt, answer), answer["cpu_s"])

@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
-from typing import NamedTuple
+from collections.abc import Mapping
+from typing import Any, NamedTuple
 
+from gossamer.node.daemon.control.socket import Sample
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec
@@ -14,6 +16,8 @@ PAUSE_S_MIN = 5.0
 WORK_S = 0.25
 """Target CPU time per sample. It is exceeded only if the shortest sample takes longer."""
 BYTES_MIN, BYTES_MAX = 16, 200
+ANSWER_BYTES_MIN = 120
+"""A shorter answer to a question says too little. The pause after it grows with its cost."""
 
 
 class GeneratedSample(NamedTuple):
@@ -26,12 +30,22 @@ class GeneratedSample(NamedTuple):
 
 
 def prompt_of(spec: RunSpec) -> str | None:
-    """Return the prompt for samples, or None if samples of this run's model would not be informative."""
+    """Return the prompt for samples, or None if this run's model cannot generate text."""
     if isinstance(spec.model, MlpSpec):
         return None
-    if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec):
-        return None
     return "def " if isinstance(spec.data, StdlibDataSpec) else ""
+
+
+def sample_request(spec: RunSpec, count: int) -> Sample:
+    """Return the request for about ``count`` bytes. In a run on conversations, the node chooses the question."""
+    may_chat = isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec)
+    return Sample(prompt=prompt_of(spec) or "", count=max(count, ANSWER_BYTES_MIN) if may_chat else count)
+
+
+def shown_text(prompt: str, reply: Mapping[str, Any]) -> str:
+    """Return the text of a reply to ``sample``, after the question that it answers or the prompt that it continues."""
+    question = reply.get("question")
+    return f"> {question}\n\n{reply['text']}" if question else f"{prompt}{reply['text']}"
 
 
 class SampleBudget:

@@ -11,6 +11,7 @@ from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.status import NodeStatus, phase_text, pluralize, remaining_text, steps_text
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
 
 MEMBERS_LISTED_MAX = 16
 
@@ -62,6 +63,8 @@ class RunSummary:
         more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
         rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
+        chat = self._chat_command()
+        rows += chat.items() if linger or status.records is None else []
         export = self._export_command(status)
         rows.append(("export", export))
         if linger:
@@ -75,6 +78,7 @@ class RunSummary:
             members=members[:MEMBERS_LISTED_MAX],
             member_count=len(members),
             export=export,
+            **chat,
             **({"stop_reason": status.stop_reason} if status.stop_reason else {}),
         )
         self.announced = True
@@ -92,9 +96,17 @@ class RunSummary:
             commands["resume"] = f"repeat the command, or: {self._resume_command()}"
         # In one-byte mode only a running node can export.
         if status.checkpoint_step and status.records is None:
+            commands |= self._chat_command()
             commands["export"] = self._export_command(status)
         rows = [("stopped", f'the run "{status.run_name}" {state}'), *commands.items()]
         announce("stopped", rows, finished=self.announced, **commands)
+
+    def _chat_command(self) -> dict[str, str]:
+        """Return the ``chat`` row of a summary, or nothing unless the run fine-tunes a model on examples."""
+        can_chat = isinstance(self._spec.model, HuggingFaceSpec) and isinstance(
+            self._spec.data, JsonlDataSpec
+        )
+        return {"chat": self._adapt_commands("gossamer chat")} if can_chat else {}
 
     def _export_command(self, status: NodeStatus) -> str:
         model = self._spec.model

@@ -107,7 +107,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
         "doctor": {"--bootstrap", "--bundle"},
         "export": {"--out", "--dtype", "--which", "--merged"},
         "eval": {"--which", "--bytes"},
-        "sample": {"--count", "--temperature", "--which"},
+        "sample": {"--count", "--temperature", "--which", "--raw"},
     }
     for name, flags in expected.items():
         words = gossamer(name, "--help").out.replace("│", " ").split()

@@ -178,14 +178,14 @@ def test_merged_loss_applies_to_nodes_with_the_merged_weights() -> None:
     assert [node.loss_merged for node in report.nodes] == [2.0, 2.0, 2.25]
 
 
-def test_chat_model_is_not_sampled() -> None:
+def test_sample_requests_suit_the_model() -> None:
     tuned = HuggingFaceSpec(files="ab" * 32, files_bytes=1, parameters=1)
     text = msgspec.structs.replace(SPEC, model=tuned, data=TextDataSpec(), init="shared")
     assert {(request.prompt, request.count, request.which) for request in sample_requests(SPEC)} == {
         ("def ", 300, "anchor")
     }
     assert sample_requests(text) == [Sample(prompt="", count=100, which="anchor")]
-    assert sample_requests(msgspec.structs.replace(text, data=JsonlDataSpec())) == []
+    assert sample_requests(msgspec.structs.replace(text, data=JsonlDataSpec())) == sample_requests(text)
 
 
 def test_sample_with_most_text_is_chosen() -> None:

@@ -1,6 +1,7 @@
 """The control socket: requests, replies, errors and misbehaving clients."""
 
 import contextlib
+import itertools
 import json
 import stat
 from functools import partial
@@ -12,7 +13,16 @@ import trio.testing
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.node.daemon.control.socket import ControlError, NoDaemon, Sample, Stop, ask, serve_control
+from gossamer.node.daemon.control.socket import (
+    ControlError,
+    NoDaemon,
+    Sample,
+    SendPart,
+    Stop,
+    Streamed,
+    ask,
+    serve_control,
+)
 from gossamer.node.status import MergeReport
 
 LIMITS = Limits(control_line_bytes_max=4096, control_clients_max=2, stream_timeout_s=0.2)
@@ -164,3 +174,28 @@ async def test_unresponsive_daemon_times_out(tmp_path: Path, nursery: trio.Nurse
     with pytest.raises(ControlError, match="did not answer status"):
         await ask(tmp_path / "control.sock", "status", timeout_s=0.05)
     nursery.cancel_scope.cancel()
+
+
+async def test_streamed_reply_ends_when_the_client_leaves(tmp_path: Path, nursery: trio.Nursery) -> None:
+    ended, parts = trio.Event(), []
+
+    async def count(send: SendPart) -> None:
+        try:
+            for number in itertools.count():
+                await send(number)
+        finally:
+            ended.set()
+
+    async def chat(_: object) -> Streamed:
+        return Streamed(count)
+
+    def leave_after_many(part: int) -> None:
+        parts.append(part)
+        if part == 500:
+            raise BrokenPipeError
+
+    await nursery.start(serve_control, tmp_path / "control.sock", {"chat": chat})
+    with pytest.raises(BrokenPipeError):
+        await ask(tmp_path / "control.sock", "chat", on_part=leave_after_many)
+    await ended.wait()
+    assert parts == list(range(501))

@@ -9,6 +9,7 @@ from gossamer.node.daemon.dashboard.samples import (
     SHARE,
     GeneratedSample,
     SampleBudget,
+    shown_text,
 )
 
 
@@ -31,3 +32,8 @@ def test_slow_models_generate_less_and_stay_within_the_cpu_share(
 def test_samples_are_more_frequent_when_nodes_take_turns() -> None:
     assert SampleBudget().pause_s(GeneratedSample("", "", 0.3, writers=3)) == pytest.approx(0.1 / SHARE)
     assert SampleBudget().pause_s(None) == PAUSE_S_MIN
+
+
+def test_sample_is_shown_with_its_question_or_prompt() -> None:
+    assert shown_text("", {"text": "Arr!", "question": "Hello?"}) == "> Hello?\n\nArr!"
+    assert shown_text("def ", {"text": "f():", "question": None}) == "def f():"

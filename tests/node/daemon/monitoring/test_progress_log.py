@@ -25,10 +25,10 @@ SPEC = parse_run_spec(
 def summary_in(capsys):
     before = structlog.get_config()
 
-    def make(log_format, **settings):
+    def make(log_format, spec=SPEC, **settings):
         config = NodeConfig(log_format=log_format, **settings)
         set_up_logging(config)
-        return RunSummary(SPEC, config, lambda text: f"{text} --home h")
+        return RunSummary(spec, config, lambda text: f"{text} --home h")
 
     yield make
     structlog.configure(**before)
@@ -121,3 +121,12 @@ def test_early_stop_shows_how_to_resume(summary_in, capsys, tmp_path, checkpoint
 def test_a_merge_is_far_behind_unless_it_is_recent_or_final(step, merged_at, point, missing):
     behind = far_behind(SPEC, step=step, tokens=64 * step, tokens_merged=64 * merged_at, point=point)
     assert behind == (missing and {"steps": missing, "of": step})
+
+
+@pytest.mark.parametrize(("source", "can_chat"), [("jsonl", True), ("text", False)])
+def test_finished_fine_tune_on_examples_suggests_chat(summary_in, capsys, source, can_chat):
+    spec = parse_run_spec(
+        f'name = "t"\ninit = "shared"\nmodel.kind = "huggingface"\ndata.source = "{source}"'
+    )
+    summary_in("console", spec).finished(status_of(0), before=None, after=None, linger=True)
+    assert ("gossamer chat --home h" in capsys.readouterr().err) == can_chat

@@ -1,0 +1,349 @@
+"""``gossamer chat``: talk to the model of a running node, a stopped home, an export or the hub."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import shlex
+import sys
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Literal, TypeAlias
+
+import msgspec
+import typer
+from msgspec.structs import replace
+
+from gossamer.cli.commands.control import WEIGHTS_NAMES
+from gossamer.cli.commands.log import WORK_TIMEOUT_S
+from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
+from gossamer.cli.views.model_text import model_text
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config_file import load_config
+from gossamer.node.model.chat_request import (
+    CONTEXT_MAX,
+    CONTEXT_MIN,
+    SEED_MAX,
+    Chat,
+    ChatPart,
+    ChatReply,
+    Message,
+)
+from gossamer.node.status import pluralize
+
+if TYPE_CHECKING:
+    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.model.chat_models import LoadedModel
+
+Ask: TypeAlias = Callable[[Chat, Callable[[ChatPart], None]], ChatReply]
+"""Answers a request, and passes the answer's parts to a callback as they are generated."""
+
+HELP = '''\
+/clear          forget the conversation
+/system TEXT    set the system prompt; without TEXT, remove it
+/bye            leave, like Ctrl-D
+"""             begin or end a message of several lines
+Ctrl-C          stop an answer'''
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class ModelOptions:
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model",
+            metavar="FOLDER",
+            help="Chat with an exported folder, or a model on the Hugging Face hub, instead of this home's run.",
+        ),
+    ] = None
+    base: Annotated[
+        Path | None,
+        typer.Option(
+            "--base",
+            metavar="DIRECTORY",
+            help="Base model for the adapters in --model. Defaults to the one that they name.",
+            parser=parse_path,
+        ),
+    ] = None
+    which: Annotated[
+        Literal["anchor", "live", "best"] | None,
+        typer.Option(
+            "--which",
+            help="Weights to use: 'anchor' for the result of the last merge, 'best' for the merge with the lowest"
+            " held-out loss, 'live' for this node's current weights. Defaults to the last merge, if there is one.",
+        ),
+    ] = None
+    device: Annotated[
+        str | None,
+        typer.Option(
+            "--device",
+            metavar="DEVICE",
+            help="Device to load the model on: auto, cpu, cuda, cuda:N or mps. A running node uses its own.",
+        ),
+    ] = None
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AnswerOptions:
+    system: Annotated[str, typer.Option("--system", metavar="TEXT", help="System prompt.")] = ""
+    temperature: Annotated[
+        float | None,
+        typer.Option(
+            "--temperature",
+            min=0,
+            max=10,
+            help="Sampling temperature; 0 always picks the likeliest token. Defaults to the model's own, or 0.7.",
+        ),
+    ] = None
+    max_tokens: Annotated[
+        int | None, typer.Option("--max-tokens", min=1, help="Maximum length of an answer, in tokens.")
+    ] = None
+    context: Annotated[
+        int | None,
+        typer.Option(
+            "--context",
+            min=CONTEXT_MIN,
+            max=CONTEXT_MAX,
+            help="Tokens of the conversation that the model sees. Defaults to 4096, or the model's limit if lower.",
+        ),
+    ] = None
+    seed: Annotated[
+        int | None, typer.Option("--seed", min=0, max=SEED_MAX, help="Random seed, for repeatable answers.")
+    ] = None
+
+
+def chat(
+    common: CommandContext,
+    message: Annotated[
+        str,
+        typer.Argument(
+            metavar="MESSAGE", help="Answer this message and exit. Piped input is placed before it."
+        ),
+    ] = "",
+    *,
+    source: ModelOptions,
+    options: AnswerOptions,
+) -> None:
+    """Chat with the model.
+
+    Uses this home's node, or its last result if the node is stopped. Ctrl-C stops an answer and Ctrl-D leaves.
+    """
+    _check_arguments(message, source)
+    question = _single_question(message)
+    request = Chat(
+        which=source.which,
+        temperature=options.temperature,
+        max_tokens=options.max_tokens,
+        context=options.context,
+        seed=options.seed,
+    )
+    system = checked_text(options.system)
+    with _open_model(common, source, request) as (ask, description):
+        session = _Session(common, ask, request, system)
+        if question is None:
+            common.hint(f"chatting with {description}; /help lists the commands, Ctrl-D leaves")
+            session.interact()
+        else:
+            session.answer(question)
+
+
+def _check_arguments(message: str, source: ModelOptions) -> None:
+    if source.model is None:
+        if source.base is not None:
+            raise typer.BadParameter("--base needs --model, a folder with adapters")
+        # os.path.isfile is False for text that is not a valid path, where Path.is_file raises.
+        names = ("config.json", "adapter_config.json")
+        if message and any(os.path.isfile(os.path.join(message, name)) for name in names):
+            raise typer.BadParameter(
+                f"{message} is a model's folder; pass it as --model {shlex.quote(message)}"
+            )
+    elif not source.model.strip():
+        raise typer.BadParameter("--model is empty; is a shell variable unset?")
+    elif source.which is not None:
+        raise typer.BadParameter(
+            "--which selects weights of this home's run, and cannot be used with --model"
+        )
+
+
+def _single_question(message: str) -> str | None:
+    """Return the question from the command line and standard input, or None for an interactive session."""
+    is_terminal = sys.stdin is not None and sys.stdin.isatty()
+    if is_terminal and not message:
+        return None
+    piped = "" if is_terminal or sys.stdin is None else read_piped()
+    question = "\n\n".join(filter(None, [piped, checked_text(message)]))
+    if not question.strip():
+        raise typer.BadParameter("there is no message: pass one, pipe one in, or run this in a terminal")
+    return question
+
+
+@contextlib.contextmanager
+def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> Iterator[tuple[Ask, str]]:
+    """Yield the function that answers, and a description of the model. Raises GossamerError if it cannot chat."""
+    from gossamer.node.daemon.control.socket import NoDaemon
+
+    if source.model is not None:
+        model = _load_folder(common, source.model, source)
+    else:
+        try:
+            ready = _check_node(common, request)
+        except NoDaemon as error:
+            model = _load_last_result(common, source, error)
+        else:
+            assert ready.which is not None
+            weights = WEIGHTS_NAMES[ready.which]
+            yield lambda chat, show: _ask_node(common, chat, show), f"the running node's {weights}"
+            return
+    with contextlib.closing(model):
+        model.format.context(request.context)
+        yield model.answer, source.model or f"the stopped node's {WEIGHTS_NAMES[str(model.which)]}"
+
+
+def _check_node(common: CommandContext, request: Chat) -> ChatReply:
+    from gossamer.node.daemon.control.socket import ControlError
+
+    try:
+        with common.activity("waiting for the node"):
+            return common.request("chat", request, result_type=ChatReply, timeout_s=WORK_TIMEOUT_S)
+    except ControlError as error:
+        if error.code == "BadRequest" and "unknown method" in error.what:
+            raise GossamerError(
+                "the running node cannot chat",
+                why="it was started with an older version of gossamer",
+                fix="stop it: gossamer stop    then chat with its result, or start it again first"
+                "    or leave it running: gossamer export --out tuned    and: gossamer chat --model tuned",
+            ) from error
+        raise
+
+
+def _ask_node(common: CommandContext, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:
+    from gossamer.node.daemon.control.socket import call
+
+    return call(
+        common.home.control_socket,
+        "chat",
+        request,
+        result_type=ChatReply,
+        timeout_s=WORK_TIMEOUT_S,
+        on_part=lambda part: show(msgspec.convert(part, ChatPart)),
+    )
+
+
+def _load_folder(common: CommandContext, name: str, source: ModelOptions) -> LoadedModel:
+    common.show_log()
+    with common.activity("loading the model"):
+        from gossamer.node.model.chat_models import load_named
+
+        return load_named(name, source.base, _device(common, source))
+
+
+def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: NoDaemon) -> LoadedModel:
+    """Load the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
+    import trio
+
+    from gossamer.node.model.past_runs import past_run
+
+    home = common.home
+    if home.lock_holder() is not None:
+        raise no_daemon
+    run = past_run(home, home.remembered_run())
+    if run is None or not run.step or run.spec.one_byte:
+        no_daemon.fix += "    or chat with an export: gossamer chat --model FOLDER"
+        raise no_daemon
+    with common.activity("loading the model"):
+        from gossamer.node.model.chat_models import load_last_result
+
+        with home.lock(), home.translate_errors():
+            return trio.run(load_last_result, home, run, source.which, _device(common, source))
+
+
+def _device(common: CommandContext, source: ModelOptions) -> str:
+    return load_config(common.home.config_file, os.environ, {"device": source.device}).config.device
+
+
+class _Session:
+    """A conversation. Answers go to standard output, and notices to standard error."""
+
+    def __init__(self, common: CommandContext, ask: Ask, request: Chat, system: str) -> None:
+        self._common = common
+        self._ask = ask
+        self._request = request
+        self._system = system
+        self._history: list[Message] = []
+        self._text = ""
+        """The part of the current answer that has arrived."""
+
+    def interact(self) -> None:
+        edit = sys.stdout.isatty()
+        if edit:
+            enable_line_editing()
+        while True:
+            try:
+                if not self._handle(checked_text(read_typed(edit=edit))):
+                    return
+            except EOFError:
+                sys.stderr.write("\n")
+                return
+            except KeyboardInterrupt:
+                self._common.hint("\nCtrl-D or /bye leaves")
+            except GossamerError as error:
+                self._common.warn(model_text(f"error {error.what}\nwhy   {error.why}\nfix   {error.fix}"))
+
+    def _handle(self, line: str) -> bool:
+        """Run a command or answer a message. Return whether the session continues."""
+        match line.split(maxsplit=1):
+            case []:
+                pass
+            case ["/bye" | "/exit" | "/quit"]:
+                return False
+            case ["/clear"]:
+                self._history.clear()
+                self._common.hint("the conversation is cleared")
+            case ["/system", *text]:
+                self._system = "".join(text)
+                self._common.hint(f"the system prompt is {'set' if text else 'removed'}")
+            case ["/help" | "/?"]:
+                sys.stderr.write(HELP + "\n")
+            case [word, *_] if word.startswith("/") and word[1:].isalpha():
+                self._common.warn(f"{word} is not a command in this form; /help lists the commands")
+            case _:
+                with contextlib.suppress(KeyboardInterrupt):
+                    self.answer(line)
+                sys.stderr.write("\n")
+        return True
+
+    def answer(self, question: str) -> None:
+        """Print the answer as it arrives. If it is interrupted, the history keeps what has arrived."""
+        asked = Message(role="user", content=question)
+        system = [Message(role="system", content=self._system)] if self._system else []
+        self._text = ""
+        try:
+            reply = self._ask(replace(self._request, messages=(*system, *self._history, asked)), self._show)
+        finally:
+            if self._text:
+                self._history += [asked, Message(role="assistant", content=self._text)]
+                self._write("" if self._text.endswith("\n") else "\n")
+        if self._common.json:
+            self._common.print(reply, "")
+        elif not reply.text:
+            self._common.warn("the model ended its turn without writing anything")
+        elif reply.finish_reason == "length":
+            self._common.hint(f"the answer was cut off at {pluralize(reply.tokens, 'token')} by --max-tokens")
+        elif reply.finish_reason == "context":
+            self._common.warn(f"the answer was cut off: the context of {reply.context:,} tokens is full")
+
+    def _show(self, part: ChatPart) -> None:
+        if part.dropped:
+            del self._history[: part.dropped]
+            self._common.warn(
+                f"the context is full: the model no longer sees the {part.dropped} oldest messages"
+            )
+        self._text += part.text
+        self._write(model_text(part.text))
+
+    def _write(self, text: str) -> None:
+        if not self._common.json:
+            sys.stdout.write(text)
+            sys.stdout.flush()

@@ -1,0 +1,90 @@
+"""Answers chat requests. Shared by a running node and by models that the command line loads itself."""
+
+from __future__ import annotations
+
+import secrets
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from typing import TypeVar
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.mode import WeightsKind
+from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
+from gossamer.training.chat.answer import Answer
+from gossamer.training.chat.decoding import Decoder
+from gossamer.training.chat.prompts import ChatError, ChatFormat
+from gossamer.training.data.documents import ChatMessage
+from gossamer.training.spec.models import GptSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
+
+T = TypeVar("T")
+
+OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
+_TRAIN_A_CHAT_MODEL = (
+    "fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE"
+)
+
+
+def check_model_kind(spec: RunSpec) -> None:
+    """Raise ChatError if the run trains one of the built-in models."""
+    if isinstance(spec.model, MlpSpec):
+        raise ChatError(
+            "this run's model cannot chat", why="it is a classifier", fix="evaluate it instead: gossamer eval"
+        )
+    if isinstance(spec.model, GptSpec):
+        raise ChatError(
+            "this run's model cannot chat",
+            why="it is a byte-level GPT, which continues text and has no chat template",
+            fix=f"let the running node continue a text: gossamer sample TEXT    or {_TRAIN_A_CHAT_MODEL}",
+        )
+
+
+def check_template(chat_format: ChatFormat, spec: RunSpec | None) -> None:
+    """Raise ChatError unless the model has a chat template, or its run ``spec`` teaches it the plain one."""
+    if not chat_format.template.is_own and not (spec and isinstance(spec.data, JsonlDataSpec)):
+        sample = "let the running node continue a text: gossamer sample TEXT    or " if spec else ""
+        raise ChatError(
+            "this model has no chat template",
+            why="it has learned to continue text, not to take turns in a conversation",
+            fix=sample + _TRAIN_A_CHAT_MODEL,
+        )
+
+
+async def choose_weights(
+    which: WeightsKind | None, read: Callable[[WeightsKind], Awaitable[T]]
+) -> tuple[WeightsKind, T]:
+    """Read the requested weights. By default, read the last merge or, if it is unavailable, the live weights."""
+    if which is not None:
+        return which, await read(which)
+    try:
+        return "anchor", await read("anchor")
+    except GossamerError:
+        return "live", await read("live")
+
+
+def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> Answer:
+    """Build the prompt for ``request``, without running the model yet. Raises ChatError."""
+    prompt = chat_format.prompt(
+        [ChatMessage(message.role, message.content) for message in request.messages],
+        context=chat_format.context(request.context),
+        max_tokens=request.max_tokens,
+    )
+    sampling = chat_format.sampling
+    if request.temperature is not None:
+        sampling = replace(sampling, temperature=request.temperature)
+    seed = secrets.randbelow(SEED_MAX) if request.seed is None else request.seed
+    return Answer(decoder, chat_format.tokenizer, prompt, sampling, max_tokens=request.max_tokens, seed=seed)
+
+
+def reply_of(answer: Answer, which: WeightsKind | None) -> ChatReply:
+    assert answer.finish_reason is not None
+    return ChatReply(
+        text=answer.text,
+        finish_reason=answer.finish_reason,
+        tokens=answer.token_count,
+        prompt_tokens=len(answer.prompt.tokens),
+        dropped=answer.prompt.dropped,
+        context=answer.prompt.context,
+        which=which,
+    )

@@ -1,0 +1,216 @@
+"""Loads a model to chat with when no node holds it: an export, a model on the hub, or a stopped node's result."""
+
+from __future__ import annotations
+
+import json
+import shlex
+from collections.abc import Callable
+from functools import partial
+from pathlib import Path
+from typing import Any
+
+import torch
+import trio
+
+from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.home.config import format_bytes
+from gossamer.node.home.folder import Home
+from gossamer.node.mode import WeightsKind
+from gossamer.node.model import hub
+from gossamer.node.model.answering import (
+    OUT_OF_MEMORY_REMEDY,
+    begin_answer,
+    check_model_kind,
+    check_template,
+    choose_weights,
+    reply_of,
+)
+from gossamer.node.model.base import download_metadata
+from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
+from gossamer.node.model.files import FOLDER
+from gossamer.node.model.last_result import stored_pretrained, stored_weights
+from gossamer.node.model.past_runs import PastRun
+from gossamer.training.chat.decoding import Decoder, with_weights
+from gossamer.training.chat.prompts import ChatError, ChatFormat
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.inner.trainer import resolve_device
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
+from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unusable
+from gossamer.training.models.tuned_model import BaseDtype, TunedModel
+
+ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+MEMORY_SHARE = 0.8
+"""The weights may take this share of the free memory. The rest is for the key-value cache and activations."""
+
+_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
+
+
+class LoadedModel:
+    """A model in this process. Its cache carries over from one answer to the next. Call ``close`` when done."""
+
+    def __init__(self, chat_format: ChatFormat, model: Any, which: WeightsKind | None = None) -> None:
+        self.format = chat_format
+        self.which = which
+        self._decoder = Decoder(model)
+
+    def answer(self, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:
+        answer = begin_answer(self.format, self._decoder, request)
+        show(ChatPart(dropped=answer.prompt.dropped))
+        with explain_out_of_memory("answering", remedy=OUT_OF_MEMORY_REMEDY):
+            while answer.finish_reason is None:
+                show(ChatPart(text=answer.step()))
+        return reply_of(answer, self.which)
+
+    def close(self) -> None:
+        self.format.close()
+
+
+async def load_last_result(home: Home, run: PastRun, which: WeightsKind | None, device: str) -> LoadedModel:
+    """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError."""
+    check_model_kind(run.spec)
+    pretrained = await stored_pretrained(home, run)
+    chat_format = ChatFormat(pretrained)
+    check_template(chat_format, run.spec)
+    target, folder = resolve_device(device), home.run_folder(run.id) / FOLDER
+    model = TunedModel(
+        run.spec,
+        pretrained,
+        chat_format.template,
+        device=target,
+        folder=folder,
+        base_dtype=_precision(pretrained, folder, target),
+    ).model
+    layout = ParameterLayout.of(model, run.spec.exchange.fragments)
+    which, (values, _) = await choose_weights(which, partial(stored_weights, home, run, layout))
+    return LoadedModel(chat_format, with_weights(model, layout.views(values)), which)
+
+
+def load_named(name: str, base: Path | None, device: str) -> LoadedModel:
+    """Load a model's folder, a folder of adapters for ``base``, or a model on the hub. Raises GossamerError."""
+    target = resolve_device(device)
+    folder = _locate(name)
+    has_adapters = (folder / ADAPTER_CONFIG).is_file()
+    if base is not None and not has_adapters:
+        raise PretrainedError(
+            f"{name} is a whole model", why="only adapters have a base model", fix="remove --base"
+        )
+    weights_folder = base or (_locate_base(folder) if has_adapters else folder)
+    pretrained = Pretrained.read(weights_folder)
+    if has_adapters:
+        pretrained = _with_files_of(folder, pretrained)
+    chat_format = ChatFormat(pretrained)
+    check_template(chat_format, None)
+    model = pretrained_weights.load(
+        pretrained.config,
+        pretrained.weights_in(weights_folder),
+        dtype=_DTYPES[_precision(pretrained, weights_folder, target)],
+        device=target,
+    )
+    if has_adapters:
+        _load_adapters(model, folder)
+    return LoadedModel(chat_format, model.eval())
+
+
+def _locate(name: str) -> Path:
+    path = Path(name).expanduser()
+    if path.is_dir():
+        return path
+    if path.suffix == ".gguf":
+        raise PretrainedError(
+            f"{name} is a GGUF file",
+            why="gossamer chats with Hugging Face folders; GGUF files are for llama.cpp and Ollama",
+            fix="export a folder: gossamer export --out FOLDER    then: gossamer chat --model FOLDER",
+        )
+    if path.exists() or not _is_hub_name(name):
+        raise PretrainedError(
+            f"{name} is not a folder",
+            why="--model takes the folder of an exported model, or OWNER/NAME for a model on the Hugging Face hub",
+            fix="export one: gossamer export --out FOLDER",
+        )
+    return trio.run(_from_hub, name, None)
+
+
+def _locate_base(adapters: Path) -> Path:
+    """Return the folder of the base model that the adapters name, downloading it if it is on the hub."""
+    try:
+        fields = json.loads((adapters / ADAPTER_CONFIG).read_bytes())
+        name, revision = str(fields.get("base_model_name_or_path") or ""), fields.get("revision")
+    except (OSError, ValueError, AttributeError) as error:
+        raise unusable(str(adapters / ADAPTER_CONFIG), str(error), fix="export the adapters again") from error
+    if name and Path(name).is_dir():
+        return Path(name)
+    if not _is_hub_name(name):
+        raise PretrainedError(
+            f"the base model of the adapters in {adapters} was not found",
+            why=f"they name the folder {name!r}, which does not exist" if name else "they do not name one",
+            fix=f"pass its folder: gossamer chat --model {shlex.quote(str(adapters))} --base DIRECTORY",
+        )
+    return trio.run(_from_hub, name, revision if isinstance(revision, str) else None)
+
+
+def _is_hub_name(name: str) -> bool:
+    return name.count("/") == 1 and not name.startswith(("/", ".", "~")) and not name.endswith("/")
+
+
+async def _from_hub(name: str, revision: str | None) -> Path:
+    """Return the folder of a model on the hub. If it is already in the cache, the network is not used."""
+    cached = hub.downloaded(name, revision)
+    if cached is not None and _is_complete(cached):
+        return cached
+    model, folder, weights = await download_metadata(
+        name, revision, partial(huggingface.inspect_config, context=1)
+    )
+    await hub.download_large(model, weights)
+    return folder
+
+
+def _is_complete(folder: Path) -> bool:
+    try:
+        return all(file.is_file() for file in Pretrained.read(folder).weights_in(folder))
+    except PretrainedError:
+        return False
+
+
+def _with_files_of(adapters: Path, base: Pretrained) -> Pretrained:
+    """Return ``base`` with the tokenizer, template and generation config that were exported with the adapters."""
+    try:
+        files = (adapters / name for name in (TOKENIZER, *EXTRA_FILES))
+        texts = {file.name: file.read_text("utf-8") for file in files if file.is_file()}
+    except (OSError, ValueError) as error:
+        raise unusable(str(adapters), str(error), fix="export the adapters again") from error
+    if TOKENIZER not in texts:
+        return base
+    return Pretrained.of({CONFIG: base.config, **texts}, origin=str(adapters))
+
+
+def _load_adapters(model: Any, folder: Path) -> None:
+    if not (folder / ADAPTER_WEIGHTS).is_file():
+        raise unusable(str(folder), f"it has no {ADAPTER_WEIGHTS}", fix="export the adapters again")
+    fix = "pass the model that they were trained on: --base DIRECTORY"
+    try:
+        report = model.load_adapter(str(folder))
+    except (ImportError, OSError, RuntimeError, ValueError, KeyError, TypeError) as error:
+        raise unusable(f"the adapters in {folder}", huggingface.first_line(error), fix=fix) from error
+    for name in sorted({*report.missing_keys, *report.unexpected_keys}):
+        raise unusable(f"the adapters in {folder}", f"they differ from the base model in {name}", fix=fix)
+
+
+def _precision(pretrained: Pretrained, folder: Path, device: torch.device) -> BaseDtype:
+    """Return bf16 if both the weights and the device use it, and otherwise fp32 if it fits. Raises ChatError."""
+    parameters = huggingface.inspect_config(pretrained.config, 1).parameters
+    capabilities = detect_capabilities(device)
+    budget = MEMORY_SHARE * capabilities.memory
+    if 2 * parameters > budget:
+        raise ChatError(
+            f"the model does not fit in the memory of {device}",
+            why=f"its weights take {format_bytes(2 * parameters)}, and {format_bytes(capabilities.memory)} are free",
+            fix="close other programs" + ("" if device.type == "cpu" else "    or pass --device cpu"),
+        )
+    is_bf16 = pretrained_weights.stored_dtype(pretrained.weights_in(folder)) == torch.bfloat16
+    if is_bf16 and capabilities.fast_bf16:
+        return "bf16"
+    if 4 * parameters <= budget:
+        return "fp32"
+    return "fp16" if capabilities.fast_fp16 else "bf16"

@@ -1,0 +1,54 @@
+"""The parameters and replies of a chat, on the command line or the control socket."""
+
+from __future__ import annotations
+
+from typing import Annotated, Literal
+
+import msgspec
+from msgspec import Meta
+
+from gossamer.node.params import Params
+
+MESSAGES_MAX = 1 << 14
+CONTEXT_MIN, CONTEXT_MAX = 8, 1 << 20
+SEED_MAX = (1 << 63) - 1
+
+
+class Message(Params, frozen=True):
+    role: Literal["system", "user", "assistant"]
+    content: str
+
+
+class Chat(Params, frozen=True, omit_defaults=True):
+    """``chat`` -> any number of ChatPart, then ChatReply: generate the assistant's next message.
+
+    A request without messages only checks that the model can chat.
+    """
+
+    messages: Annotated[tuple[Message, ...], Meta(max_length=MESSAGES_MAX)] = ()
+    which: Literal["anchor", "live", "best"] | None = None
+    """None means the last merge, or the live weights before the first."""
+    temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
+    """None means the temperature that the model recommends."""
+    max_tokens: Annotated[int, Meta(ge=1)] | None = None
+    context: Annotated[int, Meta(ge=CONTEXT_MIN, le=CONTEXT_MAX)] | None = None
+    seed: Annotated[int, Meta(ge=0, le=SEED_MAX)] | None = None
+
+
+class ChatPart(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
+    text: str = ""
+    """The next piece of the answer."""
+    dropped: int = 0
+    """In the first part, the number of old messages after the system prompt that did not fit in the context."""
+
+
+class ChatReply(msgspec.Struct, frozen=True, kw_only=True):
+    text: str = ""
+    finish_reason: Literal["stop", "length", "context"] = "stop"
+    """Whether the model ended its turn, reached ``max_tokens`` or filled the context."""
+    tokens: int = 0
+    prompt_tokens: int = 0
+    dropped: int = 0
+    context: int
+    which: Literal["anchor", "live", "best"] | None = None
+    """The weights that answered; None for a model that is not a run's."""

@@ -1,0 +1,1 @@
+"""Chatting with a Hugging Face model: prompts, sampling and cached decoding."""

@@ -1,0 +1,100 @@
+"""Computes next-token logits with a key-value cache, on a model that can share memory with one in training."""
+
+from __future__ import annotations
+
+import copy
+import inspect
+from collections import OrderedDict
+from collections.abc import Mapping, Sequence
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+
+_CACHE_ARGUMENTS = ("past_key_values", "cache_params", "state")
+"""The names under which attention models, Mamba and RWKV take and return their cache."""
+
+
+def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
+    """Return a copy of ``model`` that uses ``weights`` and shares all other tensors with it.
+
+    The copy has none of the hooks of training, so it has transformers' own interface and can run on another
+    thread while ``model`` trains. ``weights`` must cover every parameter that training changes. Call this on the
+    thread that uses ``model``.
+    """
+    replacements = {
+        id(parameter): nn.Parameter(weights[name].detach().to(parameter.device), requires_grad=False)
+        for name, parameter in model.named_parameters()
+        if name in weights
+    }
+    return _copy_modules(model, replacements)
+
+
+def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -> nn.Module:
+    result = copy.copy(module)
+    vars(result).pop("forward", None)  # Activation checkpointing binds this to the original.
+    vars(result).update(
+        _parameters={name: replacements.get(id(own), own) for name, own in module._parameters.items()},
+        _buffers=dict(module._buffers),
+        _modules={
+            name: None if child is None else _copy_modules(child, replacements)
+            for name, child in module._modules.items()
+        },
+        _forward_pre_hooks=OrderedDict(),
+        _forward_hooks=OrderedDict(),
+    )
+    return result
+
+
+class Decoder:
+    """Runs a transformers causal language model on only those tokens that its cache does not cover yet."""
+
+    def __init__(self, model: Any) -> None:
+        self._model = model
+        self._device = model.get_input_embeddings().weight.device
+        arguments = inspect.signature(model.forward).parameters
+        self._cache_argument = next((name for name in _CACHE_ARGUMENTS if name in arguments), "")
+        self._options = {"logits_to_keep": 1} if "logits_to_keep" in arguments else {}
+        # Phi switches to other position embeddings beyond this length, which invalidates the cache.
+        self._short_context = getattr(model.config, "original_max_position_embeddings", None) or 0
+        self._cache: Any = None
+        self._cached: list[int] = []
+
+    @torch.inference_mode()
+    def next_logits(self, tokens: Sequence[int]) -> Tensor:
+        """Return the fp32 CPU logits of the token that follows ``tokens``."""
+        cache, start = self._take_cache(tokens)
+        output = self._model(
+            input_ids=torch.tensor([tokens[start:]], device=self._device),
+            use_cache=bool(self._cache_argument),
+            **({} if cache is None else {self._cache_argument: cache}),
+            **self._options,
+        )
+        self._cached = list(tokens)
+        self._cache = output.get(self._cache_argument)
+        logits_V: Tensor = output.logits[0, -1].cpu().float()
+        return logits_V
+
+    def _take_cache(self, tokens: Sequence[int]) -> tuple[Any, int]:
+        """Return the reusable cache and its length, and forget it, so an interrupted pass leaves none half written."""
+        cache, self._cache = self._cache, None
+        pairs = zip(self._cached, tokens[:-1], strict=False)
+        shared = next(
+            (index for index, (old, new) in enumerate(pairs) if old != new),
+            min(len(self._cached), len(tokens) - 1),
+        )
+        is_short = len(self._cached) <= self._short_context
+        if cache is None or not shared or is_short != (len(tokens) <= self._short_context):
+            return None, 0
+        if shared == len(self._cached) == len(tokens) - 1:
+            return cache, shared
+        if not _holds_every_position(cache):
+            return None, 0
+        if shared < len(self._cached):
+            cache.crop(shared - len(self._cached))
+        return cache, shared
+
+
+def _holds_every_position(cache: Any) -> bool:
+    """Return whether ``cache`` can be rewound. Sliding windows and recurrent states cannot."""
+    return {type(layer).__name__ for layer in getattr(cache, "layers", ())} == {"DynamicLayer"}

@@ -1,0 +1,111 @@
+"""Turns a conversation into a prompt that fits the model's context."""
+
+from __future__ import annotations
+
+import bisect
+import json
+import threading
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.chat.sampling import Sampling
+from gossamer.training.data.documents import ChatMessage, Conversation, RefusedDocument
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+CONTEXT_DEFAULT = 4096
+"""The context of a chat unless the user chooses one. It bounds the memory of the key-value cache."""
+ANSWER_SHARE = 1 / 4
+"""Old turns are dropped to leave this share of the context for the answer."""
+
+
+class ChatError(GossamerError):
+    """The model cannot answer this conversation."""
+
+
+@dataclass(frozen=True, slots=True)
+class Prompt:
+    tokens: list[int]
+    stop_tokens: frozenset[int]
+    context: int
+    """The most tokens that the prompt and the answer may have together."""
+    dropped: int
+    """The number of messages after the system prompt that were left out to make room."""
+
+
+class ChatFormat:
+    """A model's tokenizer, chat template and recommended sampling. Thread-safe. Call ``close`` when done."""
+
+    def __init__(self, pretrained: Pretrained) -> None:
+        """Raises PretrainedError if the tokenizer or template is unusable."""
+        self._encoder = ModelEncoder(pretrained)
+        self._lock = threading.Lock()
+        self.tokenizer = self._encoder.tokenizer
+        self.template = self._encoder.template
+        generation_config = json.loads(pretrained.extra_files.get("generation_config.json", "{}"))
+        self.sampling = Sampling.recommended(generation_config)
+        ends = generation_config.get("eos_token_id")
+        self._ends = {end for end in (ends if isinstance(ends, list) else [ends]) if isinstance(end, int)}
+        config = json.loads(pretrained.config)
+        config = config.get("text_config") or config
+        limits = (config.get(key) for key in ("max_position_embeddings", "n_positions", "max_seq_len"))
+        self._positions = next((limit for limit in limits if isinstance(limit, int) and limit > 0), None)
+        added = self.tokenizer.get_added_tokens_decoder().values()
+        self._special = [token.content for token in added if token.special]
+
+    def close(self) -> None:
+        self._encoder.close()
+
+    def context(self, wanted: int | None) -> int:
+        """Return the context length to use. Raises ChatError if the model does not support ``wanted``."""
+        if wanted is not None and self._positions is not None and wanted > self._positions:
+            raise ChatError(
+                f"this model supports a context of at most {self._positions:,} tokens",
+                why="it has no position embeddings beyond that",
+                fix=f"pass --context {self._positions} or less",
+            )
+        return wanted or min(CONTEXT_DEFAULT, self._positions or CONTEXT_DEFAULT)
+
+    def prompt(self, messages: Sequence[ChatMessage], *, context: int, max_tokens: int | None) -> Prompt:
+        """Return the prompt for the answer to ``messages``, without the oldest turns if they do not fit.
+
+        The system prompt and the last user message are always kept. Raises ChatError if they alone do not fit.
+        """
+        system = [message for message in messages[:1] if message.role == "system"]
+        turns = [self._without_reasoning(message) for message in messages[len(system) :]]
+        starts = [0, *(index for index, message in enumerate(turns) if index and message.role == "user")]
+        limit = context - min(max_tokens or context, max(1, int(ANSWER_SHARE * context)))
+        with self._lock:
+            dropped, tokens = 0, self._tokens([*system, *turns])
+            if len(tokens) > limit and len(starts) > 1:
+                fitting = bisect.bisect_left(
+                    starts[:-1], True, key=lambda start: len(self._tokens([*system, *turns[start:]])) <= limit
+                )
+                dropped = starts[fitting]
+                tokens = self._tokens([*system, *turns[dropped:]])
+            stop_tokens = frozenset({*self._encoder.end_of_turn(), *self._ends})
+        if len(tokens) >= context:
+            can_grow = self._positions is None or len(tokens) < self._positions
+            raise ChatError(
+                f"the message is too long: the prompt has {len(tokens):,} tokens",
+                why=f"the prompt and the answer must fit in a context of {context:,} tokens",
+                fix="shorten it" + ("    or pass a larger --context" if can_grow else ""),
+            )
+        return Prompt(tokens, stop_tokens, context, dropped)
+
+    def _tokens(self, messages: Sequence[ChatMessage]) -> list[int]:
+        try:
+            return self._encoder.prompt(Conversation(tuple(messages)))
+        except RefusedDocument as error:
+            has_system = messages[0].role == "system"
+            fix = "try without a system prompt" if has_system else "start a new conversation"
+            raise ChatError(error.what, why=error.why, fix=fix) from error
+
+    def _without_reasoning(self, message: ChatMessage) -> ChatMessage:
+        """Keep only the text after an answer's last special token, which is where a model's reasoning ends."""
+        if message.role != "assistant":
+            return message
+        text = message.content or ""
+        end = max((text.rfind(token) + len(token) for token in self._special if token in text), default=0)
+        return ChatMessage(message.role, text[end:])
