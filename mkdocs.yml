@@ -47,6 +47,7 @@ nav:
       - Local testnet: TESTNET.md
       - Joining: JOINING.md
       - Fine-tuning: MODELS.md
+      - Chatting: CHAT.md
       - GPUs: GPU.md
       - Operating a node: OPERATING.md
       - Privacy and security: PRIVACY.md
