@@ -35,7 +35,7 @@ from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.data.columns import Columns
-from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
@@ -435,7 +435,6 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
 
 
 def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None, *, lora: bool) -> RunSpec:
-    from msgspec import UNSET
 
     from gossamer.training.inner.trainer import resolve_device
     from gossamer.training.spec import defaults
@@ -444,12 +443,8 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
         spec = defaults.default_run(name)
         return spec if data_info is None else msgspec.structs.replace(spec, data=data_spec(data_info))
     accelerated = resolve_device("auto").type != "cpu"
-    model = HuggingFaceSpec(
-        name=model_info.name or UNSET,
-        revision=model_info.revision or UNSET,
-        lora=LoraSpec() if lora else UNSET,
-        context=defaults.tuning_context(model_info.config_info.positions, accelerated=accelerated),
-    )
+    context = defaults.tuning_context(model_info.config_info.positions, accelerated=accelerated)
+    model = model_info.spec(lora=lora, context=context)
     return defaults.fine_tuning_run(
         name,
         model=model,

@@ -28,6 +28,7 @@ from gossamer.node.hub_data import local_data
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_source import BaseSource
 from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.node import rate_limiter_for
 from gossamer.training.data.columns import Columns
@@ -39,6 +40,7 @@ from gossamer.training.inner.tasks import Task, TaskData, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.base_weights import BaseError, shapes_of
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -68,10 +70,15 @@ async def build_learner(
     source = BaseSource(
         path=context.config.base_path, store=store, providers=await _holders(context), downloading=downloading
     )
+    learner: Trainer | OneByteLearner
     if isinstance(context.spec.one_byte, OneByteSpec):
         with explain_out_of_memory("loading the model", remedy="use a machine with more memory"):
-            return await _build_one_byte(context, source)
-    return await _build_trainer(context, source)
+            learner = await _build_one_byte(context, source)
+    else:
+        learner = await _build_trainer(context, source)
+    if isinstance(learner.task, TunedModel):
+        await log_model_notes(learner.task, context.disk)
+    return learner
 
 
 async def _in_thread(work: Callable[..., T], *arguments: object) -> T:

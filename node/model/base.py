@@ -21,12 +21,25 @@ from gossamer.node.model import hub
 from gossamer.node.model.files import describe_files
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.models import huggingface
+from gossamer.training.models import huggingface, lora
+from gossamer.training.models.attachments import attachment_names
 from gossamer.training.models.base_weights import base_to_bytes, load_base, shapes_of
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.mlp import MLP
-from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
-from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unreadable, unusable
+from gossamer.training.models.pretrained import (
+    EXTRA_FILES,
+    PROCESSOR_TEMPLATE,
+    TOKENIZER,
+    TOOL_TEMPLATE,
+    Pretrained,
+)
+from gossamer.training.models.pretrained_config import (
+    CONFIG,
+    PretrainedError,
+    canonical_config,
+    unreadable,
+    unusable,
+)
 from gossamer.training.models.pretrained_weights import INDEX, WEIGHTS, checkpoint_files, names_in_index
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
@@ -62,7 +75,7 @@ async def spec_based_on(
     """Return ``spec`` with the model at ``path`` as its base: a safetensors file or a Hugging Face model directory.
 
     Without a path, the model named in the spec is downloaded from the Hugging Face hub. One model can yield
-    two specs, in the current and in an older format. The older one is chosen if ``has_run`` says that its run
+    several specs, in the current and in older formats. An older one is chosen if ``has_run`` says that its run
     already exists. Raises GossamerError if the model cannot be the run's base.
     """
     if isinstance(spec.model, HuggingFaceSpec):
@@ -104,20 +117,24 @@ async def _based_on_model(
     await trio.to_thread.run_sync(
         partial(pretrained.check, parameters=info.parameters, context=model.context)
     )
-    if not isinstance(spec.one_byte, OneByteSpec):
-        packed = await pack_model(folder, pretrained)
-        hashed = await _with_file_hashes(model, packed, info)
-        return _validated(msgspec.structs.replace(spec, model=hashed), folder)
-    weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
-    ref, _ = await manifest_of(base_to_bytes(weights))
-    one_byte = msgspec.structs.replace(spec.one_byte, base=ref.root.hex())
+    if model.attachments:
+        pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
+    one_byte = spec.one_byte
+    if isinstance(one_byte, OneByteSpec):
+        weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
+        ref, _ = await manifest_of(base_to_bytes(weights))
+        one_byte = msgspec.structs.replace(one_byte, base=ref.root.hex())
+    else:
+        pretrained = await pack_model(folder, pretrained)
 
     async def spec_with(packed: Pretrained) -> RunSpec:
         hashed = await _with_file_hashes(model, packed, info)
         return _validated(msgspec.structs.replace(spec, model=hashed, one_byte=one_byte), folder)
 
-    legacy = await spec_with(pretrained.without_extra_files())
-    return legacy if has_run(run_id(legacy)) else await spec_with(pretrained)
+    for form in pretrained.earlier_forms():
+        if has_run(run_id(earlier := await spec_with(form))):
+            return earlier
+    return await spec_with(pretrained)
 
 
 def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.ModelInfo:
@@ -132,6 +149,13 @@ def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggi
             why="all trained parameters are sent to every member",
             fix=f"{'' if isinstance(spec.one_byte, OneByteSpec) else adapters}choose a smaller model",
         ) from error
+    if isinstance(spec.one_byte, OneByteSpec):
+        info.check_one_byte(freeze_towers=model.freeze_towers)
+    if model.lora is not UNSET:
+        skeleton = huggingface.build(
+            canonical_config(config, "the config of this model"), torch.device("meta")
+        )
+        lora.add_adapters(skeleton, model.lora, seed=spec.seed, freeze_towers=model.freeze_towers)
     return info
 
 
@@ -199,7 +223,23 @@ async def download_metadata(
     folder = await hub.download(hub_model, {CONFIG})
     text = await trio.Path(folder / CONFIG).read_text()
     await trio.to_thread.run_sync(check, text)
-    await hub.download(hub_model, hub_model.files & {TOKENIZER, INDEX, *EXTRA_FILES})
+    if TOKENIZER not in hub_model.files:
+        raise PretrainedError(
+            f"{name} has no {TOKENIZER} on the Hugging Face hub",
+            why="all nodes must tokenize identically, and only this tokenizer format guarantees that",
+            fix=f"download the model: hf download {name} --local-dir DIRECTORY    then convert its tokenizer, in "
+            f'Python: AutoTokenizer.from_pretrained("{name}").save_pretrained(DIRECTORY)    '
+            "then pass that directory: --base DIRECTORY",
+        )
+    wanted = {
+        TOKENIZER,
+        INDEX,
+        PROCESSOR_TEMPLATE,
+        TOOL_TEMPLATE,
+        *EXTRA_FILES,
+        *attachment_names(hub_model.files),
+    }
+    await hub.download(hub_model, hub_model.files & wanted)
     await trio.to_thread.run_sync(Pretrained.read, folder)
     return hub_model, folder, _weights_files(hub_model, folder)
 

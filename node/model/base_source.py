@@ -8,10 +8,11 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Awaitable, Callable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
+import structlog
 import trio
 from msgspec import UNSET
 from torch import Tensor
@@ -27,11 +28,16 @@ from gossamer.node.model.files import FOLDER, ModelFolder
 from gossamer.node.model.providers import BaseProviders
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.models.pretrained_weights import write_index
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
+
+log = structlog.get_logger()
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -51,12 +57,15 @@ class BaseSource:
         folder = await _cached_folder(spec) if self.path is None else self.path
         own = None
         if folder is not None and folder.is_dir():
-            own = partial(_packed_files, folder, with_weights=not isinstance(spec.one_byte, OneByteSpec))
+            own = partial(_packed_files, folder, spec)
             if self.path is None:
                 own = partial(_empty_if_incomplete, own)
         # A directory may have the run's weights even if its config or tokenizer files differ.
         strict = self.path == folder and not self.providers.has_peers
-        return Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
+        pretrained = Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
+        if folder is None or not folder.is_dir() or pretrained.attachments:
+            return pretrained
+        return await trio.to_thread.run_sync(_with_local_attachments, pretrained, folder)
 
     async def weights(self, ref: BlobRef, shapes: Shapes, pretrained: Pretrained | None) -> dict[str, Tensor]:
         """Return the weights ``ref`` of a model with ``shapes``. ``pretrained`` is set for a Hugging Face model."""
@@ -86,6 +95,8 @@ class BaseSource:
         await folder.fill_from_local(pretrained, own=self.path, elsewhere=elsewhere)
         with self.downloading():
             await ModelFetch(folder, self.providers, _hub_source(spec)).run()
+        with contextlib.suppress(PretrainedError):  # Loading the model reports damaged files.
+            await trio.to_thread.run_sync(write_index, pretrained.weights_in(folder.path))
         return folder.path
 
     async def _obtain(
@@ -134,12 +145,23 @@ async def _empty_if_incomplete(packed: Callable[[], Awaitable[list[bytes]]]) -> 
         return []
 
 
-async def _packed_files(folder: Path, *, with_weights: bool) -> list[bytes]:
+async def _packed_files(folder: Path, spec: RunSpec) -> list[bytes]:
     """Encode the model in ``folder`` in each format that a release has used."""
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
-    if with_weights:
-        return [(await pack_model(folder, pretrained)).to_bytes()]
-    return [pretrained.to_bytes(), pretrained.without_extra_files().to_bytes()]
+    if isinstance(spec.model, HuggingFaceSpec) and spec.model.attachments:
+        pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
+    if not isinstance(spec.one_byte, OneByteSpec):
+        pretrained = await pack_model(folder, pretrained)
+    return [form.to_bytes() for form in [pretrained, *pretrained.earlier_forms()]]
+
+
+def _with_local_attachments(pretrained: Pretrained, folder: Path) -> Pretrained:
+    """Add the attachments of a local copy, for a run that does not send them."""
+    try:
+        return replace(pretrained, attachments=read_attachments(folder))
+    except PretrainedError as error:
+        log.warning("exports will lack the model's license and other attachments", reason=error.what)
+        return pretrained
 
 
 async def _packed_start(path: Path, layout: ParameterLayout) -> list[bytes]:

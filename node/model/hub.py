@@ -197,6 +197,8 @@ def _library() -> Any:
 
 def _to_hub_error(name: str, error: Exception) -> HubError:
     errors = _library().errors
+    if isinstance(error, errors.LocalEntryNotFoundError) and isinstance(error.__cause__, Exception):
+        error = error.__cause__  # The library reports most failed downloads as a miss in its cache.
     status = getattr(getattr(error, "response", None), "status_code", None)
     if _library().constants.is_offline_mode():
         return HubSilent(
@@ -209,6 +211,18 @@ def _to_hub_error(name: str, error: Exception) -> HubError:
             "the Hugging Face hub rejected your token",
             why="it is wrong, or it has expired",
             fix="log in again: hf auth login    or, if HF_TOKEN is set (it takes precedence): unset HF_TOKEN",
+        )
+    if status == 429:
+        return HubSilent(
+            f"the Hugging Face hub is limiting your requests: {name} cannot be downloaded now",
+            why="too many requests came from your address or account, and the limit is lower without a login",
+            fix="log in: hf auth login    or wait five minutes    or pass the model's directory: --base DIRECTORY",
+        )
+    if status == 403 and "fine-grained" in f"{getattr(error, 'server_message', '')} {error}":
+        return HubError(
+            f"the Hugging Face hub denied access to {name}",
+            why="your fine-grained token may not read gated repositories",
+            fix="allow that at https://huggingface.co/settings/tokens    or log in with another: hf auth login",
         )
     if isinstance(error, errors.GatedRepoError) or status == 403:
         return HubError(

@@ -14,8 +14,8 @@ from gossamer.node.model import hub
 from gossamer.node.model.base import download_metadata
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.models import huggingface
-from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.models.pretrained import TOKENIZER, Pretrained
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 CONTEXT_MIN = 8
@@ -30,6 +30,18 @@ class ModelInfo:
     revision: str | None
     pretrained: Pretrained
     config_info: huggingface.ModelInfo
+    has_attachments: bool
+
+    def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
+        """Return the ``[model]`` section of a new run."""
+        return HuggingFaceSpec(
+            name=self.name or UNSET,
+            revision=self.revision or UNSET,
+            lora=LoraSpec() if lora else UNSET,
+            context=context,
+            towers="frozen" if self.config_info.trains_towers_by_default else UNSET,
+            attachments=self.has_attachments or UNSET,
+        )
 
 
 async def inspect_model(source: str | Path, revision: str | None = None) -> ModelInfo:
@@ -40,18 +52,23 @@ async def inspect_model(source: str | Path, revision: str | None = None) -> Mode
         hub_model, folder, _ = await download_metadata(source, revision, _inspect_config)
     except hub.HubSilent:
         cached = await trio.to_thread.run_sync(hub.downloaded, source, revision)
-        if cached is None:
+        if cached is None or not (cached / TOKENIZER).exists():
             raise
         log.info("the hub is not responding; using the cached model", folder=str(cached))
-        return await _inspect_folder(cached, name=source, revision=cached.name)
+        # The cache may lack some attachments, and the run's id would change once they were downloaded.
+        return await _inspect_folder(cached, name=source, revision=cached.name, attachments=False)
     return await _inspect_folder(folder, name=source, revision=hub_model.revision)
 
 
-async def _inspect_folder(folder: Path, *, name: str | None, revision: str | None) -> ModelInfo:
-    pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
+async def _inspect_folder(
+    folder: Path, *, name: str | None, revision: str | None, attachments: bool = True
+) -> ModelInfo:
+    pretrained = plain = await trio.to_thread.run_sync(Pretrained.read, folder)
+    if attachments:
+        pretrained = await trio.to_thread.run_sync(plain.with_attachments, folder)
     sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
     await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
-    return ModelInfo(name, revision, pretrained, sketch)
+    return ModelInfo(name, revision, pretrained, sketch, has_attachments=pretrained != plain)
 
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:

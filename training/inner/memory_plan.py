@@ -119,7 +119,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     info = huggingface.inspect_config(config, model.context)
     return Workload(
         parameters=info.parameters,
-        trained=info.trained(model.lora),
+        trained=info.trained(model.lora, freeze_towers=model.freeze_towers),
         layers=info.layers,
         width=info.width,
         vocabulary=info.vocabulary,

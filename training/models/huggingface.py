@@ -11,18 +11,27 @@ variables are deliberately not set, because ``node.model.hub`` downloads with hu
 from __future__ import annotations
 
 import importlib.util
+import inspect
 import json
 import math
+import re
 from dataclasses import dataclass, field
 from typing import Any
 
 import torch
 from msgspec import UNSET, UnsetType
+from torch import nn
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.models import lora
 from gossamer.training.models.extras import INSTALL
-from gossamer.training.models.pretrained_config import PretrainedError, canonical_config, unusable
+from gossamer.training.models.pretrained_config import (
+    PretrainedError,
+    canonical_config,
+    model_fields,
+    unusable,
+)
+from gossamer.training.models.towers import TRAINED_BY_DEFAULT, is_multimodal
 from gossamer.training.spec.models import LoraSpec
 
 NEWER_LIBRARY = "pip install --upgrade transformers"
@@ -45,16 +54,41 @@ class ModelInfo:
     _model: Any = field(repr=False, compare=False)
     """The model on the ``meta`` device."""
 
-    def trained(self, adapters: LoraSpec | UnsetType) -> int:
-        """Return the number of trainable parameters. Raises PretrainedError if ``adapters`` do not fit the model."""
-        return self.parameters if adapters is UNSET else lora.count_trained(self._model, adapters)
+    def trained(self, adapters: LoraSpec | UnsetType, *, freeze_towers: bool = False) -> int:
+        """Return the adapters' parameter count, or the model's without any. Raises PretrainedError for bad targets."""
+        if adapters is UNSET:
+            return self.parameters
+        return lora.count_trained(self._model, adapters, freeze_towers=freeze_towers)
+
+    @property
+    def quantizable(self) -> int:
+        """The parameters that 4-bit loading shrinks. Embeddings, the output head and fused experts stay as they are."""
+        return sum(layer.weight.numel() for _, layer in lora.linear_layers(self._model))
+
+    @property
+    def trains_towers_by_default(self) -> bool:
+        return is_multimodal(self._model) and self._model.config.model_type in TRAINED_BY_DEFAULT
+
+    def check_one_byte(self, *, freeze_towers: bool) -> None:
+        """Raise PretrainedError unless one-byte mode can train the model."""
+        if buffers := persistent_buffers(self._model):
+            reason = f"it has state besides its weights ({min(buffers)})"
+        elif is_multimodal(self._model) and (freeze_towers or not self.trains_towers_by_default):
+            reason = "it has frozen towers for images or audio"
+        else:
+            return
+        raise PretrainedError(
+            f"one-byte mode cannot train this {self.architecture}: {reason}",
+            why="that mode changes all of a model's weights, and stores nothing else",
+            fix=f"remove the section [one_byte] from the run spec    or {OTHER_MODEL}",
+        )
 
 
 def inspect_config(config: str, context: int) -> ModelInfo:
     """Inspect the text of a config.json for a run with ``context`` tokens per sequence.
 
-    Raises PretrainedError if the model is not a causal language model, needs remote code, is quantized, has
-    an unknown architecture, or does not support that context length.
+    Raises PretrainedError if the model is not a causal language model, needs remote code, has an unknown
+    architecture or quantization, or does not support that context length.
     """
     model = build(canonical_config(config, "the config of this model"), torch.device("meta"))
     fields = model.config.get_text_config()
@@ -78,9 +112,12 @@ def inspect_config(config: str, context: int) -> ModelInfo:
 
 
 def build(config: str, device: torch.device) -> Any:
-    """Build the model of a canonical config, with random fp32 weights or none on ``meta``. Raises PretrainedError."""
+    """Build the class that a canonical config names, with random fp32 weights or none on ``meta``.
+
+    Raises PretrainedError.
+    """
     transformers = libraries()[0]
-    fields = json.loads(config)
+    fields = model_fields(config)
     architectures = ", ".join(map(str, fields.get("architectures") or ())) or fields["model_type"]
     if fields["model_type"] not in transformers.CONFIG_MAPPING:
         raise PretrainedError(
@@ -95,24 +132,41 @@ def build(config: str, device: torch.device) -> Any:
             raise unusable(
                 "the config", f"it has {layers:,} layers; the limit is {LAYERS_MAX}", fix=OTHER_MODEL
             )
-        if type(model_config) not in transformers.MODEL_FOR_CAUSAL_LM_MAPPING:
+        auto_class = _auto_class(model_config)
+        if auto_class is None:  # The weights may belong to a classifier, or to a bidirectional model.
             raise _not_causal(architectures)
         with device:
-            model = transformers.AutoModelForCausalLM.from_config(
-                model_config, dtype=torch.float32, trust_remote_code=False
-            )
+            return auto_class.from_config(model_config, dtype=torch.float32, trust_remote_code=False)
     except GossamerError:
         raise
+    except ImportError as error:
+        raise _needs_library(architectures, error) from error
     except Exception as error:  # A bad config can make transformers raise anything.
         raise unusable("the config", first_line(error), fix=f"{NEWER_LIBRARY}    or {OTHER_MODEL}") from error
-    if type(model).__name__ not in (fields.get("architectures") or ()):
-        # The weights may belong to a classifier, for example, or to a bidirectional model.
-        raise _not_causal(architectures)
+
+
+def _auto_class(config: Any) -> Any:
+    """Return the auto class that builds the architecture named in ``config``, or None unless it continues text."""
+    transformers = libraries()[0]
+
+    def named_in(mapping: Any) -> Any:
+        candidate = mapping.get(type(config), None)
+        return candidate if getattr(candidate, "__name__", None) in (config.architectures or ()) else None
+
+    if named_in(transformers.MODEL_FOR_CAUSAL_LM_MAPPING):
+        return transformers.AutoModelForCausalLM
+    multimodal = named_in(transformers.MODEL_FOR_IMAGE_TEXT_TO_TEXT_MAPPING)
+    if multimodal is None or config.is_encoder_decoder or config.get_text_config() is config:
+        return None
+    images = inspect.signature(multimodal.forward).parameters.get("pixel_values")
+    needs_images = images is not None and images.default is inspect.Parameter.empty
+    return None if needs_images else transformers.AutoModelForImageTextToText
+
+
+def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
+    """Return the tensors that a checkpoint holds besides the parameters, such as the biases of MoE routers."""
     parameters = {name for name, _ in model.named_parameters(remove_duplicate=False)}
-    for name in sorted(model.state_dict().keys() - parameters):
-        reason = f"it has state besides its weights ({name}), which would not be synchronized"
-        raise unusable("the model", reason, fix=OTHER_MODEL)
-    return model
+    return {name: tensor for name, tensor in model.state_dict().items() if name not in parameters}
 
 
 def four_bit_config(dtype: torch.dtype) -> Any:
@@ -173,8 +227,33 @@ def libraries() -> tuple[Any, Any]:
     return transformers, tokenizers
 
 
+def weight_conversions(model: Any) -> tuple[Any, list[Any]]:
+    """Return transformers' module for converting checkpoints, and the transforms that it applies to load ``model``."""
+    from transformers import conversion_mapping, core_model_loading
+
+    return core_model_loading, conversion_mapping.get_model_conversion_mapping(model)
+
+
+def dequantize_mxfp4(blocks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
+    """Return the bf16 weights (experts, inputs, outputs) of experts that are stored in mxfp4."""
+    from transformers.integrations.mxfp4 import convert_moe_packed_tensors
+
+    weights: torch.Tensor = convert_moe_packed_tensors(blocks, scales)
+    return weights
+
+
 def first_line(error: Exception) -> str:
-    return f"{type(error).__name__}: {error}".splitlines()[0]
+    return f"{type(error).__name__}: {str(error).strip()}".splitlines()[0]
+
+
+def _needs_library(architectures: str, error: ImportError) -> PretrainedError:
+    named = re.search(r"requires the ([\w-]+) library", str(error))
+    library = named[1] if named else error.name
+    return PretrainedError(
+        f"{architectures} needs {library or 'a library'}, which is not installed",
+        why=first_line(error),
+        fix=f"pip install {library}    or {OTHER_MODEL}" if library else OTHER_MODEL,
+    )
 
 
 def _not_causal(architectures: str) -> PretrainedError:

@@ -8,9 +8,9 @@ parameter names and the file format, and is imported lazily.
 from __future__ import annotations
 
 import math
-import re
 import warnings
-from collections.abc import Iterator, Mapping
+from collections.abc import Callable, Iterator, Mapping
+from functools import partial
 from typing import Any
 
 import numpy as np
@@ -20,6 +20,7 @@ from torch import Tensor, nn
 
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.models.towers import trainable_modules
 from gossamer.training.spec.models import LoraSpec
 
 ADAPTER = "default"
@@ -27,61 +28,63 @@ ADAPTER = "default"
 
 ALL_LINEAR = "all-linear"
 
-_ADAPTED = re.compile(r"\.(base_layer|lora_[AB])\b")
+MAMBA_TYPES = frozenset({"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotron_h"})
+"""Model types for which peft refuses adapters on ``out_proj``, because fused kernels would bypass them."""
 
 
-def add_adapters(model: Any, lora: LoraSpec, *, seed: int) -> None:
-    """Add adapters to ``model`` and freeze the rest. Raises PretrainedError if a target layer does not exist."""
+def add_adapters(model: Any, lora: LoraSpec, *, seed: int, freeze_towers: bool = False) -> None:
+    """Add adapters to ``model``, which may be on ``meta``, and freeze the rest. Raises PretrainedError."""
     peft = _library()
+    targets = _targets(model, lora.target_modules, freeze_towers=freeze_towers)
     model.requires_grad_(False)
     with warnings.catch_warnings():
         # peft warns when it sets fan_in_fan_out for Conv1D, which is correct.
         warnings.simplefilter("ignore")
-        peft.inject_adapter_in_model(adapter_config(model, lora), model, ADAPTER, low_cpu_mem_usage=True)
+        try:
+            peft.inject_adapter_in_model(_config(lora, targets), model, ADAPTER, low_cpu_mem_usage=True)
+        except (ValueError, TypeError) as error:
+            raise _not_adaptable(str(error).strip().partition("\n")[0]) from error
+    for name in sorted(dict(_adapted(model)).keys() ^ targets.keys()):
+        raise _not_adaptable(f"it does not treat {name} as requested")
     for name, layer in _adapted(model):
         device = layer.get_base_layer().weight.device
         a, b = layer.lora_A[ADAPTER], layer.lora_B[ADAPTER]
-        initial = (
-            a.weight if device.type == "meta" else _initial_a(f"gossamer/lora/{seed}/{name}", a.weight.shape)
-        )
-        a.weight = nn.Parameter(initial.to(device), requires_grad=not lora.freeze_a)
+        initial = a.weight
+        if device.type != "meta" or lora.freeze_a:  # Exports need the values of a frozen A, even on meta.
+            initial = _initial_a(f"gossamer/lora/{seed}/{name}", a.weight.shape)
+        a.weight = nn.Parameter(initial if device.type == "meta" else initial.to(device), not lora.freeze_a)
         b.weight = nn.Parameter(torch.zeros(b.weight.shape, device=device))
 
 
 def adapter_config(model: Any, lora: LoraSpec) -> Any:
-    """Return peft's config for the adapters. Raises PretrainedError if a target layer does not exist."""
-    return _library().LoraConfig(
-        r=lora.rank,
-        lora_alpha=lora.alpha,
-        target_modules=sorted(_targets(model, lora.target_modules)),
-        lora_dropout=0.0,
-        bias="none",
-        task_type="CAUSAL_LM",
-        fan_in_fan_out=any(_is_transposed(module) for module in model.modules()),
-    )
+    """Return peft's config for the adapters that ``model`` has."""
+    return _config(lora, {name: layer.get_base_layer() for name, layer in _adapted(model)})
 
 
-def count_trained(model: Any, lora: LoraSpec) -> int:
-    targets = _targets(model, lora.target_modules)
+def count_trained(model: Any, lora: LoraSpec, *, freeze_towers: bool = False) -> int:
+    """Return the number of trained parameters in the adapters for ``model``. Raises PretrainedError."""
     sides = 0
-    for name, module in _linear_layers(model):
-        if name.rpartition(".")[2] in targets:
-            fan_out, fan_in = module.weight.shape
-            if _is_transposed(module):
-                fan_out, fan_in = fan_in, fan_out
-            sides += fan_out if lora.freeze_a else fan_in + fan_out
+    for module in _targets(model, lora.target_modules, freeze_towers=freeze_towers).values():
+        fan_out, fan_in = module.weight.shape
+        if _is_transposed(module):
+            fan_out, fan_in = fan_in, fan_out
+        sides += fan_out if lora.freeze_a else fan_in + fan_out
     return lora.rank * sides
 
 
-def added_weights(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Tensor]]:
-    """Yield each adapted weight's name and its fp32 CPU delta, using the adapter values in ``trained``."""
+def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Callable[[Tensor], Tensor]]]:
+    """Yield each adapted weight's name, and a function that adds its adapter in ``trained`` to an fp32 base value."""
     for name, layer in _adapted(model):
         a, b = (
             trained.get(f"{name}.{part}.{ADAPTER}.weight", getattr(layer, part)[ADAPTER].weight)
             for part in ("lora_A", "lora_B")
         )
-        product = (b.detach().cpu().float() @ a.detach().cpu().float()) * layer.scaling[ADAPTER]
-        yield f"{name}.weight", product.T if layer.fan_in_fan_out else product
+        yield f"{name}.weight", partial(_merged, layer, a, b)
+
+
+def has_fused_experts(model: Any) -> bool:
+    """Return whether ``model`` stacks the weights of MoE experts in 3-D tensors, which get no adapters."""
+    return any("experts" in name and weight.dim() == 3 for name, weight in model.named_parameters())
 
 
 def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]:
@@ -96,33 +99,77 @@ def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]
     }
 
 
-def _targets(model: Any, requested: str) -> set[str]:
-    """Return the final name components of the layers to adapt. Raises PretrainedError for an unknown name."""
-    available = {name.rpartition(".")[2] for name, _ in _linear_layers(model)}
-    wanted = available if requested == ALL_LINEAR else {name for name in requested.split(",") if name}
-    for name in sorted(wanted - available) or ([] if wanted else [requested]):
-        raise PretrainedError(
-            f"no layer of this model is called {name}",
-            why=f"adapters attach to linear layers, and this model has {', '.join(sorted(available)) or 'none'}",
-            fix=f'set model.lora.target_modules to some of these, or to "{ALL_LINEAR}"',
-        )
-    return wanted
-
-
-def _linear_layers(model: Any) -> Iterator[tuple[str, Any]]:
-    """Yield the linear layers, adapted or not, except the output head."""
-    head = model.get_output_embeddings()
+def linear_layers(model: Any) -> Iterator[tuple[str, Any]]:
+    """Yield the linear layers of a model without adapters, except the output head."""
+    # BLT's head has always had an adapter, because it has the same name as a layer of its patcher.
+    head = None if model.config.model_type == "blt" else model.get_output_embeddings()
     for name, module in model.named_modules():
-        is_linear = isinstance(module, nn.Linear) or _is_transposed(module)
-        if hasattr(module, "lora_A"):
-            yield name, module.get_base_layer()
-        elif is_linear and module is not head and not _ADAPTED.search(name):
+        if (isinstance(module, nn.Linear) or _is_transposed(module)) and module is not head:
             yield name, module
 
 
+def _config(lora: LoraSpec, targets: Mapping[str, nn.Module]) -> Any:
+    return _library().LoraConfig(
+        r=lora.rank,
+        lora_alpha=lora.alpha,
+        target_modules=sorted(targets),
+        lora_dropout=0.0,
+        bias="none",
+        task_type="CAUSAL_LM",
+        fan_in_fan_out=any(map(_is_transposed, targets.values())),
+    )
+
+
+def _merged(layer: Any, a: Tensor, b: Tensor, base: Tensor) -> Tensor:
+    product: Tensor = (b.detach().cpu().float() @ a.detach().cpu().float()) * layer.scaling[ADAPTER]
+    return base + (product.T if _is_transposed(layer.get_base_layer()) else product)
+
+
+def _targets(model: Any, requested: str, *, freeze_towers: bool) -> dict[str, Any]:
+    """Return the layers to adapt by their full paths. Raises PretrainedError for a name that matches none.
+
+    Given short names, peft would also adapt a tower's layers and fused experts that have the same names.
+    """
+    trainable = trainable_modules(model, freeze_towers=freeze_towers)
+    available = {
+        path: layer
+        for path, layer in linear_layers(model)
+        if layer in trainable and _is_adaptable(path, layer, model.config.get_text_config().model_type)
+    }
+    if requested == ALL_LINEAR and available:
+        return available
+    targets: dict[str, Any] = {}
+    for name in sorted(filter(None, requested.split(","))) or [requested]:
+        matches = {path: layer for path, layer in available.items() if f".{path}".endswith(f".{name}")}
+        if not matches:
+            names = ", ".join(sorted({path.rpartition(".")[2] for path in available})) or "none"
+            experts = "; its routed experts cannot have adapters" if has_fused_experts(model) else ""
+            raise PretrainedError(
+                f"no layer of this model is called {name}",
+                why=f"adapters attach to linear layers, and this model has {names}{experts}",
+                fix=f'set model.lora.target_modules to some of these, or to "{ALL_LINEAR}"',
+            )
+        targets |= matches
+    return targets
+
+
+def _is_adaptable(path: str, layer: nn.Module, model_type: str) -> bool:
+    if type(layer).__name__.endswith("Router"):  # It derives from Linear, but returns the chosen experts.
+        return False
+    return not (model_type in MAMBA_TYPES and path.endswith(".out_proj"))
+
+
+def _not_adaptable(reason: str) -> PretrainedError:
+    return PretrainedError(
+        "peft cannot add adapters to these layers of the model",
+        why=reason,
+        fix='name other layers in model.lora.target_modules, such as "q_proj,v_proj"',
+    )
+
+
 def _is_transposed(module: nn.Module) -> bool:
-    """Return whether ``module`` is transformers' Conv1D, a linear layer whose weight is (inputs, outputs)."""
-    return type(module).__name__ == "Conv1D"
+    """Return whether ``module`` is, or replaces in 4 bits, a Conv1D, whose weight is (inputs, outputs)."""
+    return getattr(module, "source_cls", type(module)).__name__ == "Conv1D"
 
 
 def _adapted(model: nn.Module) -> Iterator[tuple[str, Any]]:

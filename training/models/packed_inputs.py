@@ -1,24 +1,38 @@
-"""Adapts a transformers causal language model to take one packed-batch argument and return only logits.
+"""Adapts a transformers language model to take one packed-batch argument and return only logits.
 
 Documents that share a sequence are isolated from each other, and no KV cache is built. The output head, a
 third of a small model's compute, runs only for tokens in the loss mask. This assumes that anything after the
 head, such as logit capping, is element-wise.
 
-Given neither a mask nor a cache, transformers stops attention wherever the position ids restart. The
-architectures in ``NEEDS_EXPLICIT_MASK`` do not, and get a mask instead. The few that take no position ids,
-such as Bloom and Mamba, treat a sequence as one document.
+Given neither a mask nor a cache, most architectures stop attention wherever the position ids restart. Those in
+``NEEDS_EXPLICIT_MASK`` get a mask instead. Others ignore position ids, or carry a recurrent state along the
+sequence. A probe detects this, and each document is then given a sequence of its own. Batches are the same
+either way, so members agree on the data whatever their probes find.
 """
 
 from __future__ import annotations
 
+import functools
 import inspect
-from typing import Any, NamedTuple, cast
+from collections.abc import Iterator
+from typing import Any, NamedTuple
 
 import torch
 from torch import Tensor, nn
 
 NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 """Model types that do not infer document boundaries from position ids."""
+
+PROBE_TOKENS = 4
+"""The length of each of the probe's two documents."""
+
+FILL_MIN = 0.75
+"""Separate documents share a forward pass if they have at least this fraction of the longest one's length."""
+
+MAMBA_CHUNK_MAX = 64
+"""Mamba 2 pads a sequence to whole chunks, usually of 256 tokens, and its memory is quadratic in their size.
+That is wasteful for separate short documents. The chunk size does not affect the result.
+"""
 
 
 class PackedInputs(NamedTuple):
@@ -30,41 +44,133 @@ class PackedInputs(NamedTuple):
     """Indices (n,) into the flattened tokens for which logits are needed. None means all."""
 
 
-def take_packed_inputs(model: nn.Module) -> None:
-    """Make ``model`` map ``PackedInputs`` or tokens to logits: (rows, length, V), or (n, V) for n ``logit_indices``."""
-    # Hooks, unlike a wrapper module, preserve the parameter names that transformers expects.
-    _PackedInputHooks(model)
+def take_packed_inputs(model: Any) -> None:
+    """Make ``model`` map ``PackedInputs`` or tokens to logits: (rows, length, V), or (n, V) for n ``logit_indices``.
+
+    Calls with keyword arguments, such as those of ``generate``, behave as before.
+    """
+    # Replacing the method, unlike a wrapper module, preserves the parameter names that transformers expects.
+    model.forward = _PackedForward(model)
+    for module in model.modules():
+        if hasattr(module, "ssm_state_size") and hasattr(module, "chunk_size"):
+            module.chunk_size = min(module.chunk_size, MAMBA_CHUNK_MAX)
+    if not model.get_input_embeddings().weight.is_meta:
+        probe_packing(model)
 
 
-class _PackedInputHooks:
-    def __init__(self, model: nn.Module) -> None:
+def probe_packing(model: Any) -> None:
+    """Test whether ``model`` isolates packed documents, and from now on run them separately unless it does."""
+    model.forward.packs = model.forward.isolates_documents()
+
+
+def packs_documents(model: Any) -> bool:
+    """Return whether the probe allowed ``model`` to process several documents in one sequence."""
+    return bool(model.forward.packs)
+
+
+class _PackedForward:
+    def __init__(self, model: Any) -> None:
+        functools.update_wrapper(self, model.forward, updated=())  # transformers inspects the signature.
+        self.packs = False
+        self._model = model
+        self._forward = model.forward
         self._logit_indices: Tensor | None = None
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
-        self._needs_mask = cast(Any, model).config.model_type in NEEDS_EXPLICIT_MASK
-        model.register_forward_pre_hook(self._arguments, with_kwargs=True)
-        head = model.get_output_embeddings()  # type: ignore[operator]
+        self._needs_mask = model.config.model_type in NEEDS_EXPLICIT_MASK
+        head = model.get_output_embeddings()
         if isinstance(head, nn.Module):
             head.register_forward_pre_hook(self._select)
-        model.register_forward_hook(self._logits)
 
-    def _arguments(self, model: nn.Module, args: tuple[Any, ...], _: object) -> tuple[Any, dict[str, Any]]:
+    def __call__(self, *args: Any, **kwargs: Any) -> Any:
+        if kwargs:
+            return self._forward(*args, **kwargs)
         inputs = args[0] if isinstance(args[0], PackedInputs) else PackedInputs(args[0])
-        self._logit_indices = inputs.logit_indices
+        if inputs.positions is None or self.packs:
+            return self._logits(inputs)
+        return self._logits_of_separate_documents(inputs.tokens, inputs.positions, inputs.logit_indices)
+
+    def isolates_documents(self) -> bool:
+        """Return whether the logits of a second document depend on its own tokens and not on the first one's.
+
+        Masked attention gives gradients of exactly zero, so no tolerance is needed in any precision. A result
+        that is not finite counts as a dependence.
+        """
+        if not self._takes_positions:
+            return False
+        embeddings = self._model.get_input_embeddings()
+        indices = torch.arange(2 * PROBE_TOKENS, device=embeddings.weight.device)
+        tokens = (indices + len(embeddings.weight) // 2) % len(embeddings.weight)
+        offsets = torch.zeros(
+            len(indices), embeddings.weight.shape[1], device=indices.device
+        ).requires_grad_()
+
+        def add_offsets(_module: nn.Module, _args: object, output: Tensor) -> Tensor:
+            return output + offsets.to(output.dtype)
+
+        with torch.enable_grad(), embeddings.register_forward_hook(add_offsets):
+            inputs = PackedInputs(tokens[None], (indices % PROBE_TOKENS)[None], indices[PROBE_TOKENS:])
+            value = self._logits(inputs).float().logsumexp(-1).sum()
+            if not value.requires_grad:
+                return False
+            (gradient,) = torch.autograd.grad(value, offsets, materialize_grads=True)
+        first, second = (gradient.cpu() != 0).chunk(2)
+        return bool(second.any() and not first.any())
+
+    def _logits(self, inputs: PackedInputs) -> Tensor:
         kwargs = {"input_ids": inputs.tokens, "use_cache": False}
-        if inputs.positions is not None and self._takes_positions:
+        if inputs.positions is not None:
             kwargs["position_ids"] = inputs.positions
             if self._needs_mask:
-                embeddings = model.get_input_embeddings()  # type: ignore[operator]
-                kwargs["attention_mask"] = _document_mask(inputs.positions, embeddings.weight.dtype)
-        return (), kwargs
+                dtype = self._model.get_input_embeddings().weight.dtype
+                kwargs["attention_mask"] = _document_mask(inputs.positions, dtype)
+        self._logit_indices = indices = inputs.logit_indices
+        try:
+            logits: Tensor = self._forward(**kwargs).logits
+        finally:
+            self._logit_indices = None
+        return _at(indices, logits) if indices is not None and logits.dim() == 3 else logits
 
     def _select(self, _head: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
         return args if self._logit_indices is None else (_at(self._logit_indices, args[0]), *args[1:])
 
-    def _logits(self, _model: nn.Module, _args: object, output: Any) -> Tensor:
-        logits: Tensor = output.logits
-        indices, self._logit_indices = self._logit_indices, None
-        return _at(indices, logits) if indices is not None and logits.dim() == 3 else logits
+    def _logits_of_separate_documents(
+        self, tokens: Tensor, positions: Tensor, indices: Tensor | None
+    ) -> Tensor:
+        wanted = torch.arange(tokens.numel()) if indices is None else indices.cpu()
+        if not len(wanted):
+            return self._logits(PackedInputs(tokens, None, indices))
+        parts, order = [], []
+        for sources, logit_indices, places in _unpacked(positions.cpu(), wanted):
+            rows = tokens.flatten()[sources.to(tokens.device)]
+            parts.append(self._logits(PackedInputs(rows, None, logit_indices.to(tokens.device))))
+            order.append(places)
+        logits = torch.cat(parts)
+        parts.clear()  # Logits are large, and the next line copies them again.
+        logits = logits[torch.cat(order).argsort().to(tokens.device)]
+        return logits.view(*tokens.shape, -1) if indices is None else logits
+
+
+def _unpacked(positions_BT: Tensor, wanted: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+    """Group the documents that contain ``wanted`` tokens by length, with one row per document.
+
+    Yield each group's token indices (documents, length), its logit indices, and their places in ``wanted``.
+    Short rows are padded with the tokens that follow, which a causal model cannot see.
+    """
+    total = positions_BT.numel()
+    is_start = positions_BT == 0
+    is_start[:, 0] = True
+    starts = is_start.flatten().nonzero()[:, 0]
+    lengths = starts.diff(append=torch.tensor([total]))
+    document = torch.searchsorted(starts, wanted, right=True) - 1
+    left = torch.unique(document)
+    while len(left):
+        longest = int(lengths[left].max())
+        is_long = lengths[left] >= FILL_MIN * longest
+        group, left = left[is_long], left[~is_long]
+        places = torch.isin(document, group).nonzero()[:, 0]
+        rows = torch.searchsorted(group, document[places])
+        sources = (starts[group, None] + torch.arange(longest)).clamp(max=total - 1)
+        yield sources, rows * longest + wanted[places] - starts[document[places]], places
 
 
 def _document_mask(positions_BT: Tensor, dtype: torch.dtype) -> Tensor:

@@ -6,6 +6,7 @@ blob by hash, so a joining node needs no local copy of the model.
 
 The extra files are stored under a key of the config, because gossamer 0.1.0 accepts only a config and a
 tokenizer. Blobs written by that version lack the key; ``without_extra_files`` reproduces their form.
+Attachments (``training.models.attachments``) are in the blob only if the run spec sets ``model.attachments``.
 """
 
 from __future__ import annotations
@@ -24,6 +25,7 @@ from torch import Tensor, nn
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
 from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.models.attachments import check_attachments, read_attachments
 from gossamer.training.models.base_weights import Shapes, shapes_of
 from gossamer.training.models.packed_inputs import take_packed_inputs
 from gossamer.training.models.pretrained_config import (
@@ -33,38 +35,38 @@ from gossamer.training.models.pretrained_config import (
     PretrainedError,
     as_json,
     canonical_config,
+    canonical_file,
     unreadable,
     unusable,
+    without_float_tags,
 )
+from gossamer.training.models.towers import TRAINED_BY_DEFAULT
 from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX
 
 TOKENIZER = "tokenizer.json"
 
+_TEMPLATE = "chat_template.jinja"
+_TOKENIZER_CONFIG = "tokenizer_config.json"
+
 EXTRA_FILES = (
     "added_tokens.json",
-    "chat_template.jinja",
+    _TEMPLATE,
     "generation_config.json",
     "special_tokens_map.json",
-    "tokenizer_config.json",
+    _TOKENIZER_CONFIG,
 )
 """Optional files that are kept from a model directory, because programs need them to chat with the model."""
+
+PROCESSOR_TEMPLATE = "chat_template.json"
+"""Some multimodal models have their chat template only in this file."""
+
+TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
+"""Some models have a second chat template, for conversations with tools."""
 
 EXTRA_FILES_KEY = "gossamer"
 
 SEGMENT_BYTES = 64 << 20
 """Weight files are transferred in segments of this size, one blob each. The last may be shorter."""
-
-_MACHINE_KEYS = {
-    "auto_map",
-    "name_or_path",
-    "special_tokens_map_file",
-    "tokenizer_file",
-    "transformers_version",
-    "_commit_hash",
-    "_from_model_config",
-    "_name_or_path",
-}
-"""Keys in the extra files that refer to code or to the machine that saved them."""
 
 
 class WeightsFile(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
@@ -82,6 +84,7 @@ class _Files(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=Tr
     config: str
     tokenizer: str
     weights: tuple[WeightsFile, ...] | UnsetType = UNSET
+    attachments: dict[str, bytes] | UnsetType = UNSET
 
 
 @dataclass(frozen=True, slots=True)
@@ -93,6 +96,7 @@ class Pretrained:
     extra_files: Mapping[str, str] = field(default_factory=dict)
     weights: tuple[WeightsFile, ...] = ()
     """Empty if the weights are sent as a single blob (``training.models.base_weights``)."""
+    attachments: Mapping[str, bytes] = field(default_factory=dict)
 
     @classmethod
     def read(cls, directory: Path) -> Pretrained:
@@ -115,32 +119,46 @@ class Pretrained:
                 fix="write it: AutoTokenizer.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
             ),
         }
-        for name in EXTRA_FILES:
+        for name in (*EXTRA_FILES, PROCESSOR_TEMPLATE):
             if (directory / name).is_file():
-                texts[name] = _read_text(
-                    directory / name, why="it belongs to the model", fix="repair it, or remove it"
-                )
+                texts[name] = _read_optional(directory / name)
         pretrained = cls.of(texts, origin=f"{directory}")
-        if len(pretrained.to_bytes()) > MODEL_FILES_BYTES_MAX:
-            raise PretrainedError(
-                f"{CONFIG}, {TOKENIZER} and related files in {directory} have {len(pretrained.to_bytes()):,} bytes",
-                why=f"they are sent to every node that joins; the limit is {MODEL_FILES_BYTES_MAX:,}",
-                fix="choose a model with a smaller vocabulary",
-            )
+        pretrained._check_size(directory, fix="choose a model with a smaller vocabulary")
         return pretrained
+
+    def with_attachments(self, directory: Path) -> Pretrained:
+        """Return a copy with the attachments and the template for tools in ``directory``. Raises PretrainedError."""
+        extra = self.extra_files
+        if (directory / TOOL_TEMPLATE).is_file() and _TEMPLATE in extra:
+            extra = _with_tool_template(extra, _read_optional(directory / TOOL_TEMPLATE))
+        pretrained = replace(self, extra_files=extra, attachments=read_attachments(directory))
+        pretrained._check_size(directory, fix="remove model.attachments from the run spec")
+        return pretrained
+
+    def _check_size(self, directory: Path, *, fix: str) -> None:
+        if (size := len(self.to_bytes())) > MODEL_FILES_BYTES_MAX:
+            raise PretrainedError(
+                f"{CONFIG}, {TOKENIZER} and related files in {directory} have {size:,} bytes",
+                why=f"they are sent to every node that joins; the limit is {MODEL_FILES_BYTES_MAX:,}",
+                fix=fix,
+            )
 
     @classmethod
     def of(cls, texts: Mapping[str, str], *, origin: str) -> Pretrained:
         """Build from file contents by name, ignoring unknown names. Raises PretrainedError."""
         config, embedded = _split_config(canonical_config(texts[CONFIG], f"{origin}/{CONFIG}"))
         extra = embedded | {name: texts[name] for name in EXTRA_FILES if name in texts}
-        cleaned = {name: _cleaned(name, text, origin) for name, text in sorted(extra.items())}
-        return cls(config, texts[TOKENIZER], cleaned)
+        cleaned = {name: canonical_file(name, text, origin) for name, text in extra.items()}
+        if PROCESSOR_TEMPLATE in texts and _takes_processor_template(config, cleaned):
+            fields = json.loads(canonical_file(PROCESSOR_TEMPLATE, texts[PROCESSOR_TEMPLATE], origin))
+            if isinstance(template := fields.get("chat_template"), str):
+                cleaned[_TEMPLATE] = template
+        return cls(config, texts[TOKENIZER], dict(sorted(cleaned.items())))
 
     def files(self) -> dict[str, bytes]:
         """Return the files, by name, that programs need in addition to the weights to load the model."""
         texts = {CONFIG: self.config, TOKENIZER: self.tokenizer, **self.extra_files}
-        return {name: text.encode() for name, text in texts.items()}
+        return {**self.attachments, **{name: text.encode() for name, text in texts.items()}}
 
     def weights_in(self, directory: Path) -> list[Path]:
         """Return the paths of the weight files in ``directory``. Raises PretrainedError if there are none."""
@@ -160,26 +178,44 @@ class Pretrained:
             raise unusable("the config of this run", "it is not in canonical form", fix=ASK_MEMBERS)
         config, extra = _split_config(files.config)
         for name, text in extra.items():
-            if name not in EXTRA_FILES or _cleaned(name, text, origin) != text:
+            if name not in EXTRA_FILES or canonical_file(name, text, origin) != text:
                 reason = f"{name[:80]} is unexpected or not in canonical form"
                 raise unusable(origin, reason, fix=ASK_MEMBERS)
         weights = () if files.weights is UNSET else files.weights
         if len({file.name for file in weights}) != len(weights):
             raise unusable(origin, "two of its files have the same name", fix=ASK_MEMBERS)
-        return cls(config, files.tokenizer, extra, weights)
+        attachments = {} if files.attachments is UNSET else files.attachments
+        check_attachments(attachments, origin)
+        return cls(config, files.tokenizer, extra, weights, attachments)
 
     def to_bytes(self) -> bytes:
         """Return the blob whose hash is in the run spec."""
         config = self.config
         if self.extra_files:
             config = as_json(json.loads(config) | {EXTRA_FILES_KEY: dict(self.extra_files)})
-        return cbor.encode(_Files(config=config, tokenizer=self.tokenizer, weights=self.weights or UNSET))
+        attachments = dict(sorted(self.attachments.items())) or UNSET
+        return cbor.encode(
+            _Files(
+                config=config,
+                tokenizer=self.tokenizer,
+                weights=self.weights or UNSET,
+                attachments=attachments,
+            )
+        )
 
     def without_extra_files(self) -> Pretrained:
         return replace(self, extra_files={})
 
+    def earlier_forms(self) -> list[Pretrained]:
+        """Return the other forms in which earlier releases may have serialized this model."""
+        untagged = replace(self, config=without_float_tags(self.config))
+        forms = [untagged] if self.weights else [untagged, untagged.without_extra_files()]
+        return [form for form in forms if form != self]
+
     def open_tokenizer(self) -> Any:
-        vocabulary = json.loads(self.config).get("vocab_size")
+        fields = json.loads(self.config)
+        text_fields = fields["text_config"] if isinstance(fields.get("text_config"), dict) else {}
+        vocabulary = fields.get("vocab_size", text_fields.get("vocab_size"))
         return huggingface.open_tokenizer(self.tokenizer, vocabulary if isinstance(vocabulary, int) else None)
 
     def shapes(self) -> Shapes:
@@ -198,9 +234,18 @@ class Pretrained:
         self.check_tokenizer(info.vocabulary)
 
     def check_tokenizer(self, vocabulary: int) -> None:
-        """Raise PretrainedError if the tokenizer has token ids outside a model ``vocabulary`` of this size."""
-        largest = max(self.open_tokenizer().get_vocab().values(), default=-1)
-        if not 0 <= largest < vocabulary:
+        """Raise PretrainedError if the tokenizer is empty, or has ids outside a model ``vocabulary`` of this size."""
+        tokenizer = self.open_tokenizer()
+        ids = set(tokenizer.get_vocab().values())
+        special = {number for number, token in tokenizer.get_added_tokens_decoder().items() if token.special}
+        if len(ids - special) < 2:
+            raise PretrainedError(
+                "the tokenizer has no vocabulary, so it cannot encode any text",
+                why=f"transformers writes such a {TOKENIZER} if the folder lacks the model's vocabulary files",
+                fix="write it from the original, in Python: "
+                'AutoTokenizer.from_pretrained("NAME ON THE HUB").save_pretrained(DIRECTORY)',
+            )
+        if (largest := max(ids)) >= vocabulary:
             raise PretrainedError(
                 f"the tokenizer has token ids up to {largest:,}, but the model's vocabulary is {vocabulary:,}",
                 why="the tokenizer must belong to the model",
@@ -231,16 +276,29 @@ def _split_config(config: str) -> tuple[str, dict[str, str]]:
     return as_json(fields), extra
 
 
-def _cleaned(name: str, text: str, origin: str) -> str:
-    if not name.endswith(".json"):
-        return text
-    try:
-        fields = json.loads(text)
-        if not isinstance(fields, dict):
-            raise ValueError("expected an object")
-    except (ValueError, RecursionError) as error:
-        raise unusable(f"{origin}/{name}", f"it is not JSON: {error}", fix=COPY_AGAIN) from error
-    return as_json({key: value for key, value in fields.items() if key not in _MACHINE_KEYS})
+def _takes_processor_template(config: str, extra_files: Mapping[str, str]) -> bool:
+    """Return whether the model is multimodal and has no other template. Existing runs must keep their ids."""
+    fields = json.loads(config)
+    settings = json.loads(extra_files.get(_TOKENIZER_CONFIG, "{}"))
+    has_template = _TEMPLATE in extra_files or settings.get("chat_template")
+    return not has_template and "text_config" in fields and fields["model_type"] not in TRAINED_BY_DEFAULT
+
+
+def _with_tool_template(extra_files: Mapping[str, str], template: str) -> dict[str, str]:
+    """Store both templates as a list in the tokenizer's config, which transformers reads too."""
+    files = dict(extra_files)
+    named = [
+        {"name": "default", "template": files.pop(_TEMPLATE)},
+        {"name": "tool_use", "template": template},
+    ]
+    files[_TOKENIZER_CONFIG] = as_json(
+        json.loads(files.get(_TOKENIZER_CONFIG, "{}")) | {"chat_template": named}
+    )
+    return files
+
+
+def _read_optional(file: Path) -> str:
+    return _read_text(file, why="it belongs to the model", fix="repair it, or remove it")
 
 
 def _read_text(file: Path, *, why: str, fix: str) -> str:

@@ -26,16 +26,36 @@ _RUNTIME_KEYS = {
 }
 """Keys that describe how a model was run, not what it computes. Some make transformers download code."""
 
+_MACHINE_KEYS = {
+    "auto_map",
+    "name_or_path",
+    "special_tokens_map_file",
+    "tokenizer_file",
+    "transformers_version",
+    "_commit_hash",
+    "_from_model_config",
+    "_name_or_path",
+}
+"""Keys in the extra files that refer to code or to the machine that saved them."""
+
+FLOAT_TAG = "__float__"
+"""JSON has no infinity, so transformers writes it as ``{"__float__": "Infinity"}``."""
+
+FP8_BLOCK = 128
+"""The side of the square blocks that share a scale in an FP8 checkpoint."""
+
+_QUANTIZATION = "quantization_config"
+
 _REFUSED = {
     "auto_map": (
         "needs custom code",
         "a node never runs code that comes with a model",
         "choose a model of an architecture that transformers ships, such as Llama, Qwen or GPT-2",
     ),
-    "quantization_config": (
+    _QUANTIZATION: (
         "is quantised",
-        "training needs its weights in fp32, bf16 or fp16",
-        "choose the repository or folder with the original, unquantised weights",
+        "training needs its weights in fp32, bf16 or fp16, and only mxfp4 and FP8 can be converted to these",
+        "choose the repository or folder with the original, unquantised weights; its name may end in -BF16",
     ),
 }
 
@@ -55,9 +75,40 @@ def canonical_config(text: str, origin: str) -> str:
     return as_json(fields)
 
 
+def canonical_file(name: str, text: str, origin: str) -> str:
+    """Return one of a model's other text files in canonical form. Raises PretrainedError."""
+    if not name.endswith(".json"):
+        return text
+    try:
+        fields = json.loads(text)
+        if not isinstance(fields, dict):
+            raise ValueError("expected an object")
+    except (ValueError, RecursionError) as error:
+        raise unusable(f"{origin}/{name}", f"it is not JSON: {error}", fix=COPY_AGAIN) from error
+    return as_json({key: value for key, value in fields.items() if key not in _MACHINE_KEYS})
+
+
 def as_json(fields: dict[str, Any]) -> str:
     """Serialize ``fields`` in the canonical form that is hashed."""
     return json.dumps(fields, sort_keys=True, indent=2) + "\n"
+
+
+def model_fields(config: str) -> dict[str, Any]:
+    """Return the fields of a canonical config from which transformers builds the unquantized model."""
+    return without_quantization(json.loads(config, object_hook=_decoded_float))
+
+
+def without_quantization(fields: dict[str, Any]) -> dict[str, Any]:
+    return {
+        key: without_quantization(value) if isinstance(value, dict) else value
+        for key, value in fields.items()
+        if key != _QUANTIZATION
+    }
+
+
+def without_float_tags(config: str) -> str:
+    """Return a canonical config as earlier releases wrote it, with empty objects for infinite values."""
+    return as_json(json.loads(config, object_hook=lambda value: {} if _is_float_tag(value) else value))
 
 
 def unusable(what: str, reason: str, *, fix: str = SAVE_AGAIN) -> PretrainedError:
@@ -93,11 +144,30 @@ def _without_runtime_keys(value: Any) -> Any:
         return [_without_runtime_keys(item) for item in value]
     if not isinstance(value, dict):
         return value
+    if _is_float_tag(value):
+        return value
+    kept = {_QUANTIZATION} if _can_dequantize(value.get(_QUANTIZATION)) else set()
     for key, (what, why, fix) in _REFUSED.items():
-        if value.get(key):
+        if value.get(key) and key not in kept:
             raise PretrainedError(f"this model {what}: its config has the key {key}", why=why, fix=fix)
     return {
         key: _without_runtime_keys(item)
         for key, item in value.items()
-        if key not in _RUNTIME_KEYS and key not in _REFUSED and not key.startswith("_")
+        if key in kept or (key not in _RUNTIME_KEYS and key not in _REFUSED and not key.startswith("_"))
     }
+
+
+def _can_dequantize(quantization: Any) -> bool:
+    """Return whether ``training.models.checkpoint`` reads this format."""
+    if not isinstance(quantization, dict):
+        return False
+    method, block = quantization.get("quant_method"), quantization.get("weight_block_size")
+    return method == "mxfp4" or (method == "fp8" and block in (None, [FP8_BLOCK, FP8_BLOCK]))
+
+
+def _is_float_tag(value: dict[str, Any]) -> bool:
+    return len(value) == 1 and value.get(FLOAT_TAG) in ("Infinity", "-Infinity", "NaN")
+
+
+def _decoded_float(value: dict[str, Any]) -> Any:
+    return float(value[FLOAT_TAG]) if _is_float_tag(value) else value

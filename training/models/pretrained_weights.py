@@ -7,21 +7,24 @@ handles legacy tensor names and weight tying.
 
 from __future__ import annotations
 
-import contextlib
 import json
 import math
+import os
 import statistics
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
 import torch
-from safetensors import SafetensorError, safe_open
 
+from gossamer.common.out_of_memory import FREE_MEMORY, is_out_of_memory
+from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.models import huggingface
+from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint, open_file
 from gossamer.training.models.pretrained_config import (
     CONFIG,
     COPY_AGAIN,
+    SAVE_AGAIN,
     PretrainedError,
     unreadable,
     unusable,
@@ -34,9 +37,6 @@ INDEX_BYTES_MAX = 64 << 20
 SAMPLED_ROWS = 128
 
 CPU = torch.device("cpu")
-
-_DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
-"""The dtypes accepted as weights. Other tensors, such as masks, are ignored."""
 
 
 def checkpoint_files(directory: Path) -> list[Path]:
@@ -70,12 +70,24 @@ def names_in_index(index: bytes) -> list[str]:
     return names
 
 
+def write_index(files: Sequence[Path]) -> None:
+    """Write the index that transformers needs to load ``files`` from their folder. Raises PretrainedError, OSError."""
+    if [file.name for file in files] == [WEIGHTS]:
+        return
+    weight_map: dict[str, str] = {}
+    for file in files:
+        with open_file(file) as tensors:
+            weight_map |= dict.fromkeys(tensors, file.name)
+    index = {"metadata": {"total_size": sum(file.stat().st_size for file in files)}, "weight_map": weight_map}
+    (files[0].parent / INDEX).write_text(json.dumps(index, indent=2), encoding="utf-8")
+
+
 def stored_dtype(files: Sequence[Path]) -> torch.dtype:
     """Return the dtype of most of the weights in ``files``. Raises PretrainedError."""
     sizes: dict[torch.dtype, int] = {}
-    with contextlib.ExitStack() as opened:
-        for part in _opened(files, opened).values():
-            dtype = _DTYPES[part.get_dtype()]
+    with open_checkpoint(files) as tensors:
+        for part in _weights(tensors).values():
+            dtype = WEIGHT_DTYPES[part.get_dtype()]
             sizes[dtype] = sizes.get(dtype, 0) + torch.Size(part.get_shape()).numel()
     return max(sizes, key=lambda dtype: sizes[dtype], default=torch.float32)
 
@@ -86,8 +98,8 @@ def typical_matrix(files: Sequence[Path]) -> tuple[float, float]:
     Reads only the first rows of each matrix. Raises PretrainedError.
     """
     magnitudes, widths = [], []
-    with contextlib.ExitStack() as opened:
-        for part in _opened(files, opened).values():
+    with open_checkpoint(files) as tensors:
+        for part in _weights(tensors).values():
             if len(shape := part.get_shape()) == 2 and min(shape):
                 sample = part[: min(SAMPLED_ROWS, shape[0])].double().nan_to_num(0.0, 0.0, 0.0)
                 magnitudes.append(math.sqrt(sample.square().mean().item()))
@@ -109,17 +121,24 @@ def load(
         options["quantization_config"] = huggingface.four_bit_config(dtype)
     where = f"the weights in {files[0].parent}"
     skeleton = huggingface.build(config, torch.device("meta"))
-    with contextlib.ExitStack() as opened:
+    if not is_thread_safe(device):
+        os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # Otherwise several threads copy weights to the device.
+    with open_checkpoint(files) as tensors:
         try:
             model, info = type(skeleton).from_pretrained(
                 None,
                 config=skeleton.config,
-                state_dict=_opened(files, opened),
+                state_dict=_weights(tensors) | _integer_buffers(tensors, skeleton),
                 dtype=dtype,
                 output_loading_info=True,
                 **options,
             )
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
+            if is_out_of_memory(error):
+                raise
+            if "automatic conversion" in str(error):  # transformers hides the original error.
+                reason = "quantizing them or fusing their experts failed, usually for lack of memory"
+                raise unusable(where, reason, fix=f"{FREE_MEMORY}    or {SAVE_AGAIN}") from error
             raise unusable(where, huggingface.first_line(error)) from error
     for name in sorted(info["missing_keys"]):
         raise unusable(where, f"{name} is missing, or not fp32, bf16 or fp16")
@@ -128,15 +147,12 @@ def load(
     return model
 
 
-def _opened(files: Sequence[Path], opened: contextlib.ExitStack) -> dict[str, Any]:
-    tensors: dict[str, Any] = {}
-    for file in files:
-        try:
-            handle = opened.enter_context(safe_open(file, framework="pt", device="cpu"))
-            parts = {name: handle.get_slice(name) for name in handle.keys()}  # noqa: SIM118 - not a mapping
-        except OSError as error:
-            raise unreadable(file, error) from error
-        except SafetensorError as error:
-            raise unusable(f"{file}", f"not safetensors: {error}", fix=COPY_AGAIN) from error
-        tensors |= {name: part for name, part in parts.items() if part.get_dtype() in _DTYPES}
-    return tensors
+def _weights(tensors: Mapping[str, LazyTensor]) -> dict[str, LazyTensor]:
+    """Leave out tensors of other dtypes, such as the attention masks in older checkpoints."""
+    return {name: tensor for name, tensor in tensors.items() if tensor.get_dtype() in WEIGHT_DTYPES}
+
+
+def _integer_buffers(tensors: Mapping[str, LazyTensor], skeleton: Any) -> dict[str, LazyTensor]:
+    buffers = huggingface.persistent_buffers(skeleton).items()
+    endings = {name.rpartition(".")[2] for name, buffer in buffers if not buffer.is_floating_point()}
+    return {name: tensor for name, tensor in tensors.items() if name.rpartition(".")[2] in endings}

@@ -8,7 +8,8 @@ from typing import Any, Literal, TypeAlias
 import torch
 from msgspec import UNSET
 
-from gossamer.training.models import lora, pretrained_weights
+from gossamer.training.models import huggingface, lora, pretrained_weights, towers
+from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.models.packed_inputs import take_packed_inputs
 from gossamer.training.models.pretrained import Pretrained
@@ -18,6 +19,9 @@ from gossamer.training.spec.sections import JsonlDataSpec
 
 BaseDtype: TypeAlias = Literal["fp32", "bf16", "fp16", "nf4"]
 """The dtype of the frozen base model under adapters."""
+
+_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "nf4": torch.bfloat16}
+"""With nf4, this is the dtype of the layers that are not quantized."""
 
 
 class TunedModel:
@@ -31,7 +35,10 @@ class TunedModel:
         folder: Path | None = None,
         base_dtype: BaseDtype = "fp32",
     ) -> None:
-        """Load the weights from ``folder``; without one, the caller must write them. Raises PretrainedError."""
+        """Load the weights from ``folder``; without one, the caller must write them. Raises PretrainedError.
+
+        On the ``meta`` device no weights are read, which is enough for layouts and exports.
+        """
         assert isinstance(spec.model, HuggingFaceSpec)
         self.spec = spec.model
         self.pretrained = pretrained
@@ -41,18 +48,27 @@ class TunedModel:
         """True if the model has a chat template, its own or the fallback."""
         self.model = self._build(spec.seed, device, base_dtype)
 
+    def files(self) -> dict[str, bytes]:
+        """Return the base model's files by name, except its weights. Raises PretrainedError."""
+        return ({} if self.folder is None else read_attachments(self.folder)) | self.pretrained.files()
+
     def _build(self, seed: int, device: torch.device, base_dtype: BaseDtype) -> Any:
         if self.folder is None:
             return self.pretrained.build_model().to(device)
         storage = "fp32" if self.spec.lora is UNSET else base_dtype
-        model = pretrained_weights.load(
-            self.pretrained.config,
-            self.pretrained.weights_in(self.folder),
-            dtype={"fp32": torch.float32, "fp16": torch.float16}.get(storage, torch.bfloat16),
-            device=device,
-            quantised=storage == "nf4",
-        )
-        if self.spec.lora is not UNSET:
-            lora.add_adapters(model, self.spec.lora, seed=seed)
+        if device.type == "meta":
+            model = huggingface.build(self.pretrained.config, device)
+        else:
+            model = pretrained_weights.load(
+                self.pretrained.config,
+                self.pretrained.weights_in(self.folder),
+                dtype=_DTYPES[storage],
+                device=device,
+                quantised=storage == "nf4",
+            )
+        if self.spec.lora is UNSET:
+            towers.freeze_untrained(model, freeze_towers=self.spec.freeze_towers)
+        else:
+            lora.add_adapters(model, self.spec.lora, seed=seed, freeze_towers=self.spec.freeze_towers)
         take_packed_inputs(model)
         return model

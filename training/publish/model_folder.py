@@ -7,9 +7,8 @@ with unrelated files is never touched, and an earlier export is replaced only on
 
 from __future__ import annotations
 
-import json
 import shutil
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -21,20 +20,19 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.tasks import Task
-from gossamer.training.models import huggingface, lora, pretrained_weights
+from gossamer.training.models import lora, pretrained_weights
 from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FILE
 from gossamer.training.models.pretrained import EXTRA_FILES
-from gossamer.training.models.pretrained_config import CONFIG, as_json
+from gossamer.training.models.pretrained_config import CONFIG
+from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_tensors
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.loss_chart import draw_losses
 from gossamer.training.publish.model_card import CHART, TAG, ModelCard, write_card
 
 CARD = "README.md"
-FILE_BYTES = "4GB"
+FILE_BYTES = 4 * 10**9
 
 _STAGING = ".writing"
-
-_DTYPE_NAMES = {torch.float32: "float32", torch.bfloat16: "bfloat16", torch.float16: "float16"}
 
 
 class ModelFolderError(GossamerError):
@@ -99,7 +97,8 @@ def companion_files(task: Task | TunedModel) -> dict[str, bytes]:
     """Return the files, by name, that programs need next to the weights to load the model."""
     if not isinstance(task, TunedModel):
         return {}
-    files = task.pretrained.files()
+    files = task.files()
+    files.pop(CARD, None)  # It holds only the base model's license entries.
     if task.has_plain_template:
         files[TEMPLATE_FILE] = PLAIN_TEMPLATE.encode()
     return files
@@ -122,23 +121,31 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
 def _write_full_model(
     folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
 ) -> None:
-    files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
-    dtype = dtype or (pretrained_weights.stored_dtype(files) if files else torch.float32)
-    if task.spec.lora is UNSET:
-        tensors = {name: tensor.detach().to("cpu", dtype) for name, tensor in weights.items()}
-    else:
-        base = pretrained_weights.load(task.pretrained.config, files, dtype=dtype)
-        tensors = {name: parameter.detach() for name, parameter in base.named_parameters()}
-        for name, added in lora.added_weights(task.model, weights):
-            tensors[name] = (tensors[name].float() + added).to(dtype)
-    skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
-    written = {file: file.read_bytes() for file in folder.iterdir()}
-    skeleton.save_pretrained(folder, state_dict=tensors, max_shard_size=FILE_BYTES)
-    # save_pretrained rewrites the config files for this version of transformers. Restore the originals.
-    for file, data in written.items():
-        file.write_bytes(data)
-    fields = json.loads(task.pretrained.config) | {"dtype": _DTYPE_NAMES[dtype]}
-    (folder / CONFIG).write_text(as_json(fields), encoding="utf-8")
+    (folder / CONFIG).write_text(tuned_config(task, dtype), encoding="utf-8")
+    files: list[Path] = []
+    for shard in _shards(tuned_tensors(task, weights, dtype)):
+        files.append(folder / f"{len(files)}.safetensors")
+        save_file(shard, files[-1], metadata={"format": "pt"})
+        shard.clear()
+    names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
+    if len(files) == 1:
+        names = [pretrained_weights.WEIGHTS]
+    pretrained_weights.write_index(
+        [file.rename(folder / name) for file, name in zip(files, names, strict=True)]
+    )
+
+
+def _shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
+    """Group ``tensors`` into files of at most ``FILE_BYTES``. A larger tensor gets a file of its own."""
+    shard: dict[str, Tensor] = {}
+    size = 0
+    for name, tensor in tensors:
+        if shard and size + tensor.nbytes > FILE_BYTES:
+            yield shard
+            shard, size = {}, 0
+        shard[name] = tensor
+        size += tensor.nbytes
+    yield shard
 
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:

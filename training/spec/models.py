@@ -93,7 +93,7 @@ class LoraSpec(Section, frozen=True):
     """Scaling numerator: an adapter's output is multiplied by `alpha` / `rank`. Usually changed along with `rank`."""
     target_modules: Annotated[str, Meta(pattern=r"^[A-Za-z0-9_.,-]+\Z", max_length=1024)] = "all-linear"
     """The layers that get adapters, named as in peft: `all-linear`, or a comma-separated list such as
-    `q_proj,v_proj`.
+    `q_proj,v_proj`. A name matches the end of a layer's path, so `layers.0.mlp.up_proj` selects one layer.
     """
     freeze_a: bool = False
     """Train only the B matrices. This roughly halves the traffic and makes merges exact: if both A and B are
@@ -126,6 +126,15 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     """Sequence length, in tokens. Raise it if your examples are longer, up to the model's own limit; lower it
     to save memory.
     """
+    towers: Literal["frozen"] | UnsetType = UNSET
+    """Leave the vision and audio towers of a multimodal model out of the trained parameters. If omitted, those
+    of Gemma 3, Gemma 3n, Fuyu, GOT-OCR2 and MOSS-Transcribe are merged and sent although text never trains them.
+    All other towers are always frozen. `train new` sets it where it matters.
+    """
+    attachments: bool | UnsetType = UNSET
+    """Send the model's license, `tokenizer.model`, processor configs and separate chat template for tools to all
+    members. `train new` sets it if the model has such files. Off if omitted.
+    """
 
     def __post_init__(self) -> None:
         if not bool(self.files) == bool(self.files_bytes) == bool(self.parameters):
@@ -134,6 +143,10 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
             raise ValueError("revision requires name: set both or neither")
         if self.lora is UNSET:
             _check_size(self.parameters)
+
+    @property
+    def freeze_towers(self) -> bool:
+        return self.towers is not UNSET
 
     @property
     def layers(self) -> int:

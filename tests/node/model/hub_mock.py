@@ -25,6 +25,8 @@ class HubMock:
         self.status = 200
         """If not 200, every request fails with this status and with ``code`` as the error code."""
         self.code = ""
+        self.failing = "/"
+        """Only requests whose path contains this text fail with ``status``."""
         self.reason = ""
         """The error message."""
         self.missing: set[str] = set()
@@ -80,7 +82,7 @@ def _handler_of(hub: HubMock) -> type[BaseHTTPRequestHandler]:
             if hub.silent:
                 hub.released.wait()
                 self.close_connection = True
-            elif hub.status != 200:
+            elif hub.status != 200 and hub.failing in self.path:
                 self._answer(hub.status, b"", {"X-Error-Code": hub.code, "X-Error-Message": hub.reason})
             elif self.path.startswith(f"/api/models/{NAME}"):
                 files = [{"rfilename": file.name} for file in sorted(hub.folder.iterdir())]

@@ -97,6 +97,52 @@ async def test_expired_token_is_reported_as_such(served: HubMock) -> None:
     assert "unset HF_TOKEN" in refused.value.fix
 
 
+@pytest.mark.parametrize("failing", ["/api/", "/resolve/"])
+@pytest.mark.parametrize(
+    ("status", "reason", "what", "fix"),
+    [
+        (403, "Enable gated repositories in your fine-grained token settings", "denied", "settings/tokens"),
+        (403, "Forbidden", "denied", "accept the terms"),
+        (429, "Too many requests", "limiting your requests", "hf auth login"),
+    ],
+)
+async def test_token_scope_and_rate_limit_are_explained(
+    served: HubMock,
+    monkeypatch: pytest.MonkeyPatch,
+    failing: str,
+    status: int,
+    reason: str,
+    what: str,
+    fix: str,
+) -> None:
+    monkeypatch.setattr("huggingface_hub.file_download.time.sleep", lambda _: None)
+    served.status, served.reason, served.failing = status, reason, failing
+    with pytest.raises(hub.HubError, match=what) as refused:
+        await spec_based_on(spec_of(), None)
+    assert fix in refused.value.fix
+    assert isinstance(refused.value, hub.HubSilent) == (status == 429), "only a rate limit is worth a retry"
+
+
+async def test_advice_for_an_old_tokenizer_does_not_use_the_cache(served: HubMock) -> None:
+    (served.folder / "tokenizer.json").unlink()
+    with pytest.raises(GossamerError, match=r"has no tokenizer\.json") as refused:
+        await spec_based_on(spec_of(), None)
+    assert f'AutoTokenizer.from_pretrained("{NAME}")' in refused.value.fix
+
+
+async def test_bad_adapter_targets_are_rejected_before_downloading_weights(served: HubMock) -> None:
+    with pytest.raises(GossamerError, match="called q_proj"):
+        await spec_based_on(spec_of('lora = { target_modules = "q_proj" }'), None)
+    assert not any("safetensors" in asked for asked in served.requests)
+
+
+async def test_attachments_are_downloaded(served: HubMock) -> None:
+    (served.folder / "LICENSE").write_text("Use it.")
+    spec = await spec_based_on(spec_of("attachments = true"), None)
+    assert spec == await spec_based_on(spec_of(f'attachments = true\nrevision = "{COMMIT}"'), served.folder)
+    assert spec.model.files != (await spec_based_on(spec_of(), None)).model.files
+
+
 async def test_missing_file_or_revision_is_reported(served: HubMock) -> None:
     served.missing = {"tokenizer.json"}
     with pytest.raises(hub.HubError, match="a file of acme/tiny is missing") as refused:

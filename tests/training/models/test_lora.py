@@ -10,18 +10,20 @@ import torch
 from blake3 import blake3
 from msgspec import UNSET
 
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.huggingface import inspect_config
-from gossamer.training.models.lora import add_adapters
+from gossamer.training.models.lora import adapter_config, add_adapters, mergers
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
 from gossamer.training.spec.models import LoraSpec
+from tests.training.families import FAMILIES
 from tests.training.tiny_models import CONFIGS, CONTEXT, save_model
 
 TOKENS = torch.arange(2 * CONTEXT).view(2, CONTEXT)
 
 
-def adapted(directory: Path, lora: LoraSpec, *, seed: int = 0) -> Any:
+def adapted(directory: Path, lora: LoraSpec, *, seed: int = 0, freeze_towers: bool = False) -> Any:
     model = Pretrained.read(directory).build_model()
-    add_adapters(model, lora, seed=seed)
+    add_adapters(model, lora, seed=seed, freeze_towers=freeze_towers)
     return model
 
 
@@ -75,3 +77,46 @@ def test_target_modules_selects_the_layers(tmp_path: Path) -> None:
     with pytest.raises(PretrainedError, match="called c_attn") as caught:
         adapted(tmp_path, LoraSpec(target_modules="q_proj,c_attn"))
     assert "k_proj, o_proj, q_proj" in str(caught.value.why)
+
+
+def test_targets_match_the_end_of_a_path(tmp_path: Path) -> None:
+    save_model(tmp_path, "llama")
+    lora = LoraSpec(target_modules="layers.1.mlp.up_proj,self_attn.q_proj")
+    assert adapter_config(adapted(tmp_path, lora), lora).target_modules == {
+        "model.layers.0.self_attn.q_proj",
+        "model.layers.1.self_attn.q_proj",
+        "model.layers.1.mlp.up_proj",
+    }
+    with pytest.raises(PretrainedError, match="called proj"):
+        adapted(tmp_path, LoraSpec(target_modules="proj"))
+
+
+def test_routed_experts_cannot_be_targets(tmp_path: Path) -> None:
+    FAMILIES["Qwen3 MoE"].save(tmp_path)
+    with pytest.raises(PretrainedError, match="called down_proj") as caught:
+        adapted(tmp_path, LoraSpec(target_modules="q_proj,down_proj"))
+    assert "routed experts" in caught.value.why
+
+
+def test_existing_gemma_3_runs_keep_their_layout(tmp_path: Path) -> None:
+    FAMILIES["Gemma 3"].save(tmp_path)
+    layout = ParameterLayout.of(adapted(tmp_path, LoraSpec()), 1)
+    assert layout.digest.hex()[:16] == "84bc7d8130e9aa67", "members on earlier releases use this layout"
+    decoder = trained(adapted(tmp_path, LoraSpec(), freeze_towers=True))
+    assert decoder.keys() == {span.name for span in layout.spans if "vision_tower" not in span.name}
+    assert len(decoder) < len(layout.spans)
+
+
+def test_adapter_on_a_4_bit_conv1d_is_merged_transposed(tmp_path: Path) -> None:
+    """In 4 bits, transformers replaces GPT-2's Conv1D by a subclass of Linear that records the original class."""
+    save_model(tmp_path)
+    model = Pretrained.read(tmp_path).build_model()
+    attention = model.transformer.h[0].attn
+    original, attention.c_attn = attention.c_attn, torch.nn.Linear(16, 48)
+    attention.c_attn.source_cls = type(original)
+    add_adapters(model, LoraSpec(target_modules="h.0.attn.c_attn"), seed=0)
+    attention.c_attn.lora_B["default"].weight.data.fill_(0.5)
+    [(_, merge)] = mergers(model, {})
+    inputs = torch.randn(3, 16)
+    added = attention.c_attn(inputs) - attention.c_attn.base_layer(inputs)
+    torch.testing.assert_close(inputs @ merge(torch.zeros_like(original.weight)), added, atol=1e-5, rtol=1e-4)

@@ -86,19 +86,25 @@ def test_damaged_model_error_has_a_fix(
     assert helps in refused.value.fix
 
 
-def test_model_with_buffers_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+def test_missing_optional_library_is_named(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    """Gemma 3n's vision tower needs timm, and transformers' message begins with an empty line."""
     save_model(tmp_path)
-    real = transformers.AutoModelForCausalLM.from_config
 
-    def with_a_state(*arguments: Any, **how: Any) -> Any:
-        model = real(*arguments, **how)
-        model.register_buffer("seen", torch.zeros(1))
-        return model
+    def needs_timm(*_: Any, **__: Any) -> Any:
+        raise ImportError("\nTimmWrapperModel requires the timm library but it was not found.")
 
-    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_config", with_a_state)
-    with pytest.raises(PretrainedError, match=r"state besides .*seen") as refused:
+    monkeypatch.setattr(transformers.AutoModelForCausalLM, "from_config", needs_timm)
+    with pytest.raises(PretrainedError, match="needs timm") as refused:
         Pretrained.read(tmp_path).shapes()
-    assert refused.value.fix == "choose another model"
+    assert refused.value.fix.startswith("pip install timm")
+
+
+def test_tokenizer_without_vocabulary_is_rejected(tmp_path: Path) -> None:
+    save_model(tmp_path)
+    transformers.GPT2Tokenizer().save_pretrained(tmp_path)
+    with pytest.raises(PretrainedError, match="no vocabulary") as refused:
+        Pretrained.read(tmp_path).check_tokenizer(1000)
+    assert "NAME ON THE HUB" in refused.value.fix
 
 
 def test_oversized_template_and_failed_renderer_are_reported(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -1,0 +1,32 @@
+"""What a node logs at startup about its model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import pytest
+
+from gossamer.node.model.notes import log_model_notes
+from tests.gossip.world import MemoryDisk
+from tests.training.families import FAMILIES
+from tests.training.models.test_checkpoint import LORA, tuned
+
+
+@pytest.mark.parametrize(
+    ("family", "is_existing", "corrections"),
+    [("gpt-oss in mxfp4", True, [1, 0]), ("gpt-oss in mxfp4", False, [0, 0]), ("Qwen3 MoE", True, [0, 0])],
+)
+async def test_corrected_packing_is_announced_once(
+    tmp_path: Path, family: str, is_existing: bool, corrections: list[int], log_entries: Any
+) -> None:
+    FAMILIES[family].save(tmp_path)
+    (task, _), disk, counts = tuned(tmp_path, LORA), MemoryDisk(), []
+    for start in range(2):
+        if is_existing or start:
+            await disk.write_atomic("checkpoints/first.safetensors", b"")
+        log_entries.clear()
+        await log_model_notes(task, disk)
+        counts.append(sum(entry["event"].startswith("corrected result") for entry in log_entries))
+        assert any("routed experts" in entry["event"] for entry in log_entries)
+    assert counts == corrections

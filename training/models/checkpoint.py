@@ -1,0 +1,138 @@
+"""Lazy access to the tensors of a safetensors checkpoint, under the names that its files use.
+
+Some models are published only in mxfp4 (gpt-oss) or mainly in FP8 (Mistral 3). Their quantized tensors are
+presented as bf16 tensors, so that loading, 4-bit quantization and exports treat all checkpoints the same.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Protocol
+
+import torch
+from safetensors import SafetensorError, safe_open
+from torch import Tensor
+
+from gossamer.training.models.huggingface import dequantize_mxfp4
+from gossamer.training.models.pretrained_config import COPY_AGAIN, FP8_BLOCK, unreadable, unusable
+
+WEIGHT_DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
+"""The dtypes accepted as weights, by their names in safetensors."""
+
+MXFP4_BLOCK_BYTES = 16
+"""Each byte holds two values, and the values of a block share one scale."""
+
+
+class LazyTensor(Protocol):
+    """The interface of safetensors' slices. Indexing reads the data."""
+
+    def get_dtype(self) -> str: ...
+
+    def get_shape(self) -> list[int]: ...
+
+    def __getitem__(self, index: Any, /) -> Tensor: ...
+
+
+@contextlib.contextmanager
+def open_checkpoint(files: Sequence[Path]) -> Iterator[dict[str, LazyTensor]]:
+    """Yield the tensors in ``files`` by name, with quantized ones dequantized. Raises PretrainedError."""
+    with contextlib.ExitStack() as opened:
+        tensors: dict[str, LazyTensor] = {}
+        for file in files:
+            tensors |= opened.enter_context(open_file(file))
+        yield _dequantized(tensors)
+
+
+@contextlib.contextmanager
+def open_file(file: Path) -> Iterator[dict[str, LazyTensor]]:
+    """Yield the tensors in ``file`` by name, as they are stored. Raises PretrainedError."""
+    try:
+        handle: Any = safe_open(file, framework="pt", device="cpu")
+    except OSError as error:
+        raise unreadable(file, error) from error
+    except SafetensorError as error:
+        raise unusable(f"{file}", f"not safetensors: {error}", fix=COPY_AGAIN) from error
+    with handle:
+        yield {name: handle.get_slice(name) for name in handle.keys()}  # noqa: SIM118 - not a mapping
+
+
+def _dequantized(stored: dict[str, LazyTensor]) -> dict[str, LazyTensor]:
+    tensors = dict(stored)
+    for name, tensor in stored.items():
+        stem = name.removesuffix("_blocks")
+        if tensor.get_dtype() == "U8" and stem != name and f"{stem}_scales" in tensors:
+            tensors[stem] = _Mxfp4(stem, tensors.pop(name), tensors.pop(f"{stem}_scales"))
+        elif tensor.get_dtype() == "F8_E4M3" and f"{name}_scale_inv" in tensors:
+            tensors[name] = _Fp8(name, tensor, tensors.pop(f"{name}_scale_inv"))
+            # Activations are not quantized here, so their scales have no use.
+            tensors.pop(f"{name.removesuffix('.weight')}.activation_scale", None)
+            tensors.pop(f"{name}_activation_scale", None)
+    return tensors
+
+
+@dataclass(frozen=True, slots=True)
+class _Mxfp4:
+    """The experts of one layer: ``blocks`` (experts, outputs, blocks, 16) and one exponent per block."""
+
+    name: str
+    blocks: LazyTensor
+    scales: LazyTensor
+
+    def __post_init__(self) -> None:
+        shape = self.scales.get_shape()
+        fits = len(shape) == 3 and all(shape) and self.blocks.get_shape() == [*shape, MXFP4_BLOCK_BYTES]
+        if not fits or self.scales.get_dtype() != "U8":
+            raise _bad_scales(self.name)
+
+    def get_dtype(self) -> str:
+        return "BF16"
+
+    def get_shape(self) -> list[int]:
+        experts, outputs, blocks = self.scales.get_shape()
+        return [experts, blocks * 2 * MXFP4_BLOCK_BYTES, outputs]
+
+    def __getitem__(self, index: Any, /) -> Tensor:
+        values = torch.empty(self.get_shape(), dtype=torch.bfloat16)
+        for expert in range(len(values)):  # One at a time, because the conversion needs much memory.
+            part = slice(expert, expert + 1)
+            values[part] = dequantize_mxfp4(self.blocks[part], self.scales[part])
+        return values[index]
+
+
+@dataclass(frozen=True, slots=True)
+class _Fp8:
+    """FP8 matrices with one scale each, or with one per square block of ``FP8_BLOCK`` rows."""
+
+    name: str
+    values: LazyTensor
+    scales: LazyTensor
+
+    def __post_init__(self) -> None:
+        shape, grid = self.values.get_shape(), self.scales.get_shape()
+        grids = [[], [1], [*shape[:-2], 1, 1], [*shape[:-2], *(-(-size // FP8_BLOCK) for size in shape[-2:])]]
+        if len(shape) < 2 or grid not in grids or self.scales.get_dtype() not in WEIGHT_DTYPES:
+            raise _bad_scales(self.name)
+
+    def get_dtype(self) -> str:
+        return "BF16"
+
+    def get_shape(self) -> list[int]:
+        return self.values.get_shape()
+
+    def __getitem__(self, index: Any, /) -> Tensor:
+        shape, scales = self.get_shape(), self.scales[...].float()
+        for dim in (-2, -1):
+            if scales.dim() >= 2 and scales.shape[dim] > 1:
+                scales = scales.repeat_interleave(FP8_BLOCK, dim).narrow(dim, 0, shape[dim])
+        return (self.values[index].float() * scales.expand(shape)[index]).bfloat16()
+
+
+def _bad_scales(name: str) -> Exception:
+    return unusable(
+        "the weights",
+        f"the scales of the quantized tensor {name[:200]} have an unsupported shape or dtype",
+        fix="choose the repository or folder with the unquantized weights, whose name often ends in -BF16",
+    )

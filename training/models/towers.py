@@ -1,0 +1,36 @@
+"""Separates the text decoder of a multimodal model from its vision and audio towers.
+
+Training data is text, so a tower never receives a gradient. Towers are loaded and exported unchanged.
+"""
+
+from __future__ import annotations
+
+from typing import Any
+
+from torch import nn
+
+TRAINED_BY_DEFAULT = frozenset({"fuyu", "gemma3", "gemma3n", "got_ocr2", "moss_transcribe_diarize"})
+"""Model types whose towers are among the trained parameters unless the run spec sets ``model.towers``.
+
+Earlier releases trained these models whole, and all members of a run must lay out the same parameters.
+"""
+
+
+def is_multimodal(model: Any) -> bool:
+    return model.config.get_text_config() is not model.config
+
+
+def trainable_modules(model: Any, *, freeze_towers: bool) -> set[nn.Module]:
+    """Return the modules that a run may train or adapt."""
+    if not is_multimodal(model) or (model.config.model_type in TRAINED_BY_DEFAULT and not freeze_towers):
+        return set(model.modules())
+    return {*model.get_decoder().modules(), model.get_output_embeddings()}
+
+
+def freeze_untrained(model: Any, *, freeze_towers: bool) -> None:
+    """Freeze the parameters outside ``trainable_modules``."""
+    trainable = trainable_modules(model, freeze_towers=freeze_towers)
+    for module in model.modules():
+        if module not in trainable:
+            for parameter in module.parameters(recurse=False):
+                parameter.requires_grad_(False)
