@@ -19,7 +19,7 @@ import typer
 from typer.core import TyperGroup
 
 from gossamer.cli.checks.doctor import doctor
-from gossamer.cli.commands import chat, control, dashboard, home, invite, log, node, swarms, top, train
+from gossamer.cli.commands import chat, control, dashboard, data, home, invite, log, node, swarms, top, train
 from gossamer.cli.common import CommandContext, command, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.service.commands import service_app
@@ -39,6 +39,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "join": node.join,
         "swarms": swarms.swarms,
         "train": train.train_app,
+        "data": data.data_app,
     },
     "Control a running node": {
         "advertise": swarms.advertise,

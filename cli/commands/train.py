@@ -44,6 +44,7 @@ if TYPE_CHECKING:
     from gossamer.node.model.past_runs import PastRun
     from gossamer.training.data.documents import Document, Encoder
     from gossamer.training.inner.memory_plan import Workload
+    from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import RunSpec
 
 train_app = typer.Typer(
@@ -214,7 +215,11 @@ def _write_new(
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
         flags += ["--columns", str(columns)] if columns else []
-    lines += next_step_lines(file, flags, alone=model_info is not None)
+    written, *steps = next_step_lines(file, flags, alone=model_info is not None)
+    check = (
+        [f"check it {shlex.join(['gossamer', 'data', 'show', '--run', str(file), *flags])}"] if flags else []
+    )
+    lines += [written, *check, *steps]
     return result, lines
 
 
@@ -400,6 +405,16 @@ def add_comments(toml: str, about: dict[str, str]) -> str:
         if line not in DEFERRED_KEYS:
             lines.append(line)
     return "\n".join(lines) + "\n"
+
+
+def new_run_for(
+    common: CommandContext, model: str, data: Path, columns: Columns
+) -> tuple[RunSpec, Pretrained]:
+    """Return a spec that reads ``data`` like the one that ``train new`` writes, and the model. Raises GossamerError."""
+    from gossamer.training.spec.defaults import for_new_run
+
+    data_info, model_info = inspect_data(data, columns), _inspect_model(common, model, None)
+    return for_new_run(_spec("new", model_info, data_info, lora=True)), model_info.pretrained
 
 
 def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | None) -> ModelInfo:

@@ -14,7 +14,6 @@ from torch.func import functional_call
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
-from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.models.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import BaseDtype, TunedModel
@@ -62,7 +61,7 @@ class LanguageTask(TunedModel):
         self.encoder = encoder
         self.trains_conversations = data.has_chats
         """True if some of this node's training data went through the chat template."""
-        self.summary = "; ".join([data.summary, *template_remarks(data, encoder.template)])
+        self.summary = "; ".join([data.summary, *data.template_remarks(encoder.template)])
         self.held_out_bytes = data.held_out_bytes
         self.held_out_digest = data.held_out_digest
         self._batches = data.batches(part=part, context=model.context, batch=spec.train.batch, seed=seed)
@@ -118,17 +117,6 @@ class LanguageTask(TunedModel):
             indices = on_device(mask.ravel().nonzero()[0], self._device)
         tokens, positions = (on_device(part, self._device).long() for part in packed[:2])
         return PackedInputs(tokens, positions, indices), on_device(targets, self._device)
-
-
-def template_remarks(data: TokenData, template: ChatTemplate) -> Iterator[str]:
-    """Yield what users may not expect about the way in which their examples are formatted."""
-    if data.has_chats and not template.is_own:
-        yield 'the model has no chat template, so messages become "User: ..." and "Assistant: ..."'
-    if data.has_plain_completions and template.is_own:
-        yield (
-            "completions follow their prompts as plain text; "
-            'to make them chat turns, start a run with completions = "chat" under [data]'
-        )
 
 
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:

@@ -21,6 +21,7 @@ from gossamer.training.data.documents import DataError, Encoder
 from gossamer.training.data.read_report import ReadReport, log
 from gossamer.training.data.text_files import DataFile
 from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.tokens.cache import CacheUpdate, TokenFiles, cached
 from gossamer.training.tokens.cache_builder import write_tokens
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, pack
@@ -136,7 +137,6 @@ class TokenData:
     def __init__(self, files: TokenFiles) -> None:
         self._files = files
         self.has_chats = files.stats.chats > 0
-        self.has_plain_completions = files.stats.completions > 0
         self.summary = files.stats.summary
         self.held_out_bytes = files.stats.held_out_bytes
         self.held_out_digest = bytes.fromhex(files.stats.held_out_digest)
@@ -194,6 +194,16 @@ class TokenData:
         documents = slice(self._files.stats.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
+
+    def template_remarks(self, template: ChatTemplate) -> Iterator[str]:
+        """Yield what users may not expect about the way in which their examples are formatted."""
+        if self.has_chats and not template.is_own:
+            yield 'the model has no chat template, so messages become "User: ..." and "Assistant: ..."'
+        if self._files.stats.completions and template.is_own:
+            yield (
+                "completions follow their prompts as plain text; "
+                'to make them chat turns, start a run with completions = "chat" under [data]'
+            )
 
     def counts(self, context: int) -> TokenCounts:
         files, train = self._files, self._files.stats.train

@@ -1,0 +1,185 @@
+"""``gossamer data show``: the training data as the model sees it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+from dataclasses import replace
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+
+from gossamer.cli.commands.train import new_run_for
+from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config_file import load_config
+from gossamer.training.data.columns import Columns
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.sections import StdlibDataSpec, reader_of
+
+if TYPE_CHECKING:
+    from gossamer.training.data.corpus import DataLocation
+    from gossamer.training.models.pretrained import Pretrained
+    from gossamer.training.spec.run_spec import RunSpec
+
+data_app = typer.Typer(help="Inspect training data.", no_args_is_help=True)
+
+
+@command(data_app)
+def show(
+    common: CommandContext,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="PATH",
+            help="File, folder or Hub data set to show. Defaults to the data_path setting.",
+            parser=parse_path,
+        ),
+    ] = None,
+    run: Annotated[
+        Path | None,
+        typer.Option(
+            "--run",
+            metavar="FILE",
+            help="Run spec that reads the data. Without it or --model, the last run of this home is used.",
+            parser=parse_path,
+        ),
+    ] = None,
+    model: Annotated[
+        str | None,
+        typer.Option(
+            "--model", metavar="NAME|DIR", help="Read the data as a new run of this Hugging Face model would."
+        ),
+    ] = None,
+    base: Annotated[
+        Path | None,
+        typer.Option("--base", metavar="PATH", help="Directory of the model of --run.", parser=parse_path),
+    ] = None,
+    columns: ColumnsOption = None,
+    count: Annotated[
+        int, typer.Option("--examples", metavar="N", min=0, max=1000, help="Records to print.")
+    ] = 3,
+    first: Annotated[
+        int,
+        typer.Option("--from", metavar="N", min=1, max=1 << 40, help="Number of the first record to print."),
+    ] = 1,
+) -> None:
+    """Print a few examples exactly as the model sees them, and count the whole data.
+
+    It marks the trained tokens, and reports what is truncated, skipped or ignored. No weights are downloaded.
+    """
+    from gossamer.training.spec.run_spec import load_run_spec
+
+    if model is not None and run is not None:
+        raise typer.BadParameter("pass either --model or --run; for the run's model directory, use --base")
+    if base is not None and run is None:
+        raise typer.BadParameter("--base needs --run; to show the data for a model directory, use --model")
+    common.show_log()
+    config = load_config(common.home.config_file, os.environ).config
+    data, columns = data or config.data_path, columns or Columns.parse(config.columns)
+    with common.activity("inspecting the model and the data"):
+        pretrained: Pretrained | None
+        if model is not None:
+            spec, pretrained = new_run_for(common, model, _required(data), columns)
+        elif run is not None:
+            spec = load_run_spec(run)
+            pretrained = _model_of(common, spec, base or config.base_path)
+        else:
+            spec, pretrained = _last_run(common)
+        location = locate_data(None if isinstance(spec.data, StdlibDataSpec) else _required(data), columns)
+    _show(common, spec, pretrained, location, first=first, count=count)
+
+
+def _show(
+    common: CommandContext,
+    spec: RunSpec,
+    pretrained: Pretrained | None,
+    location: DataLocation,
+    *,
+    first: int,
+    count: int,
+) -> None:
+    from gossamer.cli.views.data import LEGEND, count_lines, example_lines
+    from gossamer.training.inner.language_task import source_of
+    from gossamer.training.tokens import preview
+    from gossamer.training.tokens.tokenization import ModelEncoder
+
+    if isinstance(spec.model, MlpSpec):
+        raise GossamerError(
+            f"the run {spec.name} has no text to show",
+            why="it trains a classifier on arrays",
+            fix="see how the arrays are read: gossamer train new run.toml --data FILE.npz",
+        )
+    source, context, out = source_of(spec.data), spec.model.context, common.out()
+    location = replace(location, exclude=common.home.data_folder, reader=reader_of(spec.data))
+    with contextlib.ExitStack() as stack:
+        encoder = None if pretrained is None else ModelEncoder(pretrained, spec)
+        if encoder is not None:
+            stack.callback(encoder.close)
+        examples = preview.examples(source, location, encoder, context=context, first=first, count=count)
+        if not common.json and count:  # Counting takes minutes for large data, so print these first.
+            out.print(
+                f"{LEGEND}\n" if examples else f"There is no record {first:,}.\n",
+                markup=False,
+                soft_wrap=True,
+            )
+            for line in (line for example in examples for line in example_lines(example)):
+                out.print(line, soft_wrap=True)
+        if encoder is None:
+            counts = preview.count_bytes(source, location)
+        else:
+            counts = preview.count_tokens(source, location, encoder, context=context)
+    if common.json:
+        common.print({"context": context, "examples": examples, "counts": counts}, "")
+    else:
+        out.print("\n".join(count_lines(counts, context)), markup=False, soft_wrap=True)
+
+
+def _required(data: Path | None) -> Path:
+    if data is None:
+        raise GossamerError(
+            "there is no data to show",
+            why="neither --data nor the data_path setting names any",
+            fix="add the file or folder to this command: --data PATH",
+        )
+    return data
+
+
+def _model_of(common: CommandContext, spec: RunSpec, base: Path | None) -> Pretrained | None:
+    """Return the tokenizer and template of the model of ``spec``, or None for a built-in model."""
+    import trio
+
+    from gossamer.node.model.inspection import inspect_model
+    from gossamer.node.model.last_result import stored_pretrained
+    from gossamer.node.model.past_runs import past_run
+    from gossamer.training.spec.run_spec import run_id
+
+    if not isinstance(spec.model, HuggingFaceSpec):
+        return None
+    if past := past_run(common.home, run_id(spec)):
+        return trio.run(stored_pretrained, common.home, past)
+    if (source := base or spec.model.name or None) is None:
+        raise GossamerError(
+            f"the model of the run {spec.name} is not known",
+            why="its spec does not name a model on the Hugging Face Hub",
+            fix="add the model's directory to this command: --base DIRECTORY",
+        )
+    return trio.run(inspect_model, source, spec.model.revision or None).pretrained
+
+
+def _last_run(common: CommandContext) -> tuple[RunSpec, Pretrained | None]:
+    from gossamer.node.model.past_runs import past_run
+
+    past = None
+    with contextlib.suppress(GossamerError):  # Its advice is to start a run, which is not needed here.
+        past = past_run(common.home, common.home.last_run())
+    if past is None:
+        raise GossamerError(
+            "there is no model to show the data for",
+            why="no run has been started in this home",
+            fix="add a model or a run spec to this command: --model NAME    or --run FILE",
+        )
+    return past.spec, _model_of(common, past.spec, None)

@@ -1,0 +1,79 @@
+"""The text output of ``gossamer data show``.
+
+Trained text is marked in the margin as well as by colour, so nothing in the data can imitate the mark.
+"""
+
+from __future__ import annotations
+
+import unicodedata
+from collections.abc import Iterator
+from typing import TYPE_CHECKING
+
+from rich.text import Text
+
+from gossamer.training.data.read_report import counted
+
+if TYPE_CHECKING:
+    from gossamer.training.tokens.preview import DataCounts, Example, ShownSequence
+
+NEWLINE = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
+LEGEND = f'The model is trained to write the lines marked "train". {NEWLINE} is a line break in the data.'
+
+_INVISIBLE = ("Cc", "Cf", "Cs", "Zl", "Zp")
+_JOINERS = "\u200c\u200d"
+
+
+def example_lines(example: Example) -> Iterator[Text]:
+    title = f"record {example.record:,}"
+    if example.skipped:
+        yield Text(f"{title} is skipped: {visible(example.skipped)}", "yellow")
+    for number, sequence in enumerate(example.sequences, start=1):
+        part = f", sequence {number}" if len(example.sequences) > 1 else ""
+        yield from _sequence_lines(title + part, sequence)
+    if example.ignored:
+        yield Text(f"      the chat template omits: {visible(', '.join(example.ignored))}", "yellow")
+    yield Text()
+
+
+def _sequence_lines(title: str, sequence: ShownSequence) -> Iterator[Text]:
+    tokens = sum(len(piece.ids) for piece in sequence.pieces)
+    trained = sum(len(piece.ids) for piece in sequence.pieces if piece.trained)
+    yield Text(f"{title}: {counted(tokens, 'token')}, {trained:,} trained", "bold")
+    if sequence.truncated_tokens:
+        yield Text(
+            f"      truncated: the first {counted(sequence.truncated_tokens, 'token')} did not fit", "yellow"
+        )
+    for piece in sequence.pieces:
+        for line in piece.text.replace("\n", f"{NEWLINE}\n").removesuffix("\n").split("\n"):
+            margin, style = ("train", "green") if piece.trained else ("", "dim")
+            yield Text(f"{margin:5} | {visible(line)}", style)
+    if sequence.more_tokens:
+        yield Text(f"      and {counted(sequence.more_tokens, 'more token')}")
+
+
+def count_lines(counts: DataCounts, context: int) -> Iterator[str]:
+    if counts.files:
+        yield f"records    {counts.records:,} in {counted(counts.files, 'file')}"
+    yield f"tokens     {counts.tokens:,} for training, {counts.held_out_tokens:,} held out"
+    yield f"trained    {counted(counts.trained_tokens, 'token')} ({counts.trained_tokens / max(1, counts.tokens):.0%})"
+    if counts.longest is not None:
+        yield f"longest    {counted(counts.longest, 'token')}; the context is {context:,}"
+        yield f"truncated  {counts.truncated:,}, by dropping the start of the prompt"
+        yield f"split      {counts.split:,}, into several sequences"
+    skipped = [f"{reason}: {count:,}" for reason, count in counts.skipped.items()]
+    ignored = [f"{field}: {counted(count, 'record')}" for field, count in counts.ignored.items()]
+    for label, lines in (
+        ("skipped", skipped or ["nothing"]),
+        ("ignored", ignored or ["no fields"]),
+        ("note", counts.notes),
+    ):
+        for number, line in enumerate(lines):
+            yield f"{'' if number else label:10} {visible(line)}"
+
+
+def visible(text: str) -> str:
+    """Write control characters and other invisible ones as escape sequences."""
+    return "".join(
+        ascii(char)[1:-1] if unicodedata.category(char) in _INVISIBLE and char not in _JOINERS else char
+        for char in text
+    )

@@ -1,0 +1,174 @@
+"""Shows a run's data as its model sees it, using the same code that prepares it for training."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from dataclasses import replace
+from itertools import islice, pairwise
+from typing import Literal
+
+import msgspec
+import numpy as np
+
+from gossamer.training.data.corpus import DataLocation, UserData, standard_library
+from gossamer.training.data.documents import (
+    Document,
+    RefusedDocument,
+    Text,
+    TokenizedDocument,
+    document_bytes,
+)
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.tokens.dataset import TokenData, truncated_tokens
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+SEQUENCES_SHOWN = 4
+"""Per document. A long text fills many more."""
+BYTES_SHOWN = 1024
+"""Per document of a byte-level model."""
+ALL_HELD_OUT = 1 << 62
+
+Source = Literal["stdlib", "text", "jsonl"]
+
+
+class Piece(msgspec.Struct, frozen=True):
+    text: str
+    trained: bool
+    ids: list[int]
+
+
+class ShownSequence(msgspec.Struct, frozen=True):
+    pieces: list[Piece]
+    truncated_tokens: int = 0
+    """Tokens before this sequence that the model never sees."""
+    more_tokens: int = 0
+    """Tokens after this sequence that are not shown."""
+
+
+class Example(msgspec.Struct, frozen=True):
+    record: int
+    """The position among the records that could be read, starting at 1."""
+    sequences: list[ShownSequence]
+    ignored: tuple[str, ...] = ()
+    """The fields that the chat template omits."""
+    skipped: str | None = None
+    """The reason why the record is not trained on."""
+
+
+class DataCounts(msgspec.Struct, frozen=True, kw_only=True):
+    files: int
+    records: int
+    tokens: int
+    """The training tokens, which exclude the held-out ones."""
+    trained_tokens: int
+    held_out_tokens: int
+    truncated: int = 0
+    split: int = 0
+    longest: int | None = None
+    skipped: dict[str, int]
+    ignored: dict[str, int]
+    notes: list[str]
+
+
+def examples(
+    source: Source,
+    location: DataLocation,
+    encoder: ModelEncoder | None,
+    *,
+    context: int,
+    first: int,
+    count: int,
+) -> list[Example]:
+    """Return ``count`` examples, from record ``first`` on. A byte-level model has no ``encoder``. Raises DataError."""
+    documents = list(islice(_documents(source, location), first - 1, first - 1 + count))
+    if encoder is None:
+        return [Example(number, [_shown_bytes(document)]) for number, document in enumerate(documents, first)]
+
+    def decode(ids: list[int]) -> str:
+        return str(encoder.tokenizer.decode(ids, skip_special_tokens=False))
+
+    results = []
+    for number, result in enumerate(encoder.try_encode(documents), first):
+        if isinstance(result, RefusedDocument):
+            results.append(Example(number, [], skipped=result.what))
+        else:
+            sequences = [
+                shown for part in (*result.earlier, result) for shown in _sequences(part, context, decode)
+            ]
+            results.append(Example(number, sequences, result.ignored))
+    return results
+
+
+def count_tokens(
+    source: Source, location: DataLocation, encoder: ModelEncoder, *, context: int
+) -> DataCounts:
+    """Tokenize all data in a temporary directory, and count it. Raises DataError."""
+    report = ReadReport()
+    data = TokenData.prepare(
+        source, replace(location, cache=None), encoder, held_out_bytes=ALL_HELD_OUT, report=report
+    )
+    return _counts(report, list(data.template_remarks(encoder.template)), **data.counts(context)._asdict())
+
+
+def count_bytes(source: Source, location: DataLocation) -> DataCounts:
+    """Count the data of a byte-level model, which is trained on every byte. Raises DataError."""
+    report = ReadReport()
+    if source == "stdlib":
+        train, held_out = (sum(map(len, units)) for units in standard_library())
+    else:
+        data = UserData(source, location, report)
+        split = data.split(report)
+        sizes = split.sizes + data.has_records  # A newline follows each record.
+        train, held_out = int(sizes[split.train].sum()), int(sizes[split.held_out].sum())
+    return _counts(report, [], tokens=train, trained_tokens=train, held_out_tokens=held_out)
+
+
+def _counts(report: ReadReport, notes: list[str], **sizes: int) -> DataCounts:
+    remarks = [
+        remark for remark in report.remarks() if not remark.startswith(("left out:", "ignored fields:"))
+    ]
+    return DataCounts(
+        files=report.files,
+        records=report.documents,
+        skipped=report.skipped_counts,
+        ignored=dict(report.ignored),
+        notes=[*remarks, *notes],
+        **sizes,
+    )
+
+
+def _documents(source: Source, location: DataLocation) -> Iterator[Document]:
+    if source == "stdlib":
+        return (Text(unit.decode(errors="replace")) for unit in standard_library()[0])
+    return UserData(source, location, ReadReport()).documents(ReadReport())
+
+
+def _shown_bytes(document: Document) -> ShownSequence:
+    data = document_bytes(document)
+    shown = data[:BYTES_SHOWN]
+    return ShownSequence(
+        [Piece(shown.decode(errors="replace"), True, list(shown))], more_tokens=len(data) - len(shown)
+    )
+
+
+def _sequences(
+    document: TokenizedDocument, context: int, decode: Callable[[list[int]], str]
+) -> Iterator[ShownSequence]:
+    mask = document.loss_mask.copy()
+    mask[:1] = False  # Nothing precedes the first token, so it cannot be predicted.
+    truncated = truncated_tokens(mask, context)
+    starts = range(truncated, len(mask), context)[:SEQUENCES_SHOWN]
+    for start in starts:
+        ids, trained = document.tokens[start : start + context].tolist(), mask[start : start + context]
+        edges = [0, *(np.flatnonzero(np.diff(trained)) + 1).tolist(), len(ids)]
+        # Decode from the start, because a token's text can depend on what precedes it.
+        text = decode(ids)
+        offsets = [len(decode(ids[:edge]).rstrip("\N{REPLACEMENT CHARACTER}")) for edge in edges[:-1]] + [
+            len(text)
+        ]
+        pieces = [
+            Piece(text[begin:end], bool(trained[low]), ids[low:high])
+            for (begin, end), (low, high) in zip(pairwise(offsets), pairwise(edges), strict=True)
+        ]
+        more = max(0, len(mask) - start - context) if start == starts[-1] else 0
+        yield ShownSequence(pieces, truncated if start == truncated else 0, more)
