@@ -43,6 +43,7 @@ class SkipReason(Enum):
     EMPTY_EXAMPLE = "empty example", "empty examples"
     MEDIA = "example with an image, audio or a file", "examples with images, audio or files"
     NOT_TRAINED = "example whose answers all have weight 0", "examples whose answers all have weight 0"
+    PREFERENCES = "file of preference data", "files of preference data"
     TRAILING_TEXT = "stray text", "stray texts"
     TEST_SPLIT = "file of the test split", "files of the test split"
     REPEAT = "duplicate", "duplicates"

@@ -15,6 +15,8 @@ from gossamer.training.data.text_files import DataFile, TextFiles
 Reader: TypeAlias = StructuredFiles | TextFiles
 
 RAW_RECORDS = 'records learned as plain text, keys and all (to avoid that, set data.source = "jsonl")'
+MISNAMED_CANDIDATES_MAX = 20
+"""Spreadsheets export tables as .txt, but a folder with more such files than this is taken to hold prose."""
 
 
 class ReadingPlan(NamedTuple):
@@ -54,6 +56,14 @@ def plan_reading(
             notes += [("read as records", file.name) for file in found]
         else:
             notes += [(RAW_RECORDS, file.name) for file in found if format_of(file.name) in TEXT_FORMATS]
+        texts = [
+            file for file in splits.train if file.name.lower().endswith(".txt") and not holds_records(file)
+        ]
+        for file in texts if len(texts) <= MISNAMED_CANDIDATES_MAX else ():
+            if suffix := records([]).misnamed_format(file):
+                notes.append(
+                    (f"records learned as plain text (to avoid that, rename to {suffix})", file.name)
+                )
         if columns and not (found and reader > FIRST_READER):
             notes.append(("the column mapping is not used, because the data is read as plain text", ""))
     return ReadingPlan(splits, readers(splits.train), readers(splits.validation), notes)

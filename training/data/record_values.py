@@ -25,6 +25,10 @@ class UnusableExample(Exception):
         self.reason = reason
 
 
+class UnknownFormat(UnusableExample):
+    """An example has none of the known sets of keys."""
+
+
 @dataclass(slots=True)
 class Findings:
     """What the user must be told about one record."""

@@ -13,6 +13,7 @@ from gossamer.training.data.read_report import Correction, ReadReport, SkipReaso
 from gossamer.training.data.record_formats import NAMES, Format, Layout, layout_of
 from gossamer.training.data.record_values import (
     Findings,
+    UnknownFormat,
     UnusableExample,
     decoded,
     describe_keys,
@@ -32,6 +33,10 @@ _INCOMPLETE_KEYS = ("messages", "prompt", "completion", "text")
 
 class PreferenceData(DataError):
     """The records compare or rate answers, which supervised fine-tuning cannot use."""
+
+
+class ComparedAnswers(PreferenceData):
+    """The records have a chosen and a rejected answer."""
 
 
 class RecordReader:
@@ -115,7 +120,7 @@ def _no_format(layout: Layout, record: Record) -> UnusableExample:
     if layout.formats and is_missing(record[key := layout.formats[0].required[-1]]):
         return _empty(key)
     is_incomplete = any(key in record for key in _INCOMPLETE_KEYS)
-    return UnusableExample(
+    return UnknownFormat(
         f"its format is not recognized: it has {describe_keys(record)}",
         SkipReason.EMPTY_EXAMPLE if is_incomplete else SkipReason.MALFORMED_EXAMPLE,
     )
@@ -289,7 +294,7 @@ def _refuse_pairs(layout: Layout, record: Record) -> None:
     question = next((key for name in asking for key in record if normal_name(key) == name), None)
     is_whole = question is None or (isinstance(value := decoded(record.get(chosen)), list) and len(value) > 1)
     mapping = f"messages={chosen}" if is_whole else f"question={question},answer={chosen}"
-    raise PreferenceData(
+    raise ComparedAnswers(
         f"this is preference data: it has chosen and rejected answers ({printable_name(layout.rejected)})",
         why="Gossamer does supervised fine-tuning, which cannot learn from a comparison",
         fix=f"train it with DPO, for example with TRL's DPOTrainer"

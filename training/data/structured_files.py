@@ -13,13 +13,13 @@ import shutil
 import tempfile
 from collections import Counter
 from collections.abc import Callable, Generator, Iterable, Iterator
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, suppress
 from itertools import chain, count, islice, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, NamedTuple, TextIO, TypeAlias
 
 from gossamer.training.data.columns import EXAMPLE, NO_COLUMNS, Columns
-from gossamer.training.data.documents import DataError, Document
+from gossamer.training.data.documents import Completion, Conversation, DataError, Document
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
 from gossamer.training.data.read_report import (
     Correction,
@@ -29,9 +29,9 @@ from gossamer.training.data.read_report import (
     counted,
     printable_name,
 )
-from gossamer.training.data.record_formats import CURRENT_READER, Layout, layout_of
-from gossamer.training.data.record_values import UnusableExample, describe_keys, describe_type
-from gossamer.training.data.records import PreferenceData, Record, RecordReader
+from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER, Layout, layout_of
+from gossamer.training.data.record_values import UnknownFormat, UnusableExample, describe_keys, describe_type
+from gossamer.training.data.records import ComparedAnswers, PreferenceData, Record, RecordReader
 from gossamer.training.data.text_files import FORMAT_ADVICE, DataFile, FileSource, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
@@ -41,6 +41,7 @@ HEADER_ROWS_MAX = 10
 """Spreadsheets may have title rows above the header."""
 PROBE_BYTES, PROBE_RECORDS = 1 << 20, 20
 """How much of a file is read to tell whether it holds records."""
+MISNAMED_PROBE_BYTES = 64 << 10
 
 TEXT_FORMATS = (".jsonl", ".ndjson", ".json", ".csv", ".tsv")
 FORMATS = (*TEXT_FORMATS, ".parquet", ".arrow")
@@ -56,6 +57,10 @@ _LayoutOf: TypeAlias = Callable[[Iterable[str]], Layout]
 
 class _NoExamples(Exception):
     """A file has no usable examples. The message is empty if the reason is already in the report."""
+
+    def __init__(self, detail: str = "", *, needs_mapping: bool = False) -> None:
+        super().__init__(detail)
+        self.needs_mapping = needs_mapping
 
 
 class _Entry(NamedTuple):
@@ -77,42 +82,60 @@ class StructuredFiles(FileSource):
         Raises DataError if a file is malformed, or if there are no examples and they are ``required``.
         """
         records = RecordReader(self._columns, self._reader, report)
-        reasons, files_before = [], report.files
+        errors: list[DataError] = []
+        files_before = report.files
         for file in self._files:
+            documents_before = report.documents
             try:
                 yield from _documents(file, self._entries(file, report), records, report)
                 report.files += 1
             except _NoExamples as reason:
                 if str(reason):
                     report.skip(SkipReason.NO_EXAMPLES, file.name)
-                    reasons.append((format_of(file.name) is None, f"{printable_name(file.name)} {reason}"))
+                    if not errors and (format_of(file.name) or len(self._files) == 1):
+                        errors.append(self._no_examples(f"{printable_name(file.name)} {reason}", reason))
+            except ComparedAnswers as error:
+                if report.documents > documents_before:
+                    raise
+                report.skip(SkipReason.PREFERENCES, file.name)
+                errors.insert(0, error)
             except PermissionError:
                 report.skip(SkipReason.UNREADABLE, file.name)
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
         records.finish()
         if required and report.files == files_before:
-            raise self._no_examples(
-                min(reasons, key=lambda reason: reason[0])[1] if reasons else report.skipped
-            )
+            raise errors[0] if errors else self._no_examples(report.skipped, _NoExamples())
 
     def holds_records(self, file: DataFile) -> bool:
         """Return whether ``file`` begins with records in a known format. Reads only its beginning."""
-        if format_of(file.name) is None:
-            return False
-        head = (
-            file._replace(size=min(file.size, PROBE_BYTES)) if format_of(file.name) in TEXT_FORMATS else file
-        )
+        try:
+            return self._first_document(file) is not None
+        except PreferenceData:
+            return True
+
+    def misnamed_format(self, file: DataFile) -> str | None:
+        """Return the suffix that ``file`` lacks if, under another name, it would be read as conversations."""
+        for suffix in (".jsonl", ".csv"):
+            with suppress(PreferenceData):
+                renamed = file._replace(name=file.name + suffix, size=min(file.size, MISNAMED_PROBE_BYTES))
+                if isinstance(self._first_document(renamed), Conversation | Completion):
+                    return suffix
+        return None
+
+    def _first_document(self, file: DataFile) -> Document | None:
+        if (kind := format_of(file.name)) is None:
+            return None
+        head = file._replace(size=min(file.size, PROBE_BYTES)) if kind in TEXT_FORMATS else file
         report = ReadReport()
         records = RecordReader(self._columns, self._reader, report)
         try:
             with closing(StructuredFiles(self._root, [], self._columns)._entries(head, report)) as entries:
-                next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
+                return next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
         except PreferenceData:
-            return True
+            raise
         except (_NoExamples, DataError, *READ_ERRORS):
-            return False
-        return True
+            return None
 
     def _entries(self, file: DataFile, report: ReadReport) -> _Entries:
         kind = format_of(file.name)
@@ -123,17 +146,19 @@ class StructuredFiles(FileSource):
         if (text := self._detect(file, report)) is None:
             raise _NoExamples
         if kind in (".csv", ".tsv"):
-            return _table(text, file.name, self._layout_of, report)
+            return _table(text, file.name, self._layout_of, self._reader, report)
         return _json(text, report)
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
         return layout_of(tuple(names), self._columns, self._reader)
 
-    def _no_examples(self, detail: str) -> DataError:
+    def _no_examples(self, detail: str, reason: _NoExamples) -> DataError:
         names = (file.name.lower() for file in self._files)
         advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
-        if any(format_of(file.name) for file in self._files):
+        if reason.needs_mapping:
             fix = f"name your columns: --columns {EXAMPLE}    or --columns text=COLUMN"
+        elif any(format_of(file.name) for file in self._files):
+            fix = "repair the file, or export it again as JSON Lines or CSV in UTF-8"
         else:
             fix = next(advice, "pass a .jsonl, .json, .csv, .tsv or .parquet file, or a folder of such files")
         return DataError(
@@ -155,6 +180,7 @@ def _documents(
     file: DataFile, entries: Iterable[_Entry], records: RecordReader, report: ReadReport
 ) -> Iterator[Document]:
     used, broken, first, first_skipped = 0, 0, "", ""
+    needs_mapping = False
     is_original_file = format_of(file.name) != ".arrow"
     for where, example in entries:
         try:
@@ -163,20 +189,22 @@ def _documents(
             document = records.document(example, is_original_file=is_original_file)
         except UnusableExample as error:
             report.skip(error.reason, f"{file.name} {where}")
+            needs_mapping |= isinstance(error, UnknownFormat)
             first_skipped = first_skipped or f"{where}: {error}"
             if error.reason is SkipReason.MALFORMED_EXAMPLE:
                 broken += 1
                 first = first or f"{where}: {error}"
             continue
         except PreferenceData as error:
-            raise PreferenceData(
+            raise type(error)(
                 f"{printable_name(file.name)} {where}: {error.what}", why=error.why, fix=error.fix
             ) from error
         used += 1
         report.documents += 1
         yield document
     if not used:
-        raise _NoExamples(f"cannot be used, {first or first_skipped}" if first_skipped else "is empty")
+        detail = f"cannot be used, {first or first_skipped}" if first_skipped else "is empty"
+        raise _NoExamples(detail, needs_mapping=needs_mapping)
     if broken * BROKEN_SHARE > used + broken:
         raise DataError(
             f"{counted(broken, 'example')} of {used + broken:,} in {printable_name(file.name)} cannot be used, {first}",
@@ -203,7 +231,9 @@ def _parsed(line: str) -> Record | UnusableExample:
     try:
         example = json.loads(line)
     except (ValueError, RecursionError) as error:
-        return UnusableExample(f"not JSON ({_describe(error)})")
+        return UnusableExample(
+            f"not JSON ({_describe(error)}); it begins with {printable_name(line[:20].strip())}"
+        )
     return _as_example(example)
 
 
@@ -248,7 +278,7 @@ def _values(buffered: str, stream: TextIO, file: TextFile, report: ReadReport) -
         number += 1
 
 
-def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> _Entries:
+def _table(file: TextFile, name: str, layout: _LayoutOf, version: int, report: ReadReport) -> _Entries:
     """Parse the CSV or TSV rows below the first row that has known column names."""
     with file.open() as stream:
         head = list(islice(stream, HEADER_ROWS_MAX))
@@ -258,7 +288,12 @@ def _table(file: TextFile, name: str, layout: _LayoutOf, report: ReadReport) -> 
         names = _column_names(header)
         unquoted = delimiter == "\t" and not _is_quoted(file, names, skipped)
         quoting: Literal[0, 3] = csv.QUOTE_NONE if unquoted else csv.QUOTE_MINIMAL
-        reader = csv.reader(chain(head, stream), delimiter=delimiter, quoting=quoting, strict=True)
+        # A header such as "question, answer" shows that the space belongs to the separator.
+        padded = len(header) > 1 and all(cell.startswith(" ") for cell in header[1:])
+        padded &= version > FIRST_READER or not any(format.is_original for format in layout(names).formats)
+        reader = csv.reader(
+            chain(head, stream), delimiter=delimiter, quoting=quoting, strict=True, skipinitialspace=padded
+        )
         for row in count():
             line = reader.line_num + 1
             try:
@@ -316,7 +351,9 @@ def _header(head: list[str], file: TextFile, layout: _LayoutOf) -> tuple[str, in
             if number < len(rows) and _is_usable(layout(_column_names(rows[number]))):
                 return delimiter, number, rows[number]
     raise _NoExamples(
-        f"has no header with known column names: its header would have {describe_keys(_likely_header(tables))}"
+        f"has no header with known column names in its first {HEADER_ROWS_MAX} lines:"
+        f" its header would have {describe_keys(_likely_header(tables))}",
+        needs_mapping=True,
     )
 
 
@@ -333,7 +370,7 @@ def _likely_header(tables: dict[str, list[list[str]]]) -> list[str]:
 
 def _column_names(header: list[str]) -> list[str]:
     """Return a distinct name for each column. Of columns with the same name, the last keeps it."""
-    names = [cell.strip().lower() for cell in header]
+    names = [cell.strip().strip('"').lower() for cell in header]
     last = {name: number for number, name in enumerate(names, start=1)}
     return [
         name if name and last[name] == number else f"column {number}"
@@ -360,7 +397,7 @@ def _columnar(file: DataFile, layout: _LayoutOf) -> _Entries:
         names, batches = _open_columnar(file, stack)
         known = layout(names)
         if not _is_usable(known):
-            raise _NoExamples(f"has {describe_keys(names)}")
+            raise _NoExamples(f"has {describe_keys(names)}", needs_mapping=True)
         # The refusal of preference data looks at the values of the chosen answers.
         used = (
             set(names)

@@ -248,6 +248,13 @@ def test_preference_data_is_refused_with_advice_that_works(tmp_path, record, tra
     assert read(file, columns.split(","))[0] == [TALK]
 
 
+def test_preference_file_among_others_is_left_out_by_name(tmp_path):
+    write_lines(tmp_path / "dpo.jsonl", [{"prompt": "Why?", "chosen": "So.", "rejected": "No."}])
+    write_lines(tmp_path / "sft.jsonl", [record_of(TALK)])
+    documents, report = read(tmp_path)
+    assert (documents, report.skipped) == ([TALK], "1 file of preference data (dpo.jsonl)")
+
+
 @pytest.mark.parametrize(
     ("record", "columns", "expected", "ignored"),
     [
