@@ -48,6 +48,7 @@ nav:
       - Joining: JOINING.md
       - Fine-tuning: MODELS.md
       - Chatting: CHAT.md
+      - Data: DATA.md
       - GPUs: GPU.md
       - Operating a node: OPERATING.md
       - Privacy and security: PRIVACY.md
