@@ -19,7 +19,20 @@ import typer
 from typer.core import TyperGroup
 
 from gossamer.cli.checks.doctor import doctor
-from gossamer.cli.commands import chat, control, dashboard, data, home, invite, log, node, swarms, top, train
+from gossamer.cli.commands import (
+    chat,
+    control,
+    dashboard,
+    data,
+    export,
+    home,
+    invite,
+    log,
+    node,
+    swarms,
+    top,
+    train,
+)
 from gossamer.cli.common import CommandContext, command, store_global_options
 from gossamer.cli.exit_codes import ExitCode, exit_code_of
 from gossamer.cli.service.commands import service_app
@@ -51,7 +64,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "start": control.start,
         "merge": control.merge_app,
         "log": log.log_app,
-        "export": control.export,
+        "export": export.export,
         "eval": control.evaluate,
         "chat": chat.chat,
         "sample": control.sample,

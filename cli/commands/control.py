@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import os
-import shlex
 import threading
-from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
@@ -15,17 +13,15 @@ from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
-from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.common import CommandContext, command
 from gossamer.cli.views.contributions import contributions_table
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import peers_table, status_text
 from gossamer.common.errors import GossamerError
-from gossamer.node.home.config import format_bytes
 from gossamer.node.status import MergePreview, MergeReport, NodeStatus, pluralize
 
 if TYPE_CHECKING:
-    from gossamer.node.daemon.control.socket import NoDaemon, Sample
-    from gossamer.node.model.export_request import Export
+    from gossamer.node.daemon.control.socket import Sample
 
 
 MERGE_TIMEOUT_S = 150.0
@@ -163,112 +159,6 @@ def merge_preview(
         f"local    {preview.local:.4f}, the mean of {len(preview.losses)} models\n"
         f"gain     {preview.local - preview.merged:+.4f}: {verdict}",
     )
-
-
-def export(
-    common: CommandContext,
-    out: Annotated[
-        Path,
-        typer.Option(
-            "--out",
-            metavar="PATH",
-            help="Output path: a folder for a Hugging Face model, or a file named NAME.safetensors.",
-            parser=parse_path,
-        ),
-    ],
-    dtype: Annotated[
-        Literal["fp32", "bf16"] | None,
-        typer.Option(
-            "--dtype",
-            help="Precision of the weights. Defaults to fp32 for a file and to the model's own for a folder.",
-        ),
-    ] = None,
-    which: Which = "anchor",
-    merged: Annotated[
-        bool,
-        typer.Option(
-            "--merged", help="For LoRA runs, fold the adapters into the base model and export the full model."
-        ),
-    ] = False,
-) -> None:
-    """Export the model as a Hugging Face folder or a safetensors file.
-
-    If the node is stopped, exports from its last checkpoint.
-    """
-    from gossamer.node.daemon.control.socket import NoDaemon
-    from gossamer.node.model.export_request import Export
-
-    out = out.resolve()
-    request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
-    before = _modified_ns(out)
-    format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
-    is_running = True
-    with common.activity("writing the model"):
-        try:
-            answer: dict[str, Any] = common.request("export", request, timeout_s=WORK_TIMEOUT_S)
-        except NoDaemon as error:
-            answer, is_running = _export_last(common, request, error), False
-    if _modified_ns(out) == before:
-        flags = ["--which", which, *format_flags]
-        visible_path = common.home.data_folder / (out.name or "model")
-        raise GossamerError(
-            f"the node wrote {out}, but it is not visible from here",
-            why="a system service has a private /tmp, which is deleted when it stops",
-            fix=shlex.join(["gossamer", "export", *flags, "--out", str(visible_path)]),
-        )
-    text = f"wrote    {escape(answer['path'])}  ({format_bytes(answer['bytes'])})\nweights  {answer['weights_hash']}"
-    if which == "best":
-        text += (
-            f"\nmerge    number {answer['merge']}, which has the lowest held-out loss that this node measured"
-        )
-    common.print(answer, text)
-    if better := answer.get("better"):
-        best, latest = better["best"], better["latest"]
-        export_best = shlex.join(["gossamer", "export", "--which", "best", *format_flags, "--out", str(out)])
-        common.warn(
-            f"warning  an earlier merge is better: the held-out loss was {best['loss']:.4f} at step {best['step']:,},"
-            f" and has risen to {latest['loss']:.4f} at step {latest['step']:,}\n"
-            f"best     export that merge instead: {export_best}"
-        )
-    if behind := answer.get("behind"):
-        live = shlex.join(["gossamer", "export", "--which", "live", *format_flags, "--out", str(out)])
-        merge = "gossamer merge now" if is_running else "gossamer run    then: gossamer merge now"
-        common.warn(
-            f"warning  this is the last merge, which lacks about {behind['steps']:,} of the {behind['of']:,} steps"
-            " that this node has taken\n"
-            f"newer    this node's own weights: {live}\n"
-            f"         or merge first, and export again: {merge}"
-        )
-
-
-def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
-    """Export the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
-    import trio
-
-    from gossamer.node.model.past_runs import past_run
-
-    home = common.home
-    run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
-    if run is None or not run.step or run.spec.one_byte:
-        raise no_daemon
-    from gossamer.node.model.last_result import export_last
-
-    common.err().print(
-        f"no node is running in this home: exporting {run.spec.name} from disk, where this node reached"
-        f" step {min(run.step, run.spec.train.steps):,} of {run.spec.train.steps:,}",
-        soft_wrap=True,
-    )
-    with home.lock(), home.translate_errors():
-        return trio.run(export_last, home, run, request)
-
-
-def _modified_ns(out: Path) -> int | None:
-    """Return the modification time of ``out`` (for a folder, of its newest entry), or None if it is unreadable."""
-    try:
-        within = out.iterdir() if out.is_dir() else ()
-        return max((path.lstat().st_mtime_ns for path in within), default=out.stat().st_mtime_ns)
-    except OSError:
-        return None
 
 
 def evaluate(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from pathlib import PurePath
 from typing import Literal
 
 from gossamer.node.params import Params
@@ -10,13 +11,17 @@ from gossamer.node.params import Params
 class Export(Params, frozen=True, omit_defaults=True):
     """``export`` -> {path, bytes, weights_hash, kind}: write the model.
 
-    A Hugging Face model is written as a directory unless ``path`` ends in .safetensors. Defaults are omitted
-    from the request, so that older nodes accept every request that they can handle.
+    A Hugging Face model is written as a directory unless ``path`` ends in .safetensors or .gguf. Defaults are
+    omitted from the request, so that older nodes accept every request that they can handle.
     """
 
     path: str
     dtype: Literal["fp32", "bf16"] | None = None
-    """None means fp32 for a file, and the base model's dtype for a directory."""
+    """None means fp32 for a safetensors file, and otherwise the base model's dtype."""
     which: Literal["anchor", "live", "best"] = "anchor"
     merged: bool = False
     """If True, merge the adapters into the base model and write the full model."""
+
+    @property
+    def is_gguf(self) -> bool:
+        return PurePath(self.path).suffix.lower() == ".gguf"

@@ -198,13 +198,13 @@ class MergeReplay:
 
 
 async def _load_model(home: Home, run: PastRun) -> tuple[TunedModel | None, ParameterLayout]:
-    """Return the run's Hugging Face model (None for a built-in one) and its parameter layout."""
+    """Return the run's Hugging Face model without its weights (None for a built-in one), and its parameter layout."""
     spec: RunSpec = run.spec
     if isinstance(spec.model, HuggingFaceSpec):
         folder = home.run_folder(run.id) / FOLDER
         pretrained = await stored_pretrained(home, run)
         with closing(ModelEncoder(pretrained)) as encoder:
-            tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("cpu"), folder=folder)
+            tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("meta"), folder=folder)
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)
     return None, ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
 

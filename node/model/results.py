@@ -1,4 +1,4 @@
-"""Exports the trained model as a Hugging Face model directory or as a single safetensors file."""
+"""Exports the trained model as a Hugging Face model directory, a GGUF file or a safetensors file."""
 
 from __future__ import annotations
 
@@ -15,12 +15,13 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.training.inner.tasks import Task
+from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.publish.companion_files import write_companions
 from gossamer.training.publish.model_card import ModelCard, TrainingRecord
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
-    companion_files,
     write_model,
 )
 from gossamer.training.serialization import export_safetensors
@@ -47,8 +48,12 @@ def write_result(
     ``model`` is None unless it is a Hugging Face model. ``data`` describes the training data.
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
+    details: dict[str, Any] = {}
     try:
-        if isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
+        if request.is_gguf:
+            details = _write_gguf(out, spec, model, weights.tensors, request)
+            size, kind = out.stat().st_size, "gguf"
+        elif isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
             card = ModelCard(
                 run=spec.name,
                 run_id=run,
@@ -81,7 +86,31 @@ def write_result(
         "merge": None if merge is None else merge.height,
         "behind": provenance.behind,
         "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
+        **details,
     }
+
+
+def _write_gguf(
+    out: Path, spec: RunSpec, model: Task | TunedModel | None, tensors: Mapping[str, Tensor], request: Export
+) -> dict[str, Any]:
+    """Write a GGUF file, and return the keys that only its summary has."""
+    if not isinstance(model, TunedModel):
+        raise GossamerError(
+            "this run's model cannot be written as GGUF",
+            why="llama.cpp does not implement gossamer's built-in models",
+            fix="export the weights: gossamer export --out model.safetensors",
+        )
+    try:
+        from gossamer.training.publish.gguf.export import write_gguf
+    except ImportError as error:
+        raise GossamerError(
+            "writing GGUF needs the gguf package, which is not installed",
+            why=f"it is part of an optional extra of gossamer ({error})",
+            fix=INSTALL,
+        ) from error
+    written = write_gguf(out, model, tensors, name=spec.name, dtype=_DTYPES[request.dtype])
+    modelfile = None if written.modelfile is None else str(written.modelfile)
+    return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}
 
 
 def _write_file(
@@ -102,21 +131,7 @@ def _write_file(
         )
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
-    if model is not None:
-        for name, text in companion_files(model).items():
-            _write_companion(out.parent / name, text)
+        write_companions(out, model)
     data = export_safetensors(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
     out.write_bytes(data)
     return len(data)
-
-
-def _write_companion(file: Path, data: bytes) -> None:
-    """Write ``file`` unless it exists. Raises GossamerError if it exists with different contents."""
-    if not file.exists():
-        file.write_bytes(data)
-    elif file.read_bytes() != data:
-        raise GossamerError(
-            f"{file} belongs to another model",
-            why="the exported weights need their own version of this file next to them",
-            fix="choose a new folder: gossamer export --out FOLDER",
-        )

@@ -7,8 +7,9 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
 
 from msgspec import UNSET
 
@@ -84,10 +85,22 @@ class ModelCard:
     record: TrainingRecord = TrainingRecord()
 
 
-def write_card(card: ModelCard, model: HuggingFaceSpec, *, adapter: bool, chats: bool) -> str:
-    example = _PEFT_EXAMPLE if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
-    front = "\n".join(_front_matter(model, adapter=adapter))
-    rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model))
+@dataclass(frozen=True, slots=True)
+class BaseModel:
+    """What the run spec does not say about the base model."""
+
+    folder: Path | None = None
+    license: Mapping[str, str] = field(default_factory=dict)
+    """The license entries of its card's front matter."""
+    is_multimodal: bool = False
+
+
+def write_card(
+    card: ModelCard, model: HuggingFaceSpec, base: BaseModel, *, adapter: bool, chats: bool
+) -> str:
+    example = _peft_example(model, base) if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
+    front = "\n".join(_front_matter(model, base, adapter=adapter))
+    rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model, base))
     sections = "".join(
         f"\n{part}\n" for part in (*_loss_section(card.record), *_members_section(card.record))
     )
@@ -120,13 +133,23 @@ write = pipeline("text-generation", "PATH/OF/THIS/FOLDER")
 print(write("Once upon a time")[0]["generated_text"])"""
 
 _PEFT_EXAMPLE = """from peft import PeftModel
-from transformers import AutoModelForCausalLM
+from transformers import {auto}, GenerationConfig
 
-model = AutoModelForCausalLM.from_pretrained("BASE MODEL")
+model = {auto}.from_pretrained({base})
+model.generation_config = GenerationConfig.from_pretrained("PATH/OF/THIS/FOLDER")
 model = PeftModel.from_pretrained(model, "PATH/OF/THIS/FOLDER")"""
 
 
-def _front_matter(model: HuggingFaceSpec, *, adapter: bool) -> Iterator[str]:
+def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
+    source = str(base.folder or "BASE MODEL") if model.name is UNSET else model.name
+    revision = "" if model.revision is UNSET else f', revision="{model.revision}"'
+    auto = "AutoModelForImageTextToText" if base.is_multimodal else "AutoModelForCausalLM"
+    return _PEFT_EXAMPLE.format(auto=auto, base=json.dumps(source, ensure_ascii=False) + revision)
+
+
+def _front_matter(model: HuggingFaceSpec, base: BaseModel, *, adapter: bool) -> Iterator[str]:
+    for key, value in base.license.items():
+        yield f"{key}: {json.dumps(value)}"
     if model.name is not UNSET:
         yield f"base_model: {json.dumps(_printable(model.name), ensure_ascii=False)}"  # YAML accepts JSON.
         yield f"base_model_relation: {'adapter' if adapter else 'finetune'}"
@@ -138,9 +161,10 @@ def _front_matter(model: HuggingFaceSpec, *, adapter: bool) -> Iterator[str]:
         yield "- lora"
 
 
-def _facts(card: ModelCard, model: HuggingFaceSpec) -> Iterator[tuple[str, str]]:
-    base = "a model from a folder" if model.name is UNSET else _escaped(model.name)
-    yield "Base model", base if model.revision is UNSET else f"{base}, revision {model.revision}"
+def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator[tuple[str, str]]:
+    folder = "a model from a folder" if base.folder is None else f"the folder {_escaped(base.folder.name)}"
+    name = folder if model.name is UNSET else _escaped(model.name)
+    yield "Base model", name if model.revision is UNSET else f"{name}, revision {model.revision}"
     if model.lora is not UNSET:
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"

@@ -1,8 +1,8 @@
 """Exports a trained model as a directory that loads like the model the run started from.
 
-The directory holds the weights, config, tokenizer, chat template, generation config and model card. A LoRA
-run exports either the adapters in peft's format or the full model with the adapters merged in. A directory
-with unrelated files is never touched, and an earlier export is replaced only once the new one is complete.
+The directory holds the weights, config, tokenizer, chat template, generation config, license and model card.
+A LoRA run exports either the adapters in peft's format or the full model with the adapters merged in. A
+directory with unrelated files is never touched, and an earlier export is replaced only once the new one is complete.
 """
 
 from __future__ import annotations
@@ -21,18 +21,20 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models import lora, pretrained_weights
-from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FILE
+from gossamer.training.models.attachments import is_attachment
 from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG
+from gossamer.training.models.towers import is_multimodal
 from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_tensors
 from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.publish.companion_files import companion_files
+from gossamer.training.publish.license import License, is_license_file
 from gossamer.training.publish.loss_chart import draw_losses
-from gossamer.training.publish.model_card import CHART, TAG, ModelCard, write_card
+from gossamer.training.publish.model_card import CHART, TAG, BaseModel, ModelCard, write_card
+from gossamer.training.publish.unfinished import STAGING
 
 CARD = "README.md"
 FILE_BYTES = 4 * 10**9
-
-_STAGING = ".writing"
 
 
 class ModelFolderError(GossamerError):
@@ -69,7 +71,7 @@ def write_model(
     _check_destination(folder)
     check_base_not_overwritten(folder, task)
     adapter = task.spec.lora is not UNSET and not merged
-    staging = folder / _STAGING
+    staging = folder / STAGING
     shutil.rmtree(staging, ignore_errors=True)
     staging.mkdir(parents=True)
     try:
@@ -80,7 +82,8 @@ def write_model(
             _write_adapter(staging, task, weights)
         else:
             _write_full_model(staging, task, weights, dtype)
-        text = write_card(card, task.spec, adapter=adapter, chats=task.chats)
+        base = BaseModel(_base_folder(task), License.of(task.files()).fields, is_multimodal(task.model))
+        text = write_card(card, task.spec, base, adapter=adapter, chats=task.chats)
         (staging / CARD).write_text(text, encoding="utf-8")
         if card.record.has_chart:
             (staging / CHART).write_bytes(draw_losses(card.record))
@@ -93,21 +96,18 @@ def write_model(
     return WrittenModel("adapter" if adapter else "model", folder, size)
 
 
-def companion_files(task: Task | TunedModel) -> dict[str, bytes]:
-    """Return the files, by name, that programs need next to the weights to load the model."""
-    if not isinstance(task, TunedModel):
-        return {}
-    files = task.files()
-    files.pop(CARD, None)  # It holds only the base model's license entries.
-    if task.has_plain_template:
-        files[TEMPLATE_FILE] = PLAIN_TEMPLATE.encode()
-    return files
+def _base_folder(task: TunedModel) -> Path | None:
+    """Return a folder from which transformers loads the base model: the user's own, or else the node's copy."""
+    if task.folder is None:
+        return None
+    original = task.pretrained.weights_in(task.folder)[0].resolve().parent
+    return original if (original / CONFIG).is_file() else task.folder.resolve()
 
 
 def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]) -> None:
     assert task.spec.lora is not UNSET
     config = lora.adapter_config(task.model, task.spec.lora)
-    config.base_model_name_or_path = None if task.spec.name is UNSET else task.spec.name
+    config.base_model_name_or_path = str(_base_folder(task)) if task.spec.name is UNSET else task.spec.name
     config.revision = None if task.spec.revision is UNSET else task.spec.revision
     config.inference_mode = True
     config.save_pretrained(folder)
@@ -150,7 +150,13 @@ def _shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
-    if any(file.resolve().is_relative_to(out.resolve()) for file in files):
+    # transformers prefers a single file of weights to the shards next to it.
+    paths = [
+        path
+        for file in map(Path.resolve, files)
+        for path in (file, file.with_name(pretrained_weights.WEIGHTS))
+    ]
+    if any(path.is_relative_to(out.resolve()) for path in paths):
         raise ModelFolderError(
             f"{out} holds the model that this run started from",
             why="the node reads it again whenever it starts, and whenever it merges adapters into it",
@@ -163,7 +169,7 @@ def _check_destination(folder: Path) -> None:
     if not folder.exists():
         return
     if folder.is_dir():
-        others = [file.name for file in folder.iterdir() if file.name != _STAGING]
+        others = [file.name for file in folder.iterdir() if file.name != STAGING]
         if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text(errors="replace")):
             return
     raise ModelFolderError(
@@ -175,10 +181,16 @@ def _check_destination(folder: Path) -> None:
 
 def _replace(folder: Path, staging: Path) -> None:
     for file in folder.iterdir():
-        if file.is_file() and (file.suffix == ".safetensors" or file.name in _ALL_BUT_WEIGHTS):
+        if file.is_file() and _is_outdated(file.name):
             file.unlink()
     for file in staging.iterdir():
         file.replace(folder / file.name)
+
+
+def _is_outdated(name: str) -> bool:
+    """Return whether an earlier export's file must go. A license stays, because the user may have added it."""
+    is_obsolete_attachment = is_attachment(name) and not is_license_file(name)
+    return name.endswith(".safetensors") or name in _ALL_BUT_WEIGHTS or is_obsolete_attachment
 
 
 _ALL_BUT_WEIGHTS = {

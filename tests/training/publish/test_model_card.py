@@ -8,6 +8,7 @@ from markdown_it import MarkdownIt
 from gossamer.training.publish.loss_chart import draw_losses
 from gossamer.training.publish.model_card import (
     CURVE_ROWS_MAX,
+    BaseModel,
     HeldOutPoint,
     MemberRow,
     ModelCard,
@@ -38,7 +39,7 @@ CARD = ModelCard(run="poems", run_id="ab12", data="poems", tokens=5000, merge=10
 
 def card_text(**changes):
     model = HuggingFaceSpec(name="org/model")
-    return write_card(dataclasses.replace(CARD, **changes), model, adapter=False, chats=False)
+    return write_card(dataclasses.replace(CARD, **changes), model, BaseModel(), adapter=False, chats=False)
 
 
 def test_card_reports_contributions_curve_and_data_read():

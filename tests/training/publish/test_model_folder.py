@@ -13,17 +13,18 @@ import transformers
 import yaml
 from safetensors.torch import load_file
 
+from gossamer.common.errors import GossamerError
 from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.publish.companion_files import companion_files, write_companions
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
-    companion_files,
     write_model,
 )
 from tests.training.inner.test_language_task import chats as chats
 from tests.training.inner.test_language_task import merging_task
-from tests.training.tiny_models import CHATML, CONTEXT, save_model
+from tests.training.tiny_models import CHATML, CONTEXT, edit_json, save_model
 
 pytestmark = pytest.mark.heavy
 
@@ -171,3 +172,75 @@ def test_export_is_self_contained(tmp_path: Path, chats: Path) -> None:
     with torch.no_grad():
         assert torch.equal(loaded(TOKENS).logits, task.model(TOKENS))
     assert json.loads((folder / "config.json").read_text())["architectures"] == ["GPT2LMHeadModel"]
+
+
+def base_that_never_stops(base: Path) -> int:
+    """Save a base model whose end of text is not the end of a turn, and return the latter's id."""
+    save_model(base, "llama", chat=CHATML)
+    tokenizer = transformers.AutoTokenizer.from_pretrained(base, local_files_only=True)
+    end_of_turn: int = tokenizer.eos_token_id
+    edit_json(base / "tokenizer_config.json", eos_token="<|im_start|>")
+    edit_json(base / "generation_config.json", eos_token_id=tokenizer.bos_token_id)
+    return end_of_turn
+
+
+@pytest.mark.parametrize("has_generation_config", [True, False])
+def test_export_stops_at_the_taught_end_of_turn(
+    tmp_path: Path, chats: Path, has_generation_config: bool
+) -> None:
+    end_of_turn = base_that_never_stops(tmp_path / "model")
+    if not has_generation_config:
+        (tmp_path / "model" / "generation_config.json").unlink()
+    task, weights = trained_task(tmp_path / "model", chats, "")
+    folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=CARD).folder
+    model = transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
+    tokens = model.generate(TOKENS[:1], max_new_tokens=5, sequence_bias=[[[end_of_turn], 100.0]])
+    assert tokens[0, CONTEXT:].tolist() == [end_of_turn]
+    assert (2 in model.generation_config.eos_token_id) != has_generation_config, "the config's own end token"
+
+
+def test_adapter_names_its_base_folder_and_license(tmp_path: Path, chats: Path) -> None:
+    base = tmp_path / "my model"
+    end_of_turn = base_that_never_stops(base)
+    (base / "README.md").write_text("---\nlicense:\n- apache-2.0\ntags: [a]\n---\n# Theirs\n")
+    kept = {"LICENSE.txt": b"Terms", "tokenizer.model": b"\xff\x00"}
+    for name, data in kept.items():
+        (base / name).write_bytes(data)
+    task, weights = trained_task(base, chats, LORA)
+    folder = write_model(tmp_path / "adapter", task, weights, merged=False, card=CARD).folder
+    assert {name: (folder / name).read_bytes() for name in kept} == kept
+    _, front, text = (folder / "README.md").read_text().split("---\n", 2)
+    assert yaml.safe_load(front)["license"] == "apache-2.0"
+    assert "| Base model | the folder my model |" in text
+    with torch.no_grad():
+        expected = task.model(TOKENS)
+    assert torch.equal(logits_of(transformers.AutoModelForCausalLM.from_pretrained(folder)), expected)
+    example: dict[str, Any] = {}
+    exec(text.split("```python")[1].split("```")[0].replace("PATH/OF/THIS/FOLDER", str(folder)), example)
+    assert end_of_turn in example["model"].generation_config.eos_token_id
+
+
+def test_single_file_may_go_into_a_copy_of_the_base(tmp_path: Path, chats: Path) -> None:
+    base, copy = tmp_path / "model", tmp_path / "copy"
+    end_of_turn = base_that_never_stops(base)
+    shutil.copytree(base, copy)
+    task, _ = trained_task(base, chats, "")
+
+    def changed() -> set[str]:
+        return {file.name for file in copy.iterdir() if file.read_bytes() != (base / file.name).read_bytes()}
+
+    write_companions(copy / "other.safetensors", task)
+    assert changed() == set()
+    write_companions(copy / "model.safetensors", task)
+    assert changed() == {"generation_config.json"}
+    assert json.loads((copy / "generation_config.json").read_text())["eos_token_id"][0] == end_of_turn
+    edit_json(copy / "config.json", rms_norm_eps=0.1)
+    with pytest.raises(GossamerError, match=r"config\.json belongs to another model"):
+        write_companions(copy / "model.safetensors", task)
+
+
+def test_single_file_does_not_hide_the_shards_of_the_base(tmp_path: Path, chats: Path) -> None:
+    save_model(tmp_path / "model", "llama", max_shard_size="40KB")
+    task, _ = trained_task(tmp_path / "model", chats, "")
+    with pytest.raises(ModelFolderError, match="model that this run started from"):
+        check_base_not_overwritten(tmp_path / "model" / "model.safetensors", task)

@@ -1,0 +1,216 @@
+"""``gossamer export``, which writes the model of a running or a stopped node."""
+
+from __future__ import annotations
+
+import contextlib
+import re
+import shlex
+import threading
+from collections.abc import Iterator, Sequence
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated, Any, Literal
+
+import typer
+from rich.markup import escape
+
+from gossamer.cli.commands.control import Which
+from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.views.advice import display_path
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import format_bytes
+
+if TYPE_CHECKING:
+    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.model.export_request import Export
+
+EXPORT_TIMEOUT_S = 3600.0
+"""Enough to write tens of gigabytes to a slow disk."""
+PROGRESS_EVERY_S = 0.5
+WRITING = "writing the model"
+
+OTHER_FORMATS = frozenset(
+    {".bin", ".pt", ".pth", ".ckpt", ".pkl", ".npz", ".h5", ".keras", ".onnx", ".tflite", ".mlmodel", ".ggml"}
+    | {".safetensor", ".llamafile", ".zip", ".tar", ".gz", ".tgz", ".zst", ".7z"}
+)
+"""Suffixes that suggest a format which exports do not have."""
+
+
+def export(
+    common: CommandContext,
+    out: Annotated[
+        Path,
+        typer.Option(
+            "--out",
+            metavar="PATH",
+            help="Output path: a folder for a Hugging Face model, NAME.gguf for llama.cpp and Ollama, or"
+            " NAME.safetensors for the weights alone.",
+            parser=parse_path,
+        ),
+    ],
+    dtype: Annotated[
+        Literal["fp32", "bf16"] | None,
+        typer.Option(
+            "--dtype",
+            help="Precision of the weights. Defaults to fp32 for a safetensors file, and otherwise to the model's own.",
+        ),
+    ] = None,
+    which: Which = "anchor",
+    merged: Annotated[
+        bool,
+        typer.Option(
+            "--merged",
+            help="For LoRA runs, fold the adapters into the base model and export the full model. A GGUF file"
+            " always holds the full model.",
+        ),
+    ] = False,
+) -> None:
+    """Export the model as a Hugging Face folder, a GGUF file or a safetensors file.
+
+    If the node is stopped, exports from its last checkpoint.
+    """
+    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.model.export_request import Export
+
+    out = out.resolve()
+    request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
+    before = _modified_ns(out)
+    format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
+    is_running = True
+    with common.activity(WRITING), _showing_progress(out):
+        try:
+            answer: dict[str, Any] = common.request("export", request, timeout_s=EXPORT_TIMEOUT_S)
+        except NoDaemon as error:
+            answer, is_running = _export_last(common, request, error), False
+    if _modified_ns(out) == before:
+        visible_path = common.home.data_folder / (out.name or "model")
+        raise GossamerError(
+            f"the node wrote {out}, but it is not visible from here",
+            why="a system service has a private /tmp, which is deleted when it stops",
+            fix=_export_command(which, format_flags, visible_path),
+        )
+    if request.is_gguf and answer.get("kind") != "gguf":
+        raise GossamerError(
+            f"the node wrote {out}, but not as GGUF",
+            why="it runs an earlier release of gossamer",
+            fix=f"remove {shlex.quote(str(out))}, stop the node and export again: gossamer stop",
+        )
+    common.print(answer, escape("\n".join(_summary(answer, which))))
+    for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
+        common.warn(f"warning  {note}")
+    _warn_of_other_weights(common, answer, format_flags, out, is_running=is_running)
+
+
+def _summary(answer: dict[str, Any], which: str) -> Iterator[str]:
+    yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
+    yield f"weights  {answer['weights_hash']}"
+    if which == "best":
+        yield f"merge    number {answer['merge']}, which has the lowest held-out loss that this node measured"
+    if answer.get("kind") != "gguf":
+        return
+    model = Path(answer["path"])
+    program = (
+        ["llama-cli"] if answer["chats"] else ["llama-completion", "-p", "Once upon a time", "-n", "100"]
+    )
+    yield f"run it   with llama.cpp: {shlex.join([*program, '-m', display_path(model)])}"
+    if answer["modelfile"] is not None:
+        name = re.sub(r"[^a-z0-9_.-]+", "-", model.stem.lower()).strip(".-")[:80] or "model"
+        modelfile = shlex.quote(display_path(Path(answer["modelfile"])))
+        yield f"         with Ollama:    ollama create {name} -f {modelfile} && ollama run {name}"
+
+
+def _format_notes(path: Path) -> Iterator[str]:
+    if path.suffix.lower() in OTHER_FORMATS:
+        written = "a folder in the Hugging Face format" if path.is_dir() else "a safetensors file"
+        yield (
+            f"{path.name} is {written}, despite its name: {path.suffix} is not an export format\n"
+            "formats  a folder, NAME.gguf or NAME.safetensors"
+        )
+
+
+def _warn_of_other_weights(
+    common: CommandContext, answer: dict[str, Any], flags: Sequence[str], out: Path, *, is_running: bool
+) -> None:
+    if better := answer.get("better"):
+        best, latest = better["best"], better["latest"]
+        common.warn(
+            f"warning  an earlier merge is better: the held-out loss was {best['loss']:.4f} at step {best['step']:,},"
+            f" and has risen to {latest['loss']:.4f} at step {latest['step']:,}\n"
+            f"best     export that merge instead: {_export_command('best', flags, out)}"
+        )
+    if behind := answer.get("behind"):
+        merge = "gossamer merge now" if is_running else "gossamer run    then: gossamer merge now"
+        common.warn(
+            f"warning  this is the last merge, which lacks about {behind['steps']:,} of the {behind['of']:,} steps"
+            " that this node has taken\n"
+            f"newer    this node's own weights: {_export_command('live', flags, out)}\n"
+            f"         or merge first, and export again: {merge}"
+        )
+
+
+def _export_command(which: str, flags: Sequence[str], out: Path) -> str:
+    return shlex.join(["gossamer", "export", "--which", which, *flags, "--out", str(out)])
+
+
+@contextlib.contextmanager
+def _showing_progress(out: Path) -> Iterator[None]:
+    """Keep the activity up to date with how much of ``out`` is written, by this process or by the node."""
+    from gossamer.node.daemon.monitoring.activity import ACTIVITY
+
+    done = threading.Event()
+
+    def watch() -> None:
+        while not done.wait(PROGRESS_EVERY_S):
+            if progress := written_so_far(out):
+                ACTIVITY.set(WRITING, f"{WRITING}: {progress}")
+
+    thread = threading.Thread(target=watch, name="export progress", daemon=True)
+    thread.start()
+    try:
+        yield
+    finally:
+        done.set()
+        thread.join()
+
+
+def written_so_far(out: Path) -> str:
+    """Describe the unfinished export to ``out``, or return "" if there is none."""
+    from gossamer.training.publish.unfinished import STAGING, partial_path
+
+    with contextlib.suppress(OSError):
+        if out.is_dir():
+            return format_bytes(sum(file.stat().st_size for file in (out / STAGING).iterdir()))
+        status = partial_path(out).stat()
+        return (
+            f"{format_bytes(min(512 * status.st_blocks, status.st_size))} of {format_bytes(status.st_size)}"
+        )
+    return ""
+
+
+def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
+    """Export the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
+    import trio
+
+    from gossamer.node.model.past_runs import past_run
+
+    home = common.home
+    run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
+    if run is None or not run.step or run.spec.one_byte:
+        raise no_daemon
+    from gossamer.node.model.last_result import export_last
+
+    common.err().print(
+        f"no node is running in this home: exporting {run.spec.name} from disk, where this node reached"
+        f" step {min(run.step, run.spec.train.steps):,} of {run.spec.train.steps:,}",
+        soft_wrap=True,
+    )
+    with home.lock(), home.translate_errors():
+        return trio.run(export_last, home, run, request)
+
+
+def _modified_ns(out: Path) -> int | None:
+    """Return the modification time of ``out`` (for a folder, of its newest entry), or None if it is unreadable."""
+    try:
+        within = out.iterdir() if out.is_dir() else ()
+        return max((path.lstat().st_mtime_ns for path in within), default=out.stat().st_mtime_ns)
+    except OSError:
+        return None

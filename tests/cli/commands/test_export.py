@@ -1,0 +1,95 @@
+"""The formats of ``gossamer export``. test_results.py and test_best_merge.py cover the choice of weights."""
+
+from __future__ import annotations
+
+import json
+import sys
+
+import pytest
+import torch
+import trio
+
+from gossamer.cli.commands.export import written_so_far
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.model.base import pack_model, spec_based_on
+from gossamer.node.model.files import ModelFolder
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.publish.unfinished import STAGING, partial_path
+from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from tests.cli.commands.test_results import stored_weights as stored_weights
+from tests.cli.commands.test_results import trainer as trainer
+from tests.training.tiny_models import CHATML, TUNED, save_model
+
+
+@pytest.fixture
+def tuned_home(home, tmp_path):
+    """The home of a stopped node that has taken one step of a LoRA run."""
+    base, data = tmp_path / "base", tmp_path / "texts"
+    save_model(base, "llama", chat=CHATML)
+    data.mkdir()
+    for number in range(20):
+        (data / f"{number}.txt").write_text(f"file {number} line {number}\n" * 20)
+
+    async def store_run():
+        spec = await spec_based_on(parse_run_spec(TUNED + "[model.lora]\nrank = 2\n"), base)
+        run, packed = run_id(spec), await pack_model(base, Pretrained.read(base))
+        home.run_folder(run).mkdir(parents=True)
+        disk = LocalDisk(home.run_folder(run))
+        store = BlobStore(disk, quota_bytes=1 << 30)
+        await ModelFolder(home.run_folder(run), store).fill_from_local(packed, own=base, elsewhere=[])
+        await store.put(packed.to_bytes(), owner="base", sync=True)
+        location, cpu = DataLocation(data), torch.device("cpu")
+        task = LanguageTask(spec, packed, location, part=None, seed=b"s", device=cpu, folder=base)
+        learner = Trainer(spec, location, run=run, peer="me", part=None, device="cpu", task=task)
+        learner.run_slice(1)
+        await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
+        await Checkpoints(disk).save(learner.step, learner.save())
+        home.remember_run(run)
+
+    trio.run(store_run)
+
+
+@pytest.mark.heavy
+def test_stopped_node_exports_each_format(gossamer, tuned_home, tmp_path, monkeypatch):
+    done = gossamer("export", "--which", "live", "--out", "My Parrot.GGUF")
+    assert done.code == ExitCode.OK, done.err
+    assert (tmp_path / "My Parrot.GGUF").read_bytes().startswith(b"GGUF")
+    assert "llama-cli -m 'My Parrot.GGUF'" in done.out
+    assert "ollama create my-parrot -f 'My Parrot.Modelfile' && ollama run my-parrot" in done.out
+
+    done = gossamer("export", "--which", "live", "--out", "model.onnx")
+    assert "model.onnx is a folder in the Hugging Face format, despite its name" in done.err
+    adapter = json.loads((tmp_path / "model.onnx" / "adapter_config.json").read_text())
+    assert adapter["base_model_name_or_path"] == str((tmp_path / "base").resolve())
+
+    monkeypatch.setitem(sys.modules, "gossamer.training.publish.gguf.export", None)
+    assert "'gguf>=" in gossamer("export", "--which", "live", "--out", "other.gguf").err
+
+
+def test_built_in_model_is_not_passed_off_as_another_format(gossamer, stored_weights, tmp_path):
+    refused = gossamer("export", "--out", "model.gguf")
+    assert (refused.code, "cannot be written as GGUF" in refused.err) == (ExitCode.FAILED, True)
+    assert not (tmp_path / "model.gguf").exists()
+    assert "model.pt is a safetensors file, despite its name" in gossamer("export", "--out", "model.pt").err
+
+
+def test_node_of_an_earlier_release_cannot_write_gguf(gossamer, node):
+    refused = gossamer("export", "--which", "live", "--out", "model.gguf")
+    assert (refused.code, "but not as GGUF" in refused.err) == (ExitCode.FAILED, True)
+
+
+def test_progress_is_read_from_the_unfinished_export(tmp_path):
+    assert written_so_far(tmp_path / "model.gguf") == written_so_far(tmp_path) == ""
+    with partial_path(tmp_path / "model.gguf").open("wb") as file:
+        file.truncate(3 << 20)
+    assert written_so_far(tmp_path / "model.gguf").endswith(" of 3.0 MiB")
+    (tmp_path / STAGING).mkdir()
+    (tmp_path / STAGING / "0.safetensors").write_bytes(bytes(2048))
+    assert written_so_far(tmp_path) == "2.0 KiB"

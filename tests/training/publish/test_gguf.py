@@ -1,0 +1,296 @@
+"""GGUF exports, read back without llama.cpp. test_llama_cpp.py compares their tokens and logits."""
+
+from __future__ import annotations
+
+import fcntl
+import json
+import random
+import shutil
+from types import SimpleNamespace
+
+import gguf
+import numpy as np
+import pytest
+import torch
+import transformers
+from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers
+
+from gossamer.training.publish.gguf import export, tensor_file
+from gossamer.training.publish.gguf.architectures import architecture_of
+from gossamer.training.publish.gguf.errors import GgufError
+from gossamer.training.publish.gguf.export import write_gguf
+from gossamer.training.publish.gguf.modelfile import modelfile_text
+from gossamer.training.publish.gguf.ollama_template import ollama_template
+from gossamer.training.publish.gguf.vocabulary import PRE_TOKENIZERS, vocabulary_of
+from gossamer.training.publish.unfinished import partial_path
+from tests.training.publish.chat_templates import NUMBERED, TEMPLATES, render
+from tests.training.publish.gguf_models import (
+    MODELS,
+    SPECIAL,
+    TEMPLATE,
+    VOCABULARY,
+    YARN,
+    exported,
+    save_model,
+    tokenizer_of,
+    tuned_model,
+)
+
+pytestmark = pytest.mark.heavy
+
+
+def read(path):
+    reader = gguf.GGUFReader(path)
+    fields = {name: field.contents() for name, field in reader.fields.items()}
+    return fields, {tensor.name: tensor for tensor in reader.tensors}
+
+
+def values_of(tensor):
+    return torch.from_numpy(np.array(gguf.dequantize(tensor.data, tensor.tensor_type)))
+
+
+@pytest.fixture
+def plain(tmp_path):
+    """A model without a chat template, and its weights."""
+    save_model(tmp_path / "base", "smollm2")
+    return tuned_model(tmp_path / "base")
+
+
+# --- the file ---------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("name", ["smollm2", "qwen3", "gpt2"])
+def test_transformers_reads_back_the_tuned_model(tmp_path, name):
+    """Its GGUF loader is an independent inverse of llama.cpp's layout."""
+    model, task = exported(tmp_path, name)
+    from transformers.modeling_gguf_pytorch_utils import load_gguf_checkpoint
+
+    loaded = transformers.AutoModelForCausalLM.from_config(task.model.config).eval()
+    tensors = load_gguf_checkpoint(str(model), return_tensors=True, model_to_load=loaded)["tensors"]
+    loaded.load_state_dict(tensors, strict=False)
+    tokens = torch.arange(32)[None]
+    with torch.no_grad():
+        torch.testing.assert_close(loaded(tokens).logits, task.model(tokens), atol=1e-4, rtol=1e-4)
+
+
+def test_experts_are_stacked_in_order(tmp_path):
+    model, task = exported(tmp_path, "qwen3_moe")
+    tensors, experts = read(model)[1], task.model.model.layers[1].mlp.experts
+    gate_up = [values_of(tensors[f"blk.1.ffn_{part}_exps.weight"]) for part in ("gate", "up")]
+    assert torch.equal(torch.cat(gate_up, dim=1), experts.gate_up_proj)
+    assert torch.equal(values_of(tensors["blk.1.ffn_down_exps.weight"]), experts.down_proj)
+
+
+def test_multimodal_model_keeps_its_text_decoder_and_dtype(tmp_path):
+    save_model(tmp_path / "base", "gemma3", dtype=torch.bfloat16)
+    task, weights = tuned_model(tmp_path / "base")
+    written = write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    assert "does not accept images" in written.notes[0]
+    fields, tensors = read(tmp_path / "model.gguf")
+    assert fields["general.architecture"] == "gemma3"
+    assert len(tensors) == sum("lora" not in name for name, _ in task.model.get_decoder().named_parameters())
+    assert {(len(tensor.shape), tensor.tensor_type.name) for tensor in tensors.values()} == {
+        (1, "F32"),
+        (2, "BF16"),
+    }
+    assert torch.equal(values_of(tensors["output_norm.weight"]), task.model.get_decoder().norm.weight + 1)
+
+
+def test_chat_model_has_its_template_stop_tokens_and_license(tmp_path):
+    base = tmp_path / "base"
+    save_model(base, "mistral", template=TEMPLATE)
+    (base / "README.md").write_text(
+        "---\nlicense: other\nlicense_link: >-\n  https://example.org/terms\n---\n"
+    )
+    (base / "LICENSE").write_text('The "Model"\nis free.\n')
+    (base / "generation_config.json").write_text('{"eos_token_id": 2, "temperature": 0.6, "top_k": "all"}')
+    written = write_gguf(tmp_path / "my model.gguf", *tuned_model(base), name="phi3 parrots")
+    fields = read(tmp_path / "my model.gguf")[0]
+    expected = {
+        "general.name": "phi_3 parrots",
+        "general.license": "other",
+        "general.license.link": "https://example.org/terms",
+        "llama.context_length": 256,
+        "tokenizer.chat_template": TEMPLATE,
+        "tokenizer.ggml.eos_token_id": SPECIAL.index("</s>"),
+        "tokenizer.ggml.eot_token_id": SPECIAL.index("<|done|>"),
+        "tokenizer.ggml.add_bos_token": True,
+    }
+    assert {key: fields[key] for key in expected} == expected
+    assert len(fields["tokenizer.ggml.tokens"]) == VOCABULARY
+    assert "limited to 256 tokens" in written.notes[0]
+    text = written.modelfile.read_text()
+    assert 'FROM "./my model.gguf"\n' in text
+    assert "<s>" not in text, "Ollama adds it"
+    assert text.endswith(
+        'PARAMETER stop "<|done|>"\nPARAMETER stop "</s>"\nPARAMETER repeat_penalty 1.0\nPARAMETER temperature 0.6\n'
+        'LICENSE """The "Model"\nis free.\n"""\n'
+    )
+
+
+def test_untranslatable_template_gets_no_modelfile(tmp_path):
+    save_model(tmp_path / "base", "llama3", template=NUMBERED)
+    written = write_gguf(tmp_path / "model.gguf", *tuned_model(tmp_path / "base"), name="parrots")
+    assert written.modelfile is None
+    assert "cannot be translated" in written.notes[0]
+    assert not read(tmp_path / "model.gguf")[0]["tokenizer.ggml.add_bos_token"], "the template writes none"
+
+
+def test_edited_modelfile_is_kept(tmp_path, plain):
+    modelfile = write_gguf(tmp_path / "model.gguf", *plain, name="parrots").modelfile
+    assert not write_gguf(tmp_path / "model.gguf", *plain, name="parrots").notes
+    modelfile.write_text("FROM ./model.gguf\nSYSTEM mine\n")
+    assert "left unchanged" in write_gguf(tmp_path / "model.gguf", *plain, name="parrots").notes[0]
+    assert "SYSTEM mine" in modelfile.read_text()
+
+
+def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
+    out = tmp_path / "out" / "model.gguf"
+    out.parent.mkdir()
+    out.write_bytes(b"earlier")
+    with partial_path(out).open("wb") as other:
+        fcntl.flock(other, fcntl.LOCK_EX)
+        with pytest.raises(GgufError, match="another export is writing"):
+            write_gguf(out, *plain, name="parrots")
+    tensors = list(export.tuned_tensors(*plain))
+    monkeypatch.setattr(export, "tuned_tensors", lambda *_: tensors[:-1])
+    with pytest.raises(GgufError) as incomplete:
+        write_gguf(out, *plain, name="parrots")
+    assert "output_norm.weight" in incomplete.value.why
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
+    with pytest.raises(tensor_file.DiskFull, match="1 MiB free"):
+        write_gguf(out, *plain, name="parrots")
+    with pytest.raises(GgufError, match="is a folder"):
+        write_gguf(out.parent, *plain, name="parrots")
+    assert {file.name: file.read_bytes() for file in out.parent.iterdir()} == {"model.gguf": b"earlier"}
+
+
+# --- architectures ----------------------------------------------------------------------------------------------------
+
+
+def describe(model_type, fields):
+    config = transformers.AutoConfig.for_model(model_type, **json.loads(json.dumps(fields)))
+    with torch.device("meta"):
+        architecture = architecture_of(transformers.AutoModelForCausalLM.from_config(config))
+    architecture.describe(gguf.GGUFWriter(None, architecture.name))
+    return architecture
+
+
+@pytest.mark.parametrize("name", [name for name in MODELS if "text_config" not in MODELS[name][1]])
+def test_every_weight_has_one_place(name):
+    architecture = describe(*MODELS[name][:2])
+    parts = list(architecture.planned_parts())
+    assert len({part.name for part in parts}) == len(parts)
+    assert sum(part.values.numel() for part in parts) == architecture._model.num_parameters()
+
+
+@pytest.mark.parametrize(
+    ("name", "changes", "reason"),
+    [
+        ("smollm2", {"hidden_act": "gelu"}, "hidden_act"),
+        ("smollm2", {"rope_parameters": {"rope_type": "dynamic", "factor": 2.0}}, "rope_type"),
+        ("qwen2", {"rope_parameters": YARN | {"beta_fast": 16}}, "beta_fast"),
+        ("qwen3", {"attention_bias": True}, "attention_bias"),
+        ("qwen3_moe", {"norm_topk_prob": False}, "norm_topk_prob"),
+        ("gemma3_text", {"query_pre_attn_scalar": 256}, "query_pre_attn_scalar"),
+        ("gemma3_text", {"layer_types": ["sliding_attention", "full_attention"] * 3}, "layer_types"),
+        ("gpt2", {"scale_attn_by_inverse_layer_idx": True}, "scale_attn_by_inverse_layer_idx"),
+    ],
+)
+def test_config_that_llama_cpp_would_ignore_is_refused(name, changes, reason):
+    model_type, fields, _ = MODELS[name]
+    with pytest.raises(GgufError) as refused:
+        describe(model_type, fields | changes)
+    assert reason in refused.value.why
+
+
+def test_unknown_architecture_is_refused_with_the_way_around():
+    with pytest.raises(GgufError) as refused:
+        describe("olmo2", MODELS["smollm2"][1])
+    assert "its architecture is olmo2" in refused.value.why
+    assert "gossamer export --merged" in refused.value.fix
+    assert "convert_hf_to_gguf.py" in refused.value.fix
+
+
+# --- tokenizers -------------------------------------------------------------------------------------------------------
+
+
+@pytest.mark.parametrize("kind", PRE_TOKENIZERS.values())
+def test_pre_tokenizer_is_recognized(kind):
+    assert vocabulary_of(tokenizer_of(kind), VOCABULARY, "").pre_tokenizer == kind
+
+
+@pytest.mark.parametrize(
+    ("kind", "prompt", "adds_space", "strips_spaces"),
+    [
+        ("legacy", "<s>Hi", True, False),
+        ("metaspace", "", True, False),
+        ("metaspace", "<s>Hi", False, False),
+        ("gemma", "", False, False),
+        ("phi3", "<|turn|>\nHi", True, True),
+    ],
+)
+def test_sentencepiece_spaces(kind, prompt, adds_space, strips_spaces):
+    found = vocabulary_of(tokenizer_of(kind), VOCABULARY, prompt)
+    assert (found.pre_tokenizer, found.adds_space, found.strips_spaces) == (None, adds_space, strips_spaces)
+    assert found.types.count(gguf.TokenType.BYTE) == 256
+
+
+def without_last_merge(tokenizer):
+    fields = json.loads(tokenizer.to_str())
+    fields["model"]["merges"].pop()
+    return Tokenizer.from_str(json.dumps(fields))
+
+
+@pytest.mark.parametrize(
+    ("kind", "change"),
+    [
+        ("gpt-2", lambda t: setattr(t, "normalizer", normalizers.Lowercase())),
+        ("gpt-2", lambda t: setattr(t, "pre_tokenizer", pre_tokenizers.ByteLevel(add_prefix_space=True))),
+        ("gpt-2", lambda t: setattr(t, "pre_tokenizer", pre_tokenizers.Whitespace())),
+        ("gpt-2", lambda t: setattr(t, "model", models.WordLevel({"a": 0}, "a"))),
+        ("gpt-2", lambda t: t.add_special_tokens([AddedToken("<mask>", lstrip=True)])),
+        ("metaspace", lambda t: setattr(t, "pre_tokenizer", pre_tokenizers.Metaspace(split=True))),
+        ("legacy", without_last_merge),
+    ],
+)
+def test_tokenizer_that_llama_cpp_cannot_reproduce_is_refused(kind, change):
+    tokenizer = tokenizer_of(kind)
+    changed = change(tokenizer)
+    with pytest.raises(GgufError):
+        vocabulary_of(changed if isinstance(changed, Tokenizer) else tokenizer, VOCABULARY, "a <mask>")
+
+
+# --- Ollama -----------------------------------------------------------------------------------------------------------
+
+
+def translated(template):
+    return ollama_template(lambda chat: render(template, [message.as_dict() for message in chat.messages]))
+
+
+@pytest.mark.parametrize("kind", TEMPLATES)
+def test_template_is_translated(kind):
+    template = translated(TEMPLATES[kind])
+    assert "{{ $.System }}" in template
+    assert "Gossamer" not in template
+    assert '"""' not in template
+
+
+def test_system_message_leads_the_first_question_if_the_template_rejects_it():
+    strict = "{{ raise_exception('no') if messages[0].role == 'system' else '' }}" + TEMPLATE
+    assert '{{ "<s><|turn|>user\\n" }}{{ $.System }}{{ "\\n\\n" }}' in translated(strict)
+
+
+@pytest.mark.parametrize("template", [NUMBERED, "{{ messages[-1].content }}", "{{ raise_exception('no') }}"])
+def test_irregular_template_is_not_translated(template):
+    assert translated(template) is None
+
+
+def test_license_text_cannot_add_modelfile_commands(tmp_path):
+    rng = random.Random(0)
+    for _ in range(500):
+        text = "\n" + "".join(rng.choices(['"', '"""', "\n", " ", "FROM other"], k=8))
+        written = modelfile_text(tmp_path / "m.gguf", template="x", stops=[], sampling={}, licenses=[text])
+        value = written.partition("LICENSE ")[2]
+        assert value.startswith('"""')
+        assert value.index('"""', 3) == len(value) - len('"""\n')

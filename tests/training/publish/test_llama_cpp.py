@@ -1,0 +1,89 @@
+"""GGUF exports give the same tokens and logits in llama.cpp as in training.
+
+These tests need the programs llama-debug, llama-tokenize and llama-completion on PATH.
+"""
+
+from __future__ import annotations
+
+import json
+import shutil
+import subprocess
+
+import numpy as np
+import pytest
+import torch
+
+from gossamer.training.publish.gguf.export import write_gguf
+from tests.training.publish.gguf_models import (
+    MODELS,
+    SPECIAL,
+    TEMPLATE,
+    TEXT,
+    exported,
+    save_model,
+    tokenizer_of,
+    tuned_model,
+)
+
+pytestmark = [
+    pytest.mark.heavy,
+    pytest.mark.skipif(shutil.which("llama-debug") is None, reason="llama.cpp is not installed"),
+]
+
+EXACT = ["--threads", "1", "--ctx-size", "256", "--device", "none", "--no-warmup", "--flash-attn", "off"]
+
+
+def run(*command) -> str:
+    done = subprocess.run([*map(str, command)], capture_output=True, timeout=120, stdin=subprocess.DEVNULL)
+    assert done.returncode == 0, done.stderr.decode(errors="replace")[-2000:]
+    return done.stdout.decode(errors="replace")
+
+
+def tokens_and_logits(model, text):
+    folder = model.parent / "logits"
+    cache = ["--cache-type-k", "f32", "--cache-type-v", "f32"]
+    run(
+        "llama-debug", "-m", model, "-p", text, *EXACT, *cache, "--save-logits", "--logits-output-dir", folder
+    )
+    tokens = np.fromfile(folder / "llamacpp-model-tokens.bin", np.int32).tolist()
+    return tokens, torch.from_numpy(np.fromfile(folder / "llamacpp-model.bin", np.float32))
+
+
+def relative_error(task, tokens, logits) -> float:
+    with torch.no_grad():
+        expected = task.model(torch.tensor([tokens]))[0, -1]
+    return float((logits - expected).abs().max() / expected.std())
+
+
+@pytest.mark.parametrize("name", MODELS)
+def test_tokens_and_logits_match(tmp_path, name):
+    model, task = exported(tmp_path, name)
+    tokens, logits = tokens_and_logits(model, TEXT)
+    assert tokens == task.pretrained.open_tokenizer().encode(TEXT).ids
+    uses_gelu = name.startswith(("gemma", "gpt"))  # llama.cpp tabulates it in fp16.
+    assert relative_error(task, tokens, logits) < (0.02 if uses_gelu else 0.001)
+
+
+@pytest.mark.parametrize("dtype", [torch.bfloat16, torch.float16])
+def test_full_fine_tune_in_half_precision(tmp_path, dtype):
+    save_model(tmp_path / "base", "gpt2", dtype=dtype)
+    task, weights = tuned_model(tmp_path / "base", lora=False)
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots")
+    assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.1
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["llama2", "mistral", "gemma3_text", "phi3"])
+def test_sentencepiece_treats_spaces_after_special_tokens_alike(tmp_path, name):
+    model, _ = exported(tmp_path, name, template=TEMPLATE)
+    prompt = f"<s><|turn|>user\n{TEXT}<|done|>\n<|turn|>assistant\n"
+    tokens = run("llama-tokenize", "-m", model, "-p", prompt, "--ids", "--no-bos", "--log-disable")
+    assert json.loads(tokens) == tokenizer_of(MODELS[name][2]).encode(prompt, add_special_tokens=False).ids
+
+
+def test_generation_stops_at_the_end_of_a_turn(tmp_path):
+    model, _ = exported(tmp_path, "smollm2", template=TEMPLATE)
+    force = ["--logit-bias", f"{SPECIAL.index('<|done|>')}+100"]
+    text = run("llama-completion", "-m", model, "-p", "Hi", "-no-cnv", "--special", "-n", "5", *force, *EXACT)
+    assert text.count("<|done|>") == 1
+    assert "[end of text]" in text

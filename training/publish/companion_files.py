@@ -1,0 +1,64 @@
+"""The files that programs need next to a model's weights: config, tokenizer, templates and license."""
+
+from __future__ import annotations
+
+from contextlib import closing, suppress
+from pathlib import Path
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.models.attachments import CARD, is_attachment
+from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FILE
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.models.pretrained_weights import WEIGHTS
+from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.publish.generation_config import GENERATION_CONFIG, generation_config, stop_tokens
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+
+def companion_files(task: TunedModel) -> dict[str, bytes]:
+    """Return the files by name. Raises GossamerError."""
+    files = task.files()
+    files.pop(CARD, None)  # It holds only the base model's license entries.
+    if task.has_plain_template:
+        files[TEMPLATE_FILE] = PLAIN_TEMPLATE.encode()
+    with closing(ModelEncoder(task.pretrained)) as encoder:
+        stops = stop_tokens(task.pretrained, encoder, chats=task.chats)
+    files[GENERATION_CONFIG] = generation_config(task.pretrained, stops).encode()
+    return files
+
+
+def write_companions(weights: Path, task: TunedModel) -> None:
+    """Write the files next to the single file ``weights``. Raises GossamerError or OSError.
+
+    The folder may be a copy of the base model. Its files are then changed only where training made them
+    outdated, and only if ``weights`` replaces its weights. Files of any other model are never overwritten.
+    """
+    folder, files = weights.parent, companion_files(task)
+    present, base = _canonical_files(folder), task.pretrained.files()
+    changed = {name: data for name, data in files.items() if not (folder / name).exists()}
+    for name, data in files.items():
+        if (
+            name in changed
+            or is_attachment(name)
+            or data in (present.get(name), (folder / name).read_bytes())
+        ):
+            continue
+        if name not in present or present[name] != base.get(name):
+            raise GossamerError(
+                f"{folder / name} belongs to another model",
+                why="the exported weights need their own version of this file next to them",
+                fix="choose a new folder: gossamer export --out FOLDER",
+            )
+        if weights.name == WEIGHTS:
+            changed[name] = data
+    for name, data in changed.items():
+        (folder / name).unlink(missing_ok=True)  # It may be a link into the Hugging Face cache.
+        (folder / name).write_bytes(data)
+
+
+def _canonical_files(folder: Path) -> dict[str, bytes]:
+    """Return the files of the model in ``folder`` in the form that a run stores them, or none if it holds no model."""
+    with suppress(PretrainedError):
+        return Pretrained.read(folder).files()
+    return {}

@@ -1,0 +1,241 @@
+"""Exports a trained model as a GGUF file and an Ollama Modelfile."""
+
+from __future__ import annotations
+
+import itertools
+import math
+import re
+from collections.abc import Iterable, Iterator, Mapping
+from contextlib import closing
+from dataclasses import dataclass
+from pathlib import Path
+
+import gguf
+import torch
+from msgspec import UNSET
+from torch import Tensor
+
+from gossamer.training.data.documents import Conversation, RefusedDocument
+from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.tuned_checkpoint import tuned_tensors
+from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.publish.generation_config import base_settings, stop_tokens
+from gossamer.training.publish.gguf import modelfile
+from gossamer.training.publish.gguf.architectures import architecture_of
+from gossamer.training.publish.gguf.errors import GgufError
+from gossamer.training.publish.gguf.ollama_template import ollama_template, placeholder_conversation
+from gossamer.training.publish.gguf.tensor_file import FILE_TYPES, write_tensor_file
+from gossamer.training.publish.gguf.vocabulary import vocabulary_of
+from gossamer.training.publish.license import License
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+_SAMPLING_KEYS = {
+    "temperature": "temperature",
+    "top_k": "top_k",
+    "top_p": "top_p",
+    "min_p": "min_p",
+    "repetition_penalty": "repeat_penalty",
+}
+"""Ollama's names for the keys of a generation config."""
+
+
+@dataclass(frozen=True, slots=True)
+class WrittenGguf:
+    modelfile: Path | None
+    notes: tuple[str, ...]
+    """What the user should know about how the file differs from the model."""
+
+
+def write_gguf(
+    out: Path, task: TunedModel, weights: Mapping[str, Tensor], *, name: str, dtype: torch.dtype | None = None
+) -> WrittenGguf:
+    """Export the whole model with the trained ``weights`` as ``dtype``, by default the base model's.
+
+    Nothing is written if the model cannot be converted. Raises GossamerError or OSError.
+    """
+    if out.is_dir():
+        raise GgufError(
+            f"{out} is a folder",
+            why="a GGUF model is a single file",
+            fix="remove the folder    or choose another name: gossamer export --out PATH",
+        )
+    conversion = _Conversion(task.pretrained, chats=task.chats)
+    files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
+    dtype = dtype or pretrained_weights.stored_dtype(files)
+    base = None if task.spec.name is UNSET else task.spec.name
+    tensors = tuned_tensors(task, weights, dtype)
+    return conversion.write(out, tensors, dtype=dtype, name=name, base=base, license=License.of(task.files()))
+
+
+class _Conversion:
+    """Everything about a GGUF export except the weights. Constructing it checks that the model can be converted."""
+
+    def __init__(self, pretrained: Pretrained, *, chats: bool) -> None:
+        """``chats`` is true if the model has a chat template, its own or the fallback. Raises GgufError."""
+        model = huggingface.build(pretrained.config, torch.device("meta"))
+        self._architecture = architecture_of(model)
+        self._writer = gguf.GGUFWriter(None, self._architecture.name)
+        self._architecture.describe(self._writer)
+        self._computed = list(self._architecture.computed_parts())
+        self._planned = [*self._computed, *self._architecture.planned_parts()]
+        self._sampling = _sampling(base_settings(pretrained))
+        size = model.get_input_embeddings().num_embeddings
+        with closing(ModelEncoder(pretrained)) as encoder:
+            prompt = _typical_prompt(encoder) if chats else ""
+            self._vocabulary = vocabulary_of(encoder.tokenizer, size, prompt)
+            self._stops = [token for token in stop_tokens(pretrained, encoder, chats=chats) if token < size]
+            self._special = _special_tokens(encoder)
+            self._added_bos = _added_bos(encoder, prompt)
+            self._chat_template = encoder.template.text if chats else None
+            self._ollama_template = (
+                self._translate_template(encoder) if chats else modelfile.PLAIN_TEXT_TEMPLATE
+            )
+
+    def write(
+        self,
+        out: Path,
+        tensors: Iterable[tuple[str, Tensor]],
+        *,
+        dtype: torch.dtype,
+        name: str,
+        base: str | None,
+        license: License,
+    ) -> WrittenGguf:
+        """Write ``out`` from a checkpoint's ``tensors``, and its Modelfile. ``base`` is the base model's Hub name."""
+        writer = self._writer
+        self._describe_origin(writer, name, base, license)
+        writer.add_file_type(FILE_TYPES[dtype])
+        self._describe_tokenizer(writer)
+        _describe_sampling(writer, self._sampling)
+        converted = (part for item in tensors for part in self._architecture.convert(*item))
+        write_tensor_file(out, writer, self._planned, itertools.chain(self._computed, converted), dtype)
+        path, problem = self._write_modelfile(out, license)
+        return WrittenGguf(path, (*self._notes(), *([problem] if problem else [])))
+
+    def _translate_template(self, encoder: ModelEncoder) -> str | None:
+        bos = "" if self._added_bos is None else self._vocabulary.tokens[self._added_bos]
+
+        def render(conversation: Conversation) -> str:
+            return encoder.prompt_text(conversation).removeprefix(bos)  # Ollama adds it.
+
+        return ollama_template(render)
+
+    def _describe_origin(
+        self, writer: gguf.GGUFWriter, name: str, base: str | None, license: License
+    ) -> None:
+        writer.add_type(gguf.GGUFType.MODEL)
+        # llama.cpp lets special tokens absorb whitespace if, and only if, the model's name contains "Phi-3".
+        name = re.sub(r"(?i)(phi)-?3", r"\1_3", name)
+        writer.add_name(f"{name} (Phi-3)" if self._vocabulary.strips_spaces else name)
+        if base is not None:
+            writer.add_base_model_count(1)
+            writer.add_base_model_name(0, base)
+            writer.add_base_model_repo_url(0, f"https://huggingface.co/{base}")
+        writer.add_license(license.fields.get("license", ""))
+        writer.add_license_name(license.fields.get("license_name", ""))
+        writer.add_license_link(license.fields.get("license_link", ""))
+
+    def _describe_tokenizer(self, writer: gguf.GGUFWriter) -> None:
+        self._vocabulary.describe(writer)
+        # Templates print bos_token and eos_token, so these keep their meaning. The other stop tokens get the two
+        # remaining keys at which llama.cpp stops.
+        eos = self._special.get("eos", next(iter(self._stops), None))
+        others = [token for token in self._stops if token != eos]
+        bos = self._special.get("bos", eos) if self._added_bos is None else self._added_bos
+        for add, token in [
+            (writer.add_bos_token_id, bos),
+            (writer.add_eos_token_id, eos),
+            (writer.add_unk_token_id, self._special.get("unk")),
+            (writer.add_pad_token_id, self._special.get("pad")),
+            *zip((writer.add_eot_token_id, writer.add_eom_token_id), others, strict=False),
+        ]:
+            if token is not None:
+                add(token)
+        writer.add_array("tokenizer.ggml.eos_token_ids", self._stops)  # Only Ollama reads this list.
+        writer.add_add_bos_token(self._added_bos is not None)
+        writer.add_add_eos_token(False)
+        if self._chat_template is not None:
+            writer.add_chat_template(self._chat_template)
+
+    def _write_modelfile(self, out: Path, license: License) -> tuple[Path | None, str]:
+        """Return the path of the Modelfile, if there is one, and the reason if it was not written."""
+        path = modelfile.modelfile_path(out)
+        if not modelfile.is_replaceable(path):
+            return path, f"{path} was not written by gossamer, so it is left unchanged"
+        if self._ollama_template is None:
+            path.unlink(missing_ok=True)
+            return None, (
+                "there is no Modelfile, because the chat template cannot be translated for Ollama;"
+                " llama.cpp uses the original"
+            )
+        text = modelfile.modelfile_text(
+            out,
+            template=self._ollama_template,
+            stops=[self._vocabulary.tokens[token] for token in self._stops if self._is_special(token)],
+            sampling=self._sampling,
+            licenses=license.texts,
+        )
+        path.write_text(text, encoding="utf-8")
+        return path, ""
+
+    def _is_special(self, token: int) -> bool:
+        return self._vocabulary.types[token] in (gguf.TokenType.CONTROL, gguf.TokenType.USER_DEFINED)
+
+    def _notes(self) -> Iterator[str]:
+        architecture = self._architecture
+        if architecture.is_multimodal:
+            yield "the file holds only the text decoder, so the model does not accept images"
+        if architecture.context < architecture.config.max_position_embeddings:
+            yield (
+                f"the context is limited to {architecture.context:,} tokens, because llama.cpp does not apply this"
+                " model's sliding window"
+            )
+
+
+def _typical_prompt(encoder: ModelEncoder) -> str:
+    try:
+        return encoder.prompt_text(placeholder_conversation(2))
+    except RefusedDocument:
+        return ""
+
+
+def _special_tokens(encoder: ModelEncoder) -> dict[str, int]:
+    """Return the ids of the tokens named bos, eos, unk and pad, as far as the model has them."""
+    texts = encoder.template.special_tokens
+    ids = {name.removesuffix("_token"): encoder.tokenizer.token_to_id(text) for name, text in texts.items()}
+    return {name: token for name, token in ids.items() if token is not None}
+
+
+def _added_bos(encoder: ModelEncoder, prompt: str) -> int | None:
+    """Return the token that llama.cpp must put before every prompt. A chat template that omits it takes precedence."""
+    tokenizer = encoder.tokenizer
+    bare, full = (tokenizer.encode("a", add_special_tokens=add).ids for add in (False, True))
+    if full[: len(bare)] == bare or (prompt and not prompt.startswith(tokenizer.id_to_token(full[0]))):
+        return None
+    return int(full[0])
+
+
+def _sampling(settings: Mapping[str, object]) -> dict[str, float]:
+    """Return the base model's sampling settings under Ollama's names."""
+    sampling: dict[str, float] = {
+        "repeat_penalty": 1.0
+    }  # As in transformers and llama.cpp; Ollama assumes 1.1.
+    for key, name in _SAMPLING_KEYS.items():
+        value = settings.get(key)
+        if isinstance(value, int | float) and 0 <= value < 1 << 31:
+            sampling[name] = math.floor(value) if name == "top_k" else float(value)
+    return sampling
+
+
+def _describe_sampling(writer: gguf.GGUFWriter, sampling: Mapping[str, float]) -> None:
+    for name, add in [
+        ("temperature", writer.add_sampling_temp),
+        ("top_p", writer.add_sampling_top_p),
+        ("min_p", writer.add_sampling_min_p),
+        ("repeat_penalty", writer.add_sampling_penalty_repeat),
+    ]:
+        if name in sampling:
+            add(sampling[name])
+    if "top_k" in sampling:
+        writer.add_sampling_top_k(int(sampling["top_k"]))

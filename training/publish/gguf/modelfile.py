@@ -1,0 +1,45 @@
+"""The Modelfile from which Ollama imports a GGUF file."""
+
+from __future__ import annotations
+
+import re
+from collections.abc import Mapping, Sequence
+from pathlib import Path
+
+HEADER = "# Written by Gossamer. Delete this line to keep your changes when you export again."
+PLAIN_TEXT_TEMPLATE = "{{ .Prompt }}"
+
+
+def modelfile_path(model: Path) -> Path:
+    return model.with_suffix(".Modelfile")
+
+
+def is_replaceable(modelfile: Path) -> bool:
+    """Return whether ``modelfile`` is missing or comes from an earlier export. Raises OSError."""
+    return not modelfile.exists() or modelfile.read_bytes().startswith(HEADER.encode())
+
+
+def modelfile_text(
+    model: Path,
+    *,
+    template: str,
+    stops: Sequence[str],
+    sampling: Mapping[str, float],
+    licenses: Sequence[str],
+) -> str:
+    lines = [
+        HEADER,
+        f"FROM {_quoted(f'./{model.name}')}",
+        f"TEMPLATE {_quoted(template)}",
+        *(f"PARAMETER stop {_quoted(stop)}" for stop in stops),
+        *(f"PARAMETER {name} {value}" for name, value in sampling.items()),
+        *(f"LICENSE {_quoted(text)}" for text in licenses),
+    ]
+    return "\n".join(lines) + "\n"
+
+
+def _quoted(text: str) -> str:
+    """Quote untrusted text. A Modelfile has no escapes, so quotes that would end the value become apostrophes."""
+    if not re.search(r'["\r\n]', text):
+        return f'"{text}"'
+    return '"""' + re.sub(r'"{3,}|\A"+|"+\Z', lambda quotes: "'" * len(quotes[0]), text) + '"""'
