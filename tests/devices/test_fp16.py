@@ -9,6 +9,7 @@ import torch
 from gossamer.training.inner import precision
 from gossamer.training.inner.precision import SCALE_INITIAL, SCALE_MAX, MixedPrecision
 from gossamer.training.inner.trainer import CheckpointError
+from gossamer.training.models.packed_inputs import packs_documents
 from gossamer.training.spec.sections import SgdSpec
 from tests.devices.runs import Run, make_run, relative_error
 
@@ -95,6 +96,7 @@ def test_the_scale_grows_and_is_restored_from_a_checkpoint(lora_run, monkeypatch
 def test_a_model_that_overflows_is_evaluated_and_trained_in_bf16(device, overflowing_run, log_entries):
     trainer, exact = overflowing_run.trainer(device, **FP16), overflowing_run.trainer("cpu")
     assert frozen_dtypes(trainer) == {torch.bfloat16}
+    assert packs_documents(trainer.task.model)
     assert trainer.evaluate(bytes_max=128) == pytest.approx(exact.evaluate(bytes_max=128), rel=1e-2)
     assert relative_error(change_after(trainer, 1), change_after(exact, 1)) < 0.1
     assert sum("overflows in fp16" in entry["event"] for entry in log_entries) == 1

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 from safetensors.torch import load_file
 
 from gossamer.cli.testnet.node_process import free_ports
+from gossamer.common.out_of_memory import OutOfMemory
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import World
@@ -202,3 +203,17 @@ async def test_a_daemon_in_one_byte_mode_exports_from_its_training_thread(accele
     base = load_file(full_run.base / "model.safetensors")
     assert exported.keys() == base.keys()
     assert 0 < relative_error(exported["lm_head.weight"], base["lm_head.weight"]) < 0.1
+
+
+async def test_a_daemon_that_runs_out_of_memory_while_loading_gives_advice(
+    stand_in, lora_run, tmp_path, monkeypatch
+):
+    """Another program takes the memory after the plan was made."""
+    monkeypatch.setattr(stand_in, "mem_get_info", lambda device: (1 << 30, 1 << 30))
+    with stand_in.with_free_memory(10_000), pytest.raises((OutOfMemory, ExceptionGroup)) as caught:
+        await Daemon(tmp_path, lora_run, NAME).run()
+    error = caught.value
+    while isinstance(error, ExceptionGroup):
+        (error,) = error.exceptions
+    assert error.what == "out of memory while loading the model"
+    assert "base_precision = bf16" in error.fix

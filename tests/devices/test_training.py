@@ -7,6 +7,7 @@ from gossamer.cli.checks.accelerator import ERROR_MAX
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.self_test import self_test
 from gossamer.training.inner.trainer import Trainer, resolve_device
+from gossamer.training.models.packed_inputs import packs_documents
 from gossamer.training.outer.rebasing import Difference
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.devices.runs import relative_error
@@ -75,6 +76,13 @@ def test_fine_tuning_takes_the_cpus_steps(accelerator, request, run, plan, toler
     assert_same_progress(run.trainer(accelerator, **plan), run.trainer("cpu"), tolerance)
 
 
+def test_documents_that_cannot_be_packed_take_the_same_steps(accelerator, lora_run):
+    separate = lora_run.trainer(accelerator)
+    assert packs_documents(separate.task.model)
+    separate.task.model.forward.packs = False
+    assert_same_progress(separate, lora_run.trainer("cpu"), 1e-2)
+
+
 def test_a_checkpoint_moves_between_the_cpu_and_a_gpu(accelerator, lora_run):
     first, second, third = (lora_run.trainer(device) for device in ("cpu", accelerator, "cpu"))
     first.run_slice(2)
@@ -86,3 +94,9 @@ def test_a_checkpoint_moves_between_the_cpu_and_a_gpu(accelerator, lora_run):
     third.run_slice(1)
     assert (third.step, third.tokens) == (first.step, first.tokens)
     assert relative_error(third.read(), first.read()) < 1e-3
+
+
+def test_one_thread_loads_the_model(stand_in, lora_run):
+    stand_in.threads.clear()
+    lora_run.trainer("standin", base_dtype="bf16")
+    assert len(stand_in.threads) == 1

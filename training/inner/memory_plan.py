@@ -82,6 +82,10 @@ class Workload:
     pretrained: bool = False
     """True for a Hugging Face model, which could use adapters."""
     overflows_in_fp16: bool = False
+    unquantized: int = 0
+    """Parameters that stay in 16 bits in a 4-bit model, such as fused experts. The embeddings and the output head
+    are not counted here, because ``DTYPE_BYTES`` and ``LOGIT_BYTES`` leave room for them.
+    """
 
     @property
     def frozen(self) -> int:
@@ -126,6 +130,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         context=model.context,
         batch=spec.train.batch,
         pretrained=True,
+        unquantized=max(0, info.parameters - info.quantizable - 2 * info.vocabulary * info.width),
         overflows_in_fp16=str(json.loads(config).get("model_type")).startswith(OVERFLOW_IN_FP16),
     )
 
@@ -207,7 +212,10 @@ def _persistent_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
     trained = TRAINED_BYTES + (AUTOCAST_COPY_BYTES if plan.autocast else 0)
     if machine.shares_system_memory:
         trained += SWARM_BYTES
-    return int(workload.frozen * DTYPE_BYTES[plan.base_dtype]) + workload.trained * trained
+    frozen = workload.frozen * DTYPE_BYTES[plan.base_dtype]
+    if plan.base_dtype == "nf4":
+        frozen += workload.unquantized * (DTYPE_BYTES["bf16"] - DTYPE_BYTES["nf4"])
+    return int(frozen) + workload.trained * trained
 
 
 def _row_bytes(workload: Workload, plan: MemoryPlan) -> int:

@@ -43,6 +43,7 @@ from gossamer.training.inner.optimizers import RATE_FACTOR_MAX, build_optimizer,
 from gossamer.training.inner.precision import SCALE_MAX, SCALE_MIN, MixedPrecision
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.packed_inputs import probe_packing
 from gossamer.training.models.pretrained_weights import typical_matrix
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
@@ -149,6 +150,8 @@ class Trainer:
         """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
         if not all(self._loss(batch).isfinite() for batch in micro_batches(self.task.batch(0), self._rows)):
             self.precision.turn_off_fp16()
+            if isinstance(self.task, TunedModel):
+                probe_packing(self._model)  # The first probe may have overflowed too.
 
     def _bind(self) -> None:
         """Make the trainable parameters and their gradients views of the flat vectors."""

@@ -213,6 +213,14 @@ def test_a_recommended_context_fits() -> None:
     assert plan_memory(machine, replace(long, context=context)).rows >= 1
 
 
+def test_4_bits_do_not_shrink_fused_experts() -> None:
+    config = transformers.Qwen3MoeConfig(architectures=["Qwen3MoeForCausalLM"], num_hidden_layers=2)
+    work = replace(workload_of(spec_of(), config.to_json_string()), trained=1000)
+    experts = 2 * config.num_experts * 3 * config.hidden_size * config.moe_intermediate_size
+    assert work.unquantized == pytest.approx(experts, rel=0.01)
+    assert memory_needed(GPU, work, plan_memory(GPU, work, base_precision="4bit")) > 2 * experts
+
+
 def test_4_bits_are_for_nvidia_gpus() -> None:
     with pytest.raises(FitError, match=r"4-bit .* cpu"):
         plan_memory(LAPTOP, ADAPTED, base_precision="4bit")
