@@ -198,7 +198,8 @@ def _command_target(arguments: Sequence[str]) -> CommandTarget:
     named = CommandTarget.from_arguments(arguments)
     if named.testnet is not None and "--parent" not in arguments:
         return named  # Each node of a testnet has its own settings file.
-    settings = Home.locate(Path(named.home) if named.home else None, os.environ).config_file
+    home = CommandTarget.from_arguments([word for word in arguments if word != "--parent"]).home
+    settings = Home.locate(Path(home) if home else None, os.environ).config_file
     return CommandTarget(named.home, named.testnet, settings)
 
 

@@ -17,7 +17,7 @@ import pytest
 from gossamer.cli.commands import control
 from gossamer.cli.common import parse_duration_s
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.main import main
+from gossamer.cli.main import _command_target, main
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Evaluate, HandOver, MakeInvite, Sample, Stop
 from gossamer.node.home.folder import Home
@@ -429,6 +429,12 @@ def test_out_of_memory_is_not_reported_as_a_bug(gossamer: Gossamer, monkeypatch:
     shown = gossamer("keys", "show")
     assert "out of memory" in shown.err
     assert "bug" not in shown.err
+
+
+def test_advice_to_a_testnet_node_names_its_own_settings_file(tmp_path: Path) -> None:
+    home = tmp_path / "swarm" / "node-1"
+    target = _command_target(["run", "--home", str(home), "--parent", "1"])
+    assert str(home / "config.toml") in target.adapt("set base_precision = bf16 in config.toml")
 
 
 def test_unexpected_error_writes_a_traceback_file(
