@@ -39,6 +39,10 @@ class ComparedAnswers(PreferenceData):
     """The records have a chosen and a rejected answer."""
 
 
+class BadAnswer(PreferenceData):
+    """A label marks a record's answer as bad."""
+
+
 class RecordReader:
     """Converts the records of one pass over the data, and counts what it ignores in ``report``."""
 
@@ -72,6 +76,10 @@ class RecordReader:
         else:
             self._has_other = True
         return document
+
+    def has_label(self, record: Record) -> bool:
+        label = layout_of(tuple(record), self._columns, self._reader).label
+        return label is not None and not is_missing(record[label])
 
     def finish(self) -> None:
         """Call after the last record. Raises DataError if no record had a column that the user mapped."""
@@ -312,7 +320,7 @@ def _refuse_bad_label(format: Format, layout: Layout, record: Record) -> None:
         or normal_name(layout.label) == "kto_tag"
     ):
         name = printable_name(layout.label)
-        raise PreferenceData(
+        raise BadAnswer(
             f"this is preference data in the KTO format: {name} marks an answer as bad",
             why="Gossamer does supervised fine-tuning, which would learn the bad answers too",
             fix="train it with TRL's KTOTrainer    or remove the bad answers from the file"

@@ -31,7 +31,7 @@ from gossamer.training.data.read_report import (
 )
 from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER, Layout, layout_of
 from gossamer.training.data.record_values import UnknownFormat, UnusableExample, describe_keys, describe_type
-from gossamer.training.data.records import ComparedAnswers, PreferenceData, Record, RecordReader
+from gossamer.training.data.records import BadAnswer, ComparedAnswers, PreferenceData, Record, RecordReader
 from gossamer.training.data.text_files import FORMAT_ADVICE, DataFile, FileSource, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
@@ -180,7 +180,7 @@ def _documents(
     file: DataFile, entries: Iterable[_Entry], records: RecordReader, report: ReadReport
 ) -> Iterator[Document]:
     used, broken, first, first_skipped = 0, 0, "", ""
-    needs_mapping = False
+    needs_mapping = has_unlabelled = False
     is_original_file = format_of(file.name) != ".arrow"
     for where, example in entries:
         try:
@@ -196,9 +196,14 @@ def _documents(
                 first = first or f"{where}: {error}"
             continue
         except PreferenceData as error:
+            if isinstance(error, BadAnswer) and has_unlabelled:  # The file is not KTO data as a whole.
+                report.skip(SkipReason.BAD_LABEL, f"{file.name} {where}")
+                report.correct(Correction.LABELS.value)
+                continue
             raise type(error)(
                 f"{printable_name(file.name)} {where}: {error.what}", why=error.why, fix=error.fix
             ) from error
+        has_unlabelled = has_unlabelled or not records.has_label(example)
         used += 1
         report.documents += 1
         yield document

@@ -248,6 +248,15 @@ def test_preference_data_is_refused_with_advice_that_works(tmp_path, record, tra
     assert read(file, columns.split(","))[0] == [TALK]
 
 
+def test_bad_answers_among_unlabelled_records_are_left_out(tmp_path):
+    bad = {"prompt": "Why?", "completion": "No.", "label": False}
+    documents, report = read(write_lines(tmp_path / "a.jsonl", [record_of(TALK), bad]), reader=1)
+    assert (documents, report.corrections) == ([TALK], [Correction.LABELS.value])
+    assert report.skipped == "1 answer that its label marks as bad (a.jsonl line 2)"
+    with pytest.raises(PreferenceData, match=r"line 2: .* KTO"):
+        read(write_lines(tmp_path / "a.jsonl", [bad | {"label": True}, bad]))
+
+
 def test_preference_file_among_others_is_left_out_by_name(tmp_path):
     write_lines(tmp_path / "dpo.jsonl", [{"prompt": "Why?", "chosen": "So.", "rejected": "No."}])
     write_lines(tmp_path / "sft.jsonl", [record_of(TALK)])
