@@ -67,7 +67,7 @@ def with_unused(*names: str) -> Callable[[Tensors], Tensors]:
 
 
 def llava_names(tensors: Tensors) -> Tensors:
-    """Use the names of transformers 4, under which Gemma 3 and Mistral 3 were published."""
+    """Use the names of transformers 4, under which Gemma 3, Llama 3.2 and Mistral 3 were published."""
 
     def published(name: str) -> str:
         name = re.sub(r"^model\.language_model\.", "language_model.model.", name)
@@ -204,6 +204,16 @@ FAMILIES = {
                 "original_max_position_embeddings": 256,
             }
         },
+    ),
+    "Llama 3.2 Vision": Family(
+        "MllamaForConditionalGeneration",
+        {
+            "text_config": DEEP | {"cross_attention_layers": [1]},
+            "vision_config": PATCHES
+            | {"num_global_layers": 1, "intermediate_layers_indices": [0], "vision_output_dim": 32},
+        },
+        llava_names,
+        converted=False,
     ),
     "Llama 4": Family(
         "Llama4ForConditionalGeneration",

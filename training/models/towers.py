@@ -24,7 +24,10 @@ def trainable_modules(model: Any, *, freeze_towers: bool) -> set[nn.Module]:
     """Return the modules that a run may train or adapt."""
     if not is_multimodal(model) or (model.config.model_type in TRAINED_BY_DEFAULT and not freeze_towers):
         return set(model.modules())
-    return {*model.get_decoder().modules(), model.get_output_embeddings()}
+    decoder = set(model.get_decoder().modules())
+    # Llama 3.2 Vision has decoder layers that attend to images, and skips them for text.
+    skipped = {module for layer in decoder if hasattr(layer, "cross_attn") for module in layer.modules()}
+    return (decoder - skipped) | {model.get_output_embeddings()}
 
 
 def freeze_untrained(model: Any, *, freeze_towers: bool) -> None:

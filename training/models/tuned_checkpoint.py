@@ -121,12 +121,6 @@ class _Converted:
         return {key: part.view(shape).clone() for key, shape, part in parts}
 
 
-def model_names(skeleton: Any, keys: Iterable[str]) -> dict[str, str]:
-    """Map checkpoint keys to names in ``skeleton``, for the tensors that transformers loads without converting."""
-    renamed = (source for source in _sources(skeleton, keys) if isinstance(source, _Renamed))
-    return {source.keys[0]: source.names[0] for source in renamed}
-
-
 def _sources(skeleton: Any, keys: Iterable[str]) -> Iterator[_Renamed | _Converted]:
     """Group checkpoint keys by the parameters that transformers loads them into."""
     loading, transforms = huggingface.weight_conversions(skeleton)
