@@ -64,7 +64,7 @@ TOOLS = json.dumps(
 DIFFERENCES = {
     "after the end token": r"(?<=>)\n*(</s>)?\Z",
     "end token added": r"<\|(user|observation)\|>\Z",
-    "thinking tags": r"\A(\s|</?think>|<\|channel>thought)+",
+    "leading tags or newlines": r"\A(\s|</?think>|<\|channel>thought)+",
 }
 """What may differ between two answers. A later explanation includes the earlier ones."""
 

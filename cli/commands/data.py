@@ -152,9 +152,11 @@ def _model_of(common: CommandContext, spec: RunSpec, base: Path | None) -> Pretr
     """Return the tokenizer and template of the model of ``spec``, or None for a built-in model."""
     import trio
 
+    from gossamer.node.model import hub
     from gossamer.node.model.inspection import inspect_model
     from gossamer.node.model.last_result import stored_pretrained
     from gossamer.node.model.past_runs import past_run
+    from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import run_id
 
     if not isinstance(spec.model, HuggingFaceSpec):
@@ -167,7 +169,13 @@ def _model_of(common: CommandContext, spec: RunSpec, base: Path | None) -> Pretr
             why="its spec does not name a model on the Hugging Face Hub",
             fix="add the model's directory to this command: --base DIRECTORY",
         )
-    return trio.run(inspect_model, source, spec.model.revision or None).pretrained
+    info = trio.run(inspect_model, source, spec.model.revision or None)
+    if (
+        info.has_attachments and not spec.model.attachments
+    ):  # Such a run lacks the model's template for tools.
+        folder = source if isinstance(source, Path) else hub.downloaded(source, info.revision)
+        return Pretrained.read(folder) if folder else info.pretrained
+    return info.pretrained
 
 
 def _last_run(common: CommandContext) -> tuple[RunSpec, Pretrained | None]:

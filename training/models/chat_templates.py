@@ -29,7 +29,6 @@ from gossamer.training.models.pretrained_config import unusable
 from gossamer.training.models.template_process import RenderRequest, TemplateSetup
 
 TEMPLATE_FILE = "chat_template.jinja"
-TOOL_TEMPLATE_FILE = "additional_chat_templates/tool_use.jinja"
 
 PLAIN_TEMPLATE = """\
 {%- for message in messages %}
@@ -78,8 +77,8 @@ class ChatTemplate:
         named = json.loads(extra_files.get("special_tokens_map.json", "{}")) | settings
         named = {"eos_token": end} | named
         tokens = {name: _text_of(token) for name, token in named.items() if name.endswith("_token")}
-        own = extra_files.get(TEMPLATE_FILE) or _named(settings.get("chat_template"), "default")
-        tool_text = extra_files.get(TOOL_TEMPLATE_FILE) or _named(settings.get("chat_template"), "tool_use")
+        templates = extra_files.get(TEMPLATE_FILE) or settings.get("chat_template")
+        own, tool_text = _named(templates, "default"), _named(templates, "tool_use")
         if (length := max(len(own), len(tool_text))) > TEMPLATE_CHARS_MAX:
             raise unusable(
                 "the chat template",

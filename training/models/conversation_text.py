@@ -18,7 +18,7 @@ import msgspec
 
 from gossamer.training.data.documents import ChatMessage, Conversation, ToolCall, document_bytes
 from gossamer.training.models.answer_spans import PLACEHOLDER, AnswerLocator, Span, TurnStyle, skip_space
-from gossamer.training.models.traced_text import Field, Messages, TracedText, Tracer, fields_of
+from gossamer.training.models.traced_text import Field, Messages, TracedText, Tracer
 
 EXPANSION_MAX = 16
 OVERHEAD_CHARS = 1 << 20
@@ -100,36 +100,26 @@ class ConversationFormatter:
         render = functools.partial(self._text, options=options, limit=limit)
         text, marks = self._text_and_marks(messages, False, options, limit, marks=self._has_marks)
         tracer = Tracer(messages, text, render)
-        written = [tracer.written(tracer.whole, number) for number in range(len(messages))]
-        missing = [
-            field
-            for n, message in enumerate(messages)
-            for field in fields_of(n, message)
-            if field not in written[n]
-        ]
+        missing = tracer.missing(tracer.whole)
         if refusal := _refusal(messages, missing):
             return refusal
         trained = {number for number, message in enumerate(messages) if message.is_trained}
         samples: list[Sample] = []
-        incomplete = trained & {field.message for field in missing}
-        for count, traced, numbers in _beginnings(tracer, incomplete, render, limit):
-            for number in numbers:
-                written[number] = tracer.written(traced, number)
-            if answers := {number for number in numbers if _is_answer(written[number])}:
-                _, own_marks = (
-                    self._text_and_marks(messages[:count], False, options, limit, marks=True)
-                    if self._has_marks
-                    else ("", [])
+        for count, traced, shown in _beginnings(
+            tracer, trained & {field.message for field in missing}, render, limit
+        ):
+            if answers := _answers(tracer, traced, shown):
+                _, own_marks = self._text_and_marks(
+                    messages[:count], False, options, limit, marks=self._has_marks
                 )
                 samples.insert(0, self._sample(tracer, traced, count, answers, own_marks))
+                missing = [field for field in missing if field not in traced.ends]
                 trained -= answers
-        answers = {number for number in trained if _is_answer(written[number])}
-        if answers:
+        if answers := _answers(tracer, tracer.whole, trained):
             samples.append(self._sample(tracer, tracer.whole, len(messages), answers, marks))
         if not any(sample.answers for sample in samples):
             return Refusal("no answer")
-        ignored += [_name_of(field, messages) for field in missing if field not in written[field.message]]
-        ignored += ["empty answers"] * (answers != trained)
+        ignored += [_name_of(field, messages) for field in missing] + ["empty answers"] * (answers != trained)
         ignored += self._ignored_details(messages, text, options, limit)
         return Rendered(samples, list(dict.fromkeys(ignored)))
 
@@ -313,8 +303,11 @@ def _refusal(messages: Messages, missing: list[Field]) -> Refusal | None:
     return None if role is None else Refusal("role", role)
 
 
-def _is_answer(fields: set[Field]) -> bool:
-    return any(field.kind in ("content", "call") for field in fields)
+def _answers(tracer: Tracer, traced: TracedText, numbers: set[int]) -> set[int]:
+    """Return those of the messages ``numbers`` that have text or a tool call in ``traced``."""
+    return {
+        n for n in numbers if any(field.kind in ("content", "call") for field in tracer.written(traced, n))
+    }
 
 
 def _name_of(field: Field, messages: Messages) -> str:

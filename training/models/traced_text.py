@@ -76,6 +76,9 @@ class Tracer:
         fields = fields_of(number, self.messages[number])
         return {field for field in fields if field in traced.ends or field in self.opaque}
 
+    def missing(self, traced: TracedText) -> list[Field]:
+        return [field for field in self._fields if field not in traced.ends and field not in self.opaque]
+
     def beginning(self, count: int, *more: ChatMessage, prompt: bool = False) -> TracedText | None:
         """Trace the first ``count`` messages followed by ``more``. Return None if the template rejects them."""
         try:
