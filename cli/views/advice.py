@@ -20,7 +20,7 @@ from pathlib import Path
 
 import gossamer
 
-GROUPS = ("merge", "log", "config", "keys", "train", "service", "testnet", "sim")
+GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
 """Commands that have subcommands."""
 COMMANDS = (
     *("init", "run", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
