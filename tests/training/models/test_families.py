@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 from pathlib import Path
 from typing import Any
 
@@ -22,7 +21,7 @@ from gossamer.training.models.packed_inputs import PackedInputs, packs_documents
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import AdamWSpec, JsonlDataSpec, TrainSpec
+from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec
 from tests.training.families import FAMILIES
 
 pytestmark = pytest.mark.heavy
@@ -35,10 +34,11 @@ TOKENS = torch.cat(DOCUMENTS)[None]
 
 @pytest.fixture(scope="module")
 def data(tmp_path_factory: pytest.TempPathFactory) -> DataLocation:
+    """Short texts, several to a sequence. With structured data, each export would start a template process."""
     folder = tmp_path_factory.mktemp("data")
-    records = (json.dumps({"text": f"file {n} line {7 * n}"}) for n in range(100))
-    (folder / "records.jsonl").write_text("\n".join(records))
-    return DataLocation(folder / "records.jsonl", cache=folder / "tokens")
+    for n in range(100):
+        (folder / f"{n}.txt").write_text(f"file {n} line {7 * n}")
+    return DataLocation(folder, cache=tmp_path_factory.mktemp("tokens"))
 
 
 def trained(base: Path, data: DataLocation, *, adapters: bool) -> Trainer:
@@ -48,7 +48,7 @@ def trained(base: Path, data: DataLocation, *, adapters: bool) -> Trainer:
         name="families",
         init="shared",
         model=info.spec(lora=adapters, context=32),
-        data=JsonlDataSpec(),
+        data=TextDataSpec(),
         train=TrainSpec(batch=2),
         optimizer=AdamWSpec(learning_rate=0.01, warmup_steps=0),
     )
