@@ -71,6 +71,13 @@ LLAMA3_ROPE = {
     "original_max_position_embeddings": 64,
 }
 YARN = {"rope_type": "yarn", "rope_theta": 500.0, "factor": 4.0, "original_max_position_embeddings": 128}
+MINISTRAL_YARN = YARN | {
+    "original_max_position_embeddings": 16,
+    "factor": 32.0,
+    "mscale": 1.0,
+    "mscale_all_dim": 1.0,
+    "llama_4_scaling_beta": 0.2,
+}
 LONGROPE = {"rope_type": "longrope", "short_factor": [1.0, 1.5, 2, 2.5, 3, 4], "long_factor": [9.0] * 6}
 
 MODELS = {
@@ -82,6 +89,15 @@ MODELS = {
         "mistral3",
         {
             "text_config": DECODER | {"model_type": "mistral", "sliding_window": None},
+            "vision_config": VISION | {"model_type": "pixtral"},
+        },
+        "tekken",
+    ),
+    "ministral3": (
+        "mistral3",
+        {
+            "text_config": DECODER
+            | {"model_type": "ministral3", "head_dim": 32, "rope_parameters": MINISTRAL_YARN},
             "vision_config": VISION | {"model_type": "pixtral"},
         },
         "tekken",

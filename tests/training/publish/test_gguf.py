@@ -236,6 +236,16 @@ def test_sentencepiece_spaces(kind, prompt, adds_space, strips_spaces):
     assert found.types.count(gguf.TokenType.BYTE) == 256
 
 
+@pytest.mark.parametrize(("piece", "expected"), [("b", "NORMAL"), ("a\n", "USER_DEFINED")])
+def test_added_line_breaks_are_normal_tokens_unless_they_could_merge_with_text(piece, expected):
+    pieces = ["\n", "\n\n", "a", piece]
+    merges = [tuple(text) for text in pieces if len(text) == 2]
+    tokenizer = Tokenizer(models.BPE({text: n for n, text in enumerate(pieces)}, merges, byte_fallback=True))
+    tokenizer.normalizer = tokenizer_of("gemma").normalizer
+    tokenizer.add_tokens(pieces[:2])
+    assert [kind.name for kind in vocabulary_of(tokenizer, 4, "").types[:2]] == [expected] * 2
+
+
 def without_last_merge(tokenizer):
     fields = json.loads(tokenizer.to_str())
     fields["model"]["merges"].pop()

@@ -39,6 +39,12 @@ class Architecture:
     required: ClassVar[Mapping[str, tuple[object, ...]]] = {"hidden_act": ("silu",)}
     """The values that llama.cpp supports, by config key."""
     rope_types: ClassVar[tuple[str, ...]] = ("default", "linear", "yarn")
+    required_of_yarn: ClassVar[Mapping[str, tuple[object, ...]]] = {
+        "beta_fast": (32, None),
+        "beta_slow": (1, None),
+        "truncate": (True, None),
+        **dict.fromkeys(("attention_factor", "mscale", "mscale_all_dim"), (None,)),
+    }
 
     def __init__(self, model: Any) -> None:
         """``model`` may be on the ``meta`` device. Raises GgufError if llama.cpp would compute something else."""
@@ -125,9 +131,8 @@ class Architecture:
             writer.add_rope_scaling_type(gguf.RopeScalingType(kind))
             writer.add_rope_scaling_factor(rope["factor"])
         if kind == "yarn":
-            defaults = {"beta_fast": 32, "beta_slow": 1, "truncate": True}
-            for key in ("attention_factor", "mscale", "mscale_all_dim", *defaults):
-                self._require(key, rope.get(key), (defaults.get(key), None))
+            for key, supported in self.required_of_yarn.items():
+                self._require(key, rope.get(key), supported)
         if kind in ("yarn", "longrope"):
             writer.add_rope_scaling_orig_ctx_len(rope["original_max_position_embeddings"])
         if kind == "longrope":
@@ -154,6 +159,27 @@ class Llama(Architecture):
             return tensor
         # transformers rotates the two halves of a head against each other, and llama.cpp adjacent pairs.
         return torch.unflatten(tensor, 0, (-1, 2, self.head_size // 2)).transpose(1, 2).flatten(0, 2)
+
+
+class Ministral3(Llama):
+    """Uses YaRN without its attention factor, and scales queries by their position instead."""
+
+    arch = gguf.MODEL_ARCH.MISTRAL3
+    rope_types = ("yarn",)
+    required_of_yarn: ClassVar = {**Llama.required_of_yarn, "mscale": (1,), "mscale_all_dim": (1,)}
+
+    def _describe_layers(self, writer: gguf.GGUFWriter) -> None:
+        super()._describe_layers(writer)
+        beta = self._rope["llama_4_scaling_beta"]
+        writer.add_rope_scaling_yarn_log_mul(1.0)
+        writer.add_attn_temperature_scale(beta)
+        # Ollama reads the same values from other keys.
+        for key, value in {
+            "scaling.mscale": 1.0,
+            "scaling.mscale_all_dim": 1.0,
+            "scaling_beta": beta,
+        }.items():
+            writer.add_float32(f"{self.name}.rope.{key}", value)
 
 
 class Qwen2(Architecture):
@@ -301,6 +327,7 @@ ARCHITECTURES: Mapping[str, type[Architecture]] = {
     "gpt2": Gpt2,
     "gpt_neox": GptNeoX,
     "llama": Llama,
+    "ministral3": Ministral3,
     "mistral": Llama,
     "phi3": Phi3,
     "qwen2": Qwen2,

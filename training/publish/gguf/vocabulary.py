@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Any
 
@@ -50,7 +50,6 @@ PRE_TOKENIZERS: Mapping[tuple[tuple[str, ...], bool], str] = {
 """llama.cpp's names, by the regular expressions that split the text and the BPE option ``ignore_merges``."""
 
 _BYTE = re.compile(r"<0x[0-9A-F]{2}>")
-_WHITESPACE = f"{SPACE}\t\n"
 _IMPOSSIBLE_MERGE = "<none> <none>"
 _REPLACE_SPACE = {"type": "Replace", "pattern": {"String": " "}, "content": SPACE}
 _PREPEND_SPACE = {"type": "Prepend", "prepend": SPACE}
@@ -126,17 +125,30 @@ def _tokens(
     for text, number in model["vocab"].items():
         is_byte = not is_byte_level and _BYTE.fullmatch(text)
         tokens[number], types[number] = text, TokenType.BYTE if is_byte else TokenType.NORMAL
+    runs = set() if is_byte_level else _whitespace_runs(model["vocab"])
     for token in added:
         number, text = token["id"], token["content"]
         tokens[number] = text
         if token["special"]:
             types[number] = TokenType.UNKNOWN if text == model["unk_token"] else TokenType.CONTROL
-        elif is_byte_level or text not in model["vocab"] or text.strip(_WHITESPACE):
-            # Gemma's runs of whitespace stay normal tokens: merges produce them, and Ollama would split them.
+        elif text not in runs:
             types[number] = TokenType.USER_DEFINED
     if len(set(tokens)) != size:
         raise unsupported("its tokenizer has two tokens with the same text")
     return tokens, types
+
+
+def _whitespace_runs(pieces: Collection[str]) -> set[str]:
+    """Return the runs of whitespace that merges produce just as well as added tokens do.
+
+    Gemma has many of them. Ollama would split the longer ones if they were marked as added.
+    """
+    runs = {piece for piece in pieces if not piece.strip(SPACE)}  # As added tokens, they never match a space.
+    for letter in "\n\t":
+        containing = {piece for piece in pieces if letter in piece}
+        if not any(piece.strip(letter) for piece in containing):
+            runs |= containing
+    return runs
 
 
 def _pre_tokenizer(
