@@ -34,7 +34,6 @@ from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task
-from gossamer.training.spec.sections import JsonlDataSpec
 
 T = TypeVar("T")
 
@@ -57,6 +56,7 @@ class TextGenerator:
         self._node = node
         self._task = task
         self._on_training_worker = on_training_worker
+        self._is_chat_run = isinstance(task, LanguageTask) and task.trains_conversations
         self._answers = trio.CapacityLimiter(ANSWERS_AT_ONCE)
         self._format: ChatFormat | None = None
         self._alternates = not all(is_thread_safe(parameter.device) for parameter in task.model.parameters())
@@ -64,7 +64,7 @@ class TextGenerator:
     async def chat(self, request: Chat) -> Streamed:
         check_model_kind(self._node.spec)
         chat_format = await self._chat_format()
-        check_template(chat_format, self._node.spec)
+        check_template(chat_format, is_chat_run=self._is_chat_run)
         return Streamed(partial(self._stream_answer, chat_format, request))
 
     async def _stream_answer(self, chat_format: ChatFormat, request: Chat, send: SendPart) -> ChatReply:
@@ -81,9 +81,7 @@ class TextGenerator:
             return reply_of(answer, which)
 
     async def sample(self, request: Sample) -> dict[str, Any]:
-        task = self._task
-        is_chat_run = isinstance(task, LanguageTask) and isinstance(self._node.spec.data, JsonlDataSpec)
-        question = (request.prompt or DEFAULT_QUESTION) if is_chat_run and not request.raw else None
+        question = (request.prompt or DEFAULT_QUESTION) if self._is_chat_run and not request.raw else None
         async with self._answers:
             weights = await self._node.mode.weights(request.which)
             if question is None:

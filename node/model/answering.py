@@ -16,13 +16,13 @@ from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec
 
 T = TypeVar("T")
 
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
-_TRAIN_A_CHAT_MODEL = (
-    "fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE"
+_ALTERNATIVES = (
+    "let a running node continue a text: gossamer sample TEXT"
+    "    or fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE"
 )
 
 
@@ -36,18 +36,17 @@ def check_model_kind(spec: RunSpec) -> None:
         raise ChatError(
             "this run's model cannot chat",
             why="it is a byte-level GPT, which continues text and has no chat template",
-            fix=f"let the running node continue a text: gossamer sample TEXT    or {_TRAIN_A_CHAT_MODEL}",
+            fix=_ALTERNATIVES,
         )
 
 
-def check_template(chat_format: ChatFormat, spec: RunSpec | None) -> None:
-    """Raise ChatError unless the model has a chat template, or its run ``spec`` teaches it the plain one."""
-    if not chat_format.template.is_own and not (spec and isinstance(spec.data, JsonlDataSpec)):
-        sample = "let the running node continue a text: gossamer sample TEXT    or " if spec else ""
+def check_template(chat_format: ChatFormat, *, is_chat_run: bool) -> None:
+    """Raise ChatError unless the model has a chat template, or learns the plain one in a run on conversations."""
+    if not chat_format.template.is_own and not is_chat_run:
         raise ChatError(
             "this model has no chat template",
             why="it has learned to continue text, not to take turns in a conversation",
-            fix=sample + _TRAIN_A_CHAT_MODEL,
+            fix=_ALTERNATIVES,
         )
 
 

@@ -39,6 +39,7 @@ from gossamer.training.models import huggingface, pretrained_weights
 from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
 from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unusable
 from gossamer.training.models.tuned_model import BaseDtype, TunedModel
+from gossamer.training.spec.sections import JsonlDataSpec
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 MEMORY_SHARE = 0.8
@@ -72,7 +73,7 @@ async def load_last_result(home: Home, run: PastRun, which: WeightsKind | None, 
     check_model_kind(run.spec)
     pretrained = await stored_pretrained(home, run)
     chat_format = ChatFormat(pretrained)
-    check_template(chat_format, run.spec)
+    check_template(chat_format, is_chat_run=isinstance(run.spec.data, JsonlDataSpec))
     target, folder = resolve_device(device), home.run_folder(run.id) / FOLDER
     model = TunedModel(
         run.spec,
@@ -101,7 +102,7 @@ def load_named(name: str, base: Path | None, device: str) -> LoadedModel:
     if has_adapters:
         pretrained = _with_files_of(folder, pretrained)
     chat_format = ChatFormat(pretrained)
-    check_template(chat_format, None)
+    check_template(chat_format, is_chat_run=False)
     model = pretrained_weights.load(
         pretrained.config,
         pretrained.weights_in(weights_folder),
