@@ -274,6 +274,8 @@ class _Session:
         self._history: list[Message] = []
         self._text = ""
         """The part of the current answer that has arrived."""
+        self._waiting = contextlib.ExitStack()
+        """Shows that the model is working, until the first text arrives."""
 
     def interact(self) -> None:
         edit = sys.stdout.isatty()
@@ -319,8 +321,11 @@ class _Session:
         asked = Message(role="user", content=question)
         system = [Message(role="system", content=self._system)] if self._system else []
         self._text = ""
+        request = replace(self._request, messages=(*system, *self._history, asked))
         try:
-            reply = self._ask(replace(self._request, messages=(*system, *self._history, asked)), self._show)
+            with self._waiting:
+                self._waiting.enter_context(self._common.activity("waiting for the model"))
+                reply = self._ask(request, self._show)
         finally:
             if self._text:
                 self._history += [asked, Message(role="assistant", content=self._text)]
@@ -340,6 +345,8 @@ class _Session:
             self._common.warn(
                 f"the context is full: the model no longer sees the {part.dropped} oldest messages"
             )
+        if part.text:
+            self._waiting.close()
         self._text += part.text
         self._write(model_text(part.text))
 

@@ -19,8 +19,7 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     """Return a copy of ``model`` that uses ``weights`` and shares all other tensors with it.
 
     The copy has none of the hooks of training, so it has transformers' own interface and can run on another
-    thread while ``model`` trains. ``weights`` must cover every parameter that training changes. Call this on the
-    thread that uses ``model``.
+    thread while ``model`` trains. Parameters that ``weights`` lacks are shared, and change if ``model``'s do.
     """
     replacements = {
         id(parameter): nn.Parameter(weights[name].detach().to(parameter.device), requires_grad=False)
