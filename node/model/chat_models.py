@@ -130,7 +130,11 @@ def _locate(name: str) -> Path:
             why="--model takes the folder of an exported model, or OWNER/NAME for a model on the Hugging Face hub",
             fix="export one: gossamer export --out FOLDER",
         )
-    return trio.run(_from_hub, name, None)
+    try:
+        return trio.run(_from_hub, name, None)
+    except hub.HubError as error:
+        error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
+        raise
 
 
 def _locate_base(adapters: Path) -> Path:
