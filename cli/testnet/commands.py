@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shlex
 import subprocess
 import sys
 import threading
@@ -38,6 +39,7 @@ from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import pluralize
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.sections import JsonlDataSpec
 
 if TYPE_CHECKING:
     from gossamer.cli.length.plan import Length
@@ -206,6 +208,8 @@ def up(
     if report is None:
         raise KeyboardInterrupt
     check_weights(report)
+    if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec) and not spec.one_byte:
+        common.hint(f"\ntalk to it: gossamer chat --home {shlex.quote(display_path(folder / 'node-1'))}")
 
 
 @command(testnet_app, "status")
