@@ -65,6 +65,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
             "--device",
             "--threads",
             "--data",
+            "--columns",
             "--base",
             "--part",
             "--wait-for",
@@ -89,6 +90,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
             "--device",
             "--threads",
             "--data",
+            "--columns",
             "--base",
             "--part",
             "--wait-for",
@@ -479,13 +481,13 @@ def test_config_show_reports_origins(gossamer: Gossamer, home: Home) -> None:
 def test_config_show_lists_settings_when_the_file_is_invalid(gossamer: Gossamer, home: Home) -> None:
     """The error points to ``config show``, so that command must do more than repeat the error."""
     gossamer("init")
-    home.config_file.write_text("colour = 1\n")
+    home.config_file.write_text("flavour = 1\n")
     advised = gossamer("status")
     assert advised.code == ExitCode.NO_DAEMON
     broken = gossamer("run", "--run", "ab" * 32)
     assert "gossamer config show" in broken.err
     shown = gossamer("config", "show")
-    assert (shown.code, "unknown setting 'colour'" in shown.err) == (ExitCode.CONFIG, True)
+    assert (shown.code, "unknown setting 'flavour'" in shown.err) == (ExitCode.CONFIG, True)
     assert re.search(r"^threads +.* +CPU threads", shown.out, re.MULTILINE), shown.out
     assert gossamer("config", "show", "--json").out == ""
 

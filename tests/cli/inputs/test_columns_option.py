@@ -41,7 +41,7 @@ def test_train_new_uses_the_mapping_and_repeats_it_in_its_advice(tmp_path, sheet
     out = " ".join(capsys.readouterr().out.split())
     assert "50 conversations" in out
     assert "ignored fields: nr (50 records)" in out
-    assert out.count(f"--columns {MAPPING}") == 2
+    assert out.count(f"--columns {MAPPING}") == out.count("--data ") > 1
     assert load_run_spec(tmp_path / "run.toml").data == JsonlDataSpec(reader=2)
 
 
