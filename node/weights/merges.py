@@ -125,6 +125,12 @@ class MergeTracker:
         while not self.is_settled():
             await self._progress.wait()
 
+    async def wait_recovered(self, timeout_s: float) -> None:
+        """Wait at most ``timeout_s`` until a committed merge has been restored or adopted since the start."""
+        with trio.move_on_after(timeout_s):
+            while self.last is None:
+                await self._progress.wait()
+
     def is_settled(self) -> bool:
         if self._merger.in_progress:
             return False

@@ -83,6 +83,8 @@ LEFT_OUT_WARNING = 3
 """Warn after this many consecutive merges without this node's contribution. Missing one now and then is normal."""
 FINISH_MERGE_S = 4.0
 """How long a stopping node waits for a merge that it takes part in."""
+RECOVERY_WAIT_S = 60.0
+"""How long a command waits for the weights of a merge that is committed but not loaded yet."""
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
 INITIAL_WEIGHTS_MAX = 1 << 24
@@ -239,19 +241,32 @@ class WeightsMode:
             values = await self.live.between_steps(self.trainer.read)
         elif which == "best":
             _, values = await self.recorder.best_weights()
-        elif (
-            global_weights := await self.live.in_background(lambda: self.merge_host.global_weights)
-        ) is None:
+        else:
+            values = await self._global_weights()
+        return Weights(
+            self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
+        )
+
+    async def _global_weights(self) -> Tensor:
+        """Return the last merge's weights. After a restart, wait until they have been recovered."""
+        values = await self.live.in_background(lambda: self.merge_host.global_weights)
+        if values is None and self.merger.head_record is None:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
                 fix="start one: gossamer merge now    or use this node's own weights: --which live",
             )
-        else:
-            values = global_weights
-        return Weights(
-            self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
-        )
+        if values is None:
+            await self.merges.wait_recovered(RECOVERY_WAIT_S)
+            values = await self.live.in_background(lambda: self.merge_host.global_weights)
+        if values is None:
+            raise GossamerError(
+                f"the last merged model was not loaded within {RECOVERY_WAIT_S:.0f} s",
+                why=self.merges.problem
+                or "the node is still reading it, or downloading it from other members",
+                fix="try again later    or use this node's own weights: --which live",
+            )
+        return values
 
     def merge_chain(self) -> MergeChain | None:
         return self.merger.chain
