@@ -45,6 +45,7 @@ from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.packed_inputs import probe_packing
 from gossamer.training.models.pretrained_weights import typical_matrix
+from gossamer.training.models.tuned_checkpoint import decoder_keys
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.outer.swarm_scaling import scaled_rate
@@ -413,11 +414,11 @@ def _model_rate_factor(spec: RunSpec, task: Task) -> float:
         return 1.0
     if not isinstance(task, TunedModel) or task.folder is None:
         return 1.0  # No weights are loaded yet, so this trainer only evaluates weights that it is given.
-    magnitude, width = typical_matrix(task.pretrained.weights_in(task.folder))
+    magnitude, width = typical_matrix(task.pretrained.weights_in(task.folder), decoder_keys(task))
     step_tokens = spec.train.batch * (spec.train.accumulate or 1) * task.spec.context
     factor = rate_factor_for(magnitude, width, step_tokens=step_tokens)
     log.info(
-        "learning rate scaled for this model", rate=float(f"{factor * spec.optimizer.learning_rate:.2g}")
+        "scaled the learning rate for this model", rate=float(f"{factor * spec.optimizer.learning_rate:.2g}")
     )
     return factor
 

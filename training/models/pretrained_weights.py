@@ -11,7 +11,7 @@ import json
 import math
 import os
 import statistics
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -92,15 +92,15 @@ def stored_dtype(files: Sequence[Path]) -> torch.dtype:
     return max(sizes, key=lambda dtype: sizes[dtype], default=torch.float32)
 
 
-def typical_matrix(files: Sequence[Path]) -> tuple[float, float]:
+def typical_matrix(files: Sequence[Path], keys: Container[str] | None = None) -> tuple[float, float]:
     """Return the median root mean square of the matrices in ``files``, and the median of their smaller dimensions.
 
-    Reads only the first rows of each matrix. Raises PretrainedError.
+    ``keys`` selects the tensors, by default all. Reads only the first rows of each matrix. Raises PretrainedError.
     """
     magnitudes, widths = [], []
     with open_checkpoint(files) as tensors:
-        for part in _weights(tensors).values():
-            if len(shape := part.get_shape()) == 2 and min(shape):
+        for key, part in _weights(tensors).items():
+            if (keys is None or key in keys) and len(shape := part.get_shape()) == 2 and min(shape):
                 sample = part[: min(SAMPLED_ROWS, shape[0])].double().nan_to_num(0.0, 0.0, 0.0)
                 magnitudes.append(math.sqrt(sample.square().mean().item()))
                 widths.append(min(shape))

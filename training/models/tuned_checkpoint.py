@@ -17,7 +17,7 @@ import torch
 from msgspec import UNSET
 from torch import Tensor
 
-from gossamer.training.models import huggingface, lora, pretrained_weights
+from gossamer.training.models import huggingface, lora, pretrained_weights, towers
 from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
 from gossamer.training.models.pretrained_config import as_json, unusable, without_quantization
 from gossamer.training.models.tuned_model import TunedModel
@@ -59,6 +59,22 @@ def tuned_tensors(
                 yield key, tensor.contiguous()
     for name in sorted(name for name, update in updates.items() if update not in applied):
         raise unusable("the base model", f"none of its tensors corresponds to the trained {name}")
+
+
+def decoder_keys(task: TunedModel) -> set[str] | None:
+    """Return the checkpoint keys of a multimodal model's text decoder, or None if the model has no towers."""
+    if task.folder is None or not towers.is_multimodal(task.model):
+        return None
+    skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
+    decoder = towers.trainable_modules(skeleton, freeze_towers=True)
+    paths = {path for path, module in skeleton.named_modules(remove_duplicate=False) if module in decoder}
+    with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:
+        return {
+            key
+            for source in _sources(skeleton, stored)
+            if source.names[0].rpartition(".")[0] in paths
+            for key in source.keys
+        }
 
 
 def _without_base(

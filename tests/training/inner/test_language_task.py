@@ -15,6 +15,8 @@ from safetensors.torch import load_file, save_file
 from torch.func import functional_call
 from torch.nn import functional
 
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.daemon.monitoring.logs import _follow_activity
 from gossamer.training.data.corpus import Corpus, DataError, DataLocation
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
@@ -23,6 +25,7 @@ from gossamer.training.inner.optimizers import RATE_FACTOR_MAX
 from gossamer.training.inner.tasks import Task, build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
+from gossamer.training.models.tuned_checkpoint import decoder_keys
 from gossamer.training.one_byte.directions import direction_words, signs_of
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
 from gossamer.training.serialization import export_safetensors
@@ -377,3 +380,16 @@ def test_probes_train_in_any_order_and_the_export_loads(tmp_path: Path, text: Pa
         torch.equal(tensor, learners[1].weights()[name])
         for name, tensor in again.read_weights(exported).items()
     )
+
+
+def test_scaling_the_rate_is_not_shown_as_an_activity(tmp_path: Path, text: Path, log_entries) -> None:
+    save_model(tmp_path / "model", "llama")
+    spec = merging_spec(Pretrained.read(tmp_path / "model"), "text", "[model.lora]")
+    spec = replace(spec, optimizer=replace(spec.optimizer, scale_with_weights=True))
+    task = merging_task(tmp_path / "model", text, lora="[model.lora]")
+    assert decoder_keys(task) is None
+    Trainer(spec, DataLocation(None), run=RUN, peer="peer", part=None, device="cpu", task=task)
+    (entry,) = [entry for entry in log_entries if "rate" in entry]
+    ACTIVITY.set("timing a few training steps")
+    _follow_activity(None, "info", entry)
+    assert ACTIVITY.text == "timing a few training steps"

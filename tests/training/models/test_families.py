@@ -8,7 +8,7 @@ from typing import Any
 import pytest
 import torch
 import trio
-from safetensors.torch import load_file
+from safetensors.torch import load_file, save_file
 
 from gossamer.node.model.base import spec_based_on
 from gossamer.node.model.inspection import inspect_model
@@ -17,9 +17,15 @@ from gossamer.training.inner.memory_plan import MemoryPlan, workload_of
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import lora, towers
+from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.models.packed_inputs import PackedInputs, packs_documents
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_weights import typical_matrix
+from gossamer.training.models.tuned_checkpoint import decoder_keys
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec
 from tests.training.families import FAMILIES
@@ -149,3 +155,27 @@ def test_full_fine_tuning_exports(tmp_path: Path, data: DataLocation, name: str)
     with torch.no_grad():
         assert_same(family.load(tuned)(TOKENS).logits, trainer.task.model(TOKENS))
     assert_only_the_decoder_changed(base, tuned)
+
+
+@pytest.mark.parametrize("name", ["Gemma 3", "Gemma 4", "Qwen3.5 MoE", "Mistral 3 in FP8"])
+def test_learning_rate_ignores_the_towers(tmp_path: Path, name: str) -> None:
+    FAMILIES[name].save(tmp_path)
+    pretrained, files = Pretrained.read(tmp_path), [tmp_path / "model.safetensors"]
+    spec = RunSpec(name="towers", init="shared", model=HuggingFaceSpec(context=32))
+    template = ChatTemplate.of({}, end=None)
+    keys = decoder_keys(TunedModel(spec, pretrained, template, device=torch.device("meta"), folder=tmp_path))
+    tensors = load_file(files[0])
+    matrices = {key for key, tensor in tensors.items() if tensor.dim() == 2 and key.endswith(".weight")}
+    decoder = {key for key in matrices if "language_model" in key or key.startswith("lm_head")}
+    unused = {"model.language_model.layers.3.self_attn.k_proj.weight"} if name == "Gemma 4" else set()
+    assert keys & matrices == decoder - unused
+    before = typical_matrix(files, keys), typical_matrix(files)
+    save_file(
+        {
+            key: tensor * 1e-3 if key in matrices - decoder else tensor.clone()
+            for key, tensor in tensors.items()
+        },
+        tmp_path / "other.safetensors",
+    )
+    assert typical_matrix([tmp_path / "other.safetensors"], keys) == before[0]
+    assert typical_matrix([tmp_path / "other.safetensors"]) != before[1]
