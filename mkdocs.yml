@@ -47,8 +47,8 @@ nav:
       - Local testnet: TESTNET.md
       - Joining: JOINING.md
       - Fine-tuning: MODELS.md
-      - Chatting: CHAT.md
       - Data: DATA.md
+      - Chatting: CHAT.md
       - GPUs: GPU.md
       - Operating a node: OPERATING.md
       - Privacy and security: PRIVACY.md

@@ -89,7 +89,11 @@ def show(
             pretrained = _model_of(common, spec, base or config.base_path)
         else:
             spec, pretrained = _last_run(common)
-        location = locate_data(None if isinstance(spec.data, StdlibDataSpec) else _required(data), columns)
+        location = locate_data(
+            None if isinstance(spec.data, StdlibDataSpec) else _required(data),
+            columns,
+            common.home.config_file,
+        )
     _show(common, spec, pretrained, location, first=first, count=count)
 
 
@@ -116,7 +120,11 @@ def _show(
     source, context, out = source_of(spec.data), spec.model.context, common.out()
     location = replace(location, exclude=common.home.data_folder, reader=reader_of(spec.data))
     with contextlib.ExitStack() as stack:
-        encoder = None if pretrained is None else ModelEncoder(pretrained, spec)
+        encoder = (
+            None
+            if pretrained is None
+            else ModelEncoder(pretrained, plain_completions=location.plain_completions)
+        )
         if encoder is not None:
             stack.callback(encoder.close)
         examples = preview.examples(source, location, encoder, context=context, first=first, count=count)

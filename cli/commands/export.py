@@ -196,6 +196,7 @@ def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -
     run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
     if run is None or not run.step or run.spec.one_byte:
         raise no_daemon
+    from gossamer.cli.inputs.data_files import has_plain_completions
     from gossamer.node.model.last_result import export_last
 
     common.err().print(
@@ -204,7 +205,7 @@ def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -
         soft_wrap=True,
     )
     with home.lock(), home.translate_errors():
-        return trio.run(export_last, home, run, request)
+        return trio.run(export_last, home, run, request, has_plain_completions(home.config_file))
 
 
 def _modified_ns(out: Path) -> int | None:

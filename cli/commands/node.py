@@ -227,9 +227,8 @@ def resolve_base_model(
     if not _needs_base_model(spec, explicit=explicit):
         return spec
     # Imported late, because a rendezvous must not load torch.
-    from gossamer.cli.inputs.completions import with_chat_completions
     from gossamer.node.daemon.context import run_with_status
-    from gossamer.node.daemon.training_setup import check_data, data_location
+    from gossamer.node.daemon.training_setup import check_data
     from gossamer.node.model.base import spec_based_on
     from gossamer.node.model.inspection import check_fits
 
@@ -247,7 +246,7 @@ def resolve_base_model(
     resolved: RunSpec | None = trio.run(run_with_status, home, config.name, spec, find)
     if resolved is None:
         raise typer.Exit
-    return with_chat_completions(resolved, data_location(home, config, spec), config.base_path, has_run)
+    return resolved
 
 
 def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:

@@ -87,7 +87,6 @@ ABOUT_ADAPTIVE = {
     '# The other keys configure exchanges between merges, which the schedule "adaptive" does not use.',
 }
 ABOUT_KEYS = {
-    "completions": "a prompt and its completion become chat turns if the model has a chat template.",
     "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
     "scale_with_weights": "raise learning_rate for a small model, according to its weights.",
     "reader": "the version of the rules for reading data. With 2, repeated records keep their weight.",
@@ -205,7 +204,9 @@ def _write_new(
         result |= {"source": data_info.source, "data": data_info.description}
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
     directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
-    length = plan_length(spec, asked, locate_data(data, columns), find_local_model(spec, directory))
+    length = plan_length(
+        spec, asked, locate_data(data, columns, common.home.config_file), find_local_model(spec, directory)
+    )
     if model is not None and data is not None and not asked.is_given:
         length = _limit_to_one_epoch(length)
     write_run(file, length.spec, public=public)
@@ -335,7 +336,9 @@ def _continued_length(
         config = load_config(common.home.config_file, os.environ).config
         data, columns = data or config.data_path, columns or Columns.parse(config.columns)
     model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
-    return plan_length(for_new_run(past.spec), asked, locate_data(data, columns), model)
+    return plan_length(
+        for_new_run(past.spec), asked, locate_data(data, columns, common.home.config_file), model
+    )
 
 
 def check_not_exists(file: Path) -> None:

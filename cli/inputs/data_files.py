@@ -6,6 +6,8 @@ whether there is enough data.
 
 from __future__ import annotations
 
+import contextlib
+import os
 from collections.abc import Mapping
 from dataclasses import dataclass
 from itertools import islice
@@ -15,6 +17,7 @@ from typing import TYPE_CHECKING, Annotated, Literal
 import typer
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.home.config_file import load_config
 from gossamer.node.hub_data import local_data
 from gossamer.training.data.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.models import MlpSpec
@@ -60,11 +63,24 @@ ColumnsOption = Annotated[
 ]
 
 
-def locate_data(path: Path | None, columns: Columns | None = None) -> DataLocation:
-    """Return where to read ``path``, downloading it if it names a data set on the hub. Raises GossamerError."""
+def locate_data(
+    path: Path | None, columns: Columns | None = None, config_file: Path | None = None
+) -> DataLocation:
+    """Return where to read ``path``, downloading it if it names a data set on the hub. Raises GossamerError.
+
+    With ``config_file``, the setting ``plain_completions`` is taken from it and from the environment.
+    """
     from gossamer.training.data.corpus import DataLocation
 
-    return DataLocation(path and local_data(path), columns=columns or NO_COLUMNS)
+    plain = config_file is not None and has_plain_completions(config_file)
+    return DataLocation(path and local_data(path), columns=columns or NO_COLUMNS, plain_completions=plain)
+
+
+def has_plain_completions(config_file: Path) -> bool:
+    """Return the setting ``plain_completions``, or False if the settings are broken, which a node reports."""
+    with contextlib.suppress(GossamerError):
+        return load_config(config_file, os.environ).config.plain_completions
+    return False
 
 
 def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:

@@ -76,7 +76,8 @@ def measure_epoch(
     if isinstance(model, GptSpec):
         return Epoch(train_bytes / model.context, held_out_bytes, is_partial)
     assert pretrained is not None
-    sequences = train_bytes * _sequences_per_byte(sample.documents(), pretrained, spec, model.context, folder)
+    with contextlib.closing(ModelEncoder(pretrained, plain_completions=data.plain_completions)) as encoder:
+        sequences = train_bytes * _sequences_per_byte(sample.documents(), encoder, model.context, folder)
     return Epoch(sequences, held_out_bytes, is_partial)
 
 
@@ -92,11 +93,10 @@ def save_sample(documents: Iterable[Document], folder: Path) -> DataLocation:
 
 
 def _sequences_per_byte(
-    documents: list[Document], pretrained: Pretrained, spec: RunSpec, context: int, folder: Path
+    documents: list[Document], encoder: ModelEncoder, context: int, folder: Path
 ) -> float:
     location = save_sample(documents, folder)
-    with contextlib.closing(ModelEncoder(pretrained, spec)) as encoder:
-        tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
+    tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
     split = Split.of(documents, keep_repeats=True)
     return len(tokens.batches(part=None, context=context, batch=1, seed=b"")) / int(
         split.sizes[split.train].sum()

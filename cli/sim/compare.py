@@ -92,7 +92,11 @@ def compare(
     compared = runs_of(specs, steps)
     common.show_log()
     setup = ComparisonSetup(
-        locate_data(data, columns), base, nodes, LinkSpec(line * 1e6 / 8, LATENCY_S), common.home
+        locate_data(data, columns, common.home.config_file),
+        base,
+        nodes,
+        LinkSpec(line * 1e6 / 8, LATENCY_S),
+        common.home,
     )
     comparison = Comparison(setup, next(iter(compared.values())), step_s=step_s)
     rows, tuned = _train_all(common, comparison, compared, nodes)

@@ -376,7 +376,7 @@ def _length(
     return plan_length(
         spec,
         replace(asked, steps=None),
-        locate_data(data, columns),
+        locate_data(data, columns, Path(os.devnull)),  # Its nodes do not read this home's settings.
         find_local_model(spec, base),
         timed=False,
     )

@@ -236,8 +236,15 @@ def free_ports(count: int) -> list[int]:
 def _node_environment(
     name: str, measure: Collection[MeasuredLoss], settings: Mapping[str, str]
 ) -> dict[str, str]:
-    """Return a node's environment: ours without GOSSAMER_ settings, with one thread and no bandwidth limits."""
-    own = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
+    """Return a node's environment: ours with one thread and no bandwidth limits.
+
+    Of the GOSSAMER_ settings, it keeps only one that describes the data and has no flag.
+    """
+    own = {
+        key: value
+        for key, value in os.environ.items()
+        if not key.startswith("GOSSAMER_") or key == "GOSSAMER_PLAIN_COMPLETIONS"
+    }
     return own | {
         "OMP_NUM_THREADS": "1",
         "PYTHONUNBUFFERED": "1",

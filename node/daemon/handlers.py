@@ -28,11 +28,13 @@ from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode, Weights
+from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.results import write_result
 from gossamer.node.node import Node
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task
 
 T = TypeVar("T")
@@ -106,6 +108,7 @@ class NodeHandlers(ContactHandlers):
         provenance = self._mode.provenance(request.which)
         if frozen := await self._on_training_worker(self._frozen_adapters):
             weights = replace(weights, tensors={**weights.tensors, **frozen})
+        base = await base_files(self._node.runtime.disk)
         status = self.snapshot()  # This also brings the history up to date.
         return await trio.to_thread.run_sync(
             partial(
@@ -117,6 +120,9 @@ class NodeHandlers(ContactHandlers):
                 data=self._task.summary,
                 provenance=provenance,
                 record=training_record(self._recorder.history, status.curve),
+                base_files=base,
+                plain_completions=isinstance(self._task, LanguageTask)
+                and self._task.trains_plain_completions,
             )
         )
 

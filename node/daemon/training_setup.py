@@ -26,6 +26,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.hub_data import local_data
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
+from gossamer.node.model.base_location import remember_base
 from gossamer.node.model.base_source import BaseSource
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.notes import log_model_notes
@@ -76,6 +77,7 @@ async def build_learner(
             learner = await _build_one_byte(context, source)
     else:
         learner = await _build_trainer(context, source)
+    await remember_base(context.disk, context.spec, context.config.base_path)
     if isinstance(learner.task, TunedModel):
         await log_model_notes(learner.task, context.disk)
     return learner
@@ -194,6 +196,7 @@ def data_location(home: Home, config: NodeConfig, spec: RunSpec) -> DataLocation
         cache=home.data_folder / "tokens",
         exclude=home.data_folder,
         columns=Columns.parse(config.columns),
+        plain_completions=config.plain_completions,
     ).with_reader(reader_of(spec.data))
 
 

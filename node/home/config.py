@@ -229,6 +229,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         ),
     ] = None
     columns: Annotated[tuple[str, ...], _about(COLUMNS_HELP)] = ()
+    plain_completions: Annotated[
+        bool,
+        _about(
+            "Train on each prompt and its completion in your data as one plain text. Otherwise they become a"
+            " user's and an assistant's turn if the model has a chat template."
+        ),
+    ] = False
     base_path: Annotated[
         Path | None,
         _about(

@@ -31,6 +31,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.base import build_builtin_model, files_ref
+from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
@@ -48,6 +49,7 @@ from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
+from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 T = TypeVar("T")
@@ -83,13 +85,16 @@ async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, s
     return tensors["weights"], metadata
 
 
-async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, Any]:
-    """Export the model of a node that is not running. Raises GossamerError."""
+async def export_last(home: Home, run: PastRun, request: Export, plain_completions: bool) -> dict[str, Any]:
+    """Export the model of a node that is not running, given the setting ``plain_completions``. Raises GossamerError."""
     model, layout = await _load_model(home, run)
     values, provenance = await stored_weights(home, run, layout, request.which)
     disk = LocalDisk(home.run_folder(run.id))
     history = await read_history(disk)
     history.count_merges(await _load_chain(disk, run), run.spec)
+    may_have_completions = (
+        isinstance(run.spec.data, JsonlDataSpec) and model is not None and not model.has_plain_template
+    )
     return write_result(
         request,
         run.spec,
@@ -98,6 +103,8 @@ async def export_last(home: Home, run: PastRun, request: Export) -> dict[str, An
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=provenance,
         record=training_record(history, provenance.curve.summary()),
+        base_files=await base_files(disk),
+        plain_completions=plain_completions and may_have_completions,
     )
 
 

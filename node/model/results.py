@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import shlex
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
 
@@ -22,6 +22,7 @@ from gossamer.training.publish.model_card import ModelCard, TrainingRecord
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
+    check_not_overwritten,
     write_model,
 )
 from gossamer.training.serialization import export_safetensors
@@ -42,10 +43,13 @@ def write_result(
     data: str,
     provenance: Provenance,
     record: TrainingRecord,
+    base_files: Sequence[Path],
+    plain_completions: bool,
 ) -> dict[str, Any]:
     """Write the export and return a summary of it. Raises GossamerError.
 
     ``model`` is None unless it is a Hugging Face model. ``data`` describes the training data.
+    ``base_files`` are the user's own copy of the base model, which is never overwritten.
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
@@ -54,6 +58,7 @@ def write_result(
             details = _write_gguf(out, spec, model, weights.tensors, request)
             size, kind = out.stat().st_size, "gguf"
         elif isinstance(model, TunedModel) and out.suffix != WEIGHTS_SUFFIX:
+            check_not_overwritten(out, base_files)
             card = ModelCard(
                 run=spec.name,
                 run_id=run,
@@ -63,6 +68,7 @@ def write_result(
                 loss_after=None if merge is None else merge.loss_merged,
                 merge=None if merge is None else merge.height,
                 record=record,
+                plain_completions=plain_completions,
             )
             written = write_model(
                 out, model, weights.tensors, merged=request.merged, card=card, dtype=_DTYPES[request.dtype]
@@ -70,6 +76,7 @@ def write_result(
             size, kind = written.bytes, str(written.kind)
         else:
             out = out / FILE_NAME if out.is_dir() else out
+            check_not_overwritten(out, base_files)
             metadata = {"run": run, "weights": weights.hash.hex()}
             size, kind = _write_file(out, spec, model, weights.tensors, metadata, request), "weights"
     except OSError as error:

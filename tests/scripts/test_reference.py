@@ -92,7 +92,7 @@ def test_every_spec_key_of_every_kind_is_described() -> None:
 
 def test_api_page_lists_every_control_method_with_its_parameters() -> None:
     rows = re.findall(r"^\| `(\w+)` \|(.*?)\|", sections("API.md")["Control socket"], re.MULTILINE)
-    listed = {method: set(re.findall(r"`(\w+)`", parameters)) for method, parameters in rows}
+    listed = {method: set(re.findall(r"`([\w.]+)`", parameters)) for method, parameters in rows}
     assert listed == {method: set(offered.keys(parameters)) for method, parameters in METHODS.items()}
 
 

@@ -62,6 +62,8 @@ class DataLocation:
     columns: Columns = NO_COLUMNS
     reader: int = FIRST_READER
     """The run's ``data.reader``."""
+    plain_completions: bool = False
+    """The member's setting of that name."""
 
     def with_reader(self, reader: int) -> DataLocation:
         return replace(self, reader=reader)

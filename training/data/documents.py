@@ -125,7 +125,9 @@ class TokenizedDocument(NamedTuple):
     ignored: tuple[str, ...] = ()
     """The fields that the chat template does not use."""
     is_chat: bool = False
-    """True if the document went through the chat template."""
+    """True if the document is in the format of the chat template."""
+    is_converted: bool = False
+    """True if it was a prompt and a completion, which became turns."""
 
 
 class Encoder(Protocol):

@@ -51,7 +51,9 @@ class LanguageTask(TunedModel):
         assert not isinstance(spec.data, NpzDataSpec)
         pretrained.check(parameters=model.parameters, context=model.context)
         self.batch_tokens = spec.train.batch * model.context
-        with contextlib.closing(ModelEncoder(pretrained, spec)) as encoder:
+        with contextlib.closing(
+            ModelEncoder(pretrained, plain_completions=location.plain_completions)
+        ) as encoder:
             data = TokenData.prepare(
                 source_of(spec.data), location, encoder, held_out_bytes=spec.data.held_out_bytes
             )
@@ -60,7 +62,9 @@ class LanguageTask(TunedModel):
         )
         self.encoder = encoder
         self.trains_conversations = data.has_chats
-        """True if some of this node's training data went through the chat template."""
+        """True if some of this node's training data is in the format of the chat template."""
+        self.trains_plain_completions = data.has_plain_completions and encoder.template.is_own
+        """True if prompts and completions bypass the model's own chat template."""
         self.summary = "; ".join([data.summary, *data.template_remarks(encoder.template)])
         self.held_out_bytes = data.held_out_bytes
         self.held_out_digest = data.held_out_digest

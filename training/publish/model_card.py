@@ -83,6 +83,8 @@ class ModelCard:
     merge: int | None = None
     """The number of the exported merge; None for a member's own weights."""
     record: TrainingRecord = TrainingRecord()
+    plain_completions: bool = False
+    """True if prompts and completions were trained without the model's chat template."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -98,11 +100,15 @@ class BaseModel:
 def write_card(
     card: ModelCard, model: HuggingFaceSpec, base: BaseModel, *, adapter: bool, chats: bool
 ) -> str:
-    example = _peft_example(model, base) if adapter else _CHAT_EXAMPLE if chats else _TEXT_EXAMPLE
+    is_plain = chats and card.plain_completions
+    example = _CHAT_EXAMPLE if chats and not is_plain else _TEXT_EXAMPLE
+    if adapter:
+        example = _peft_example(model, base)
+    notes = [_PLAIN_COMPLETIONS] if is_plain else []
     front = "\n".join(_front_matter(model, base, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model, base))
     sections = "".join(
-        f"\n{part}\n" for part in (*_loss_section(card.record), *_members_section(card.record))
+        f"\n{part}\n" for part in (*notes, *_loss_section(card.record), *_members_section(card.record))
     )
     return f"""---
 {front}
@@ -121,6 +127,10 @@ def write_card(
 ```
 {sections}"""
 
+
+_PLAIN_COMPLETIONS = (
+    "Prompts and completions were trained as plain text, so pass a prompt without the chat template."
+)
 
 _CHAT_EXAMPLE = """from transformers import pipeline
 

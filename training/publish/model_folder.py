@@ -8,7 +8,7 @@ directory with unrelated files is never touched, and an earlier export is replac
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -149,17 +149,19 @@ def _shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]
 
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:
-    files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
+    check_not_overwritten(out, [] if task.folder is None else task.pretrained.weights_in(task.folder))
+
+
+def check_not_overwritten(out: Path, base_files: Sequence[Path]) -> None:
+    """Raise ModelFolderError if writing the file or folder ``out`` would replace the base model's weights."""
+    paths = [file.resolve() for file in base_files]
     # transformers prefers a single file of weights to the shards next to it.
-    paths = [
-        path
-        for file in map(Path.resolve, files)
-        for path in (file, file.with_name(pretrained_weights.WEIGHTS))
-    ]
+    shards = [path for path in paths if path.with_name(pretrained_weights.INDEX).exists()]
+    paths += [path.with_name(pretrained_weights.WEIGHTS) for path in shards]
     if any(path.is_relative_to(out.resolve()) for path in paths):
         raise ModelFolderError(
             f"{out} holds the model that this run started from",
-            why="the node reads it again whenever it starts, and whenever it merges adapters into it",
+            why="the run is tied to exactly these weights, and needs them to start again or to merge adapters",
             fix="choose another path: gossamer export --out PATH",
         )
 

@@ -114,8 +114,6 @@ def for_new_run(spec: RunSpec) -> RunSpec:
     """Return ``spec`` with the current rules for reading data, which existing runs must not adopt."""
     if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
         return spec
-    if isinstance(spec.data, JsonlDataSpec) and isinstance(spec.model, HuggingFaceSpec):
-        return replace(spec, data=replace(spec.data, reader=2, completions="chat"))
     return replace(spec, data=replace(spec.data, reader=2))
 
 

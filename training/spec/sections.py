@@ -55,11 +55,6 @@ class JsonlDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="jsonl"):
     or questions with answers. Each node passes its own files with `--data`.
     """
 
-    completions: Literal["chat"] | UnsetType = UNSET
-    """With `chat`, a prompt and its completion become a user's and an assistant's turn if the model has a chat
-    template. Generated specs use it. If omitted, the completion follows the prompt as plain text.
-    """
-
 
 class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="npz"):
     """Labelled examples in an .npz file, for `model.kind = "mlp"`. Each node passes its own with `--data`."""

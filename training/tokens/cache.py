@@ -46,7 +46,9 @@ class TokenStats(msgspec.Struct, frozen=True):
     revision: str = ""
     """The encoder's revision. Caches written by the first releases lack it, and the fields below."""
     chats: int = 0
-    """The number of training records that went through the chat template."""
+    """The number of training records that are in the format of the chat template."""
+    converted: int = 0
+    """The number of those that were a prompt and a completion, and became turns."""
     completions: int = 0
     """The number of training records whose completion follows the prompt as plain text."""
 
@@ -111,7 +113,8 @@ class CacheUpdate(NamedTuple):
     """Files that are not known to be current are compared with new ones, and replaced only if they differ."""
 
     is_current: Callable[[TokenFiles], bool]
-    on_replaced: Callable[[], None]
+    on_replaced: Callable[[TokenStats, TokenStats], None]
+    """Takes the stats of the old files and of the new ones."""
 
 
 def cached(
@@ -154,8 +157,10 @@ def _open_or_make(
                 else:
                     log.info("checking the tokens that an earlier version cached")
                 _clean(cache, names)
-                _make(entry, make, update.on_replaced)
-                files = _try_open(entry)
+                is_replaced = _make(entry, make)
+                old, files = files, _try_open(entry)
+                if is_replaced and old and files:
+                    update.on_replaced(old.stats, files.stats)
     except OSError as error:
         raise DataError(
             f"cannot store tokens in {printable_name(cache)}: {error.strerror or error}",
@@ -166,7 +171,8 @@ def _open_or_make(
     return files
 
 
-def _make(entry: Path, make: Callable[[Path], None], on_replaced: Callable[[], None]) -> None:
+def _make(entry: Path, make: Callable[[Path], None]) -> bool:
+    """Write ``entry``, and return whether it held different tokens before."""
     unfinished = entry.with_name(entry.name + UNFINISHED)
     unfinished.mkdir()
     try:
@@ -178,7 +184,8 @@ def _make(entry: Path, make: Callable[[Path], None], on_replaced: Callable[[], N
         else:
             shutil.rmtree(entry)
             unfinished.rename(entry)
-            on_replaced()
+            return True
+        return False
     finally:
         shutil.rmtree(unfinished, ignore_errors=True)
 

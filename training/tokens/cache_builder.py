@@ -32,6 +32,9 @@ DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
 """Text tokenized at a time. Tokenizers need several times the size of their input in memory."""
 
+CONVERTED = "prompts and completions become chat turns"
+KEEP_PLAIN = "to keep them as plain text, set plain_completions = true in config.toml"
+
 
 class _Part(NamedTuple):
     key: int
@@ -58,7 +61,7 @@ def write_tokens(
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
     evaluated, text = _truncate_held_out(sorted(held_out, key=lambda part: part.key), held_out_bytes)
-    chats, completions = tolerant.chats, tolerant.completions
+    chats, converted, completions = tolerant.chats, tolerant.converted, tolerant.completions
     held_count = sum(writer.add(document) for _, document in tolerant.encode(evaluated))
     if not len(keys) or not held_count:
         raise tolerant.refusal or DataError(
@@ -67,6 +70,8 @@ def write_tokens(
             fix="add longer documents",
         )
     if user_data:
+        if converted and report.corrections:  # The reader's warning is then the only one.
+            report.correct(f"{CONVERTED} ({KEEP_PLAIN})")
         user_data.announce_corrections(report)
     sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
     stats = TokenStats(
@@ -77,6 +82,7 @@ def write_tokens(
         summary=report.summary(sizes) if user_data else f"the sources of Python's standard library: {sizes}",
         revision=encoder.revision,
         chats=chats,
+        converted=converted,
         completions=completions,
     )
     writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), stats)
@@ -92,7 +98,7 @@ class _TolerantEncoder:
         self._refused_max = count // BROKEN_SHARE
         self.refusal: RefusedDocument | None = None
         """The reason why the last skipped document was skipped."""
-        self.chats = self.completions = 0
+        self.chats = self.converted = self.completions = 0
 
     def encode(self, parts: list[_Part]) -> Iterator[tuple[_Part, TokenizedDocument]]:
         """Yield the token sequences of each part. A conversation may have several."""
@@ -104,6 +110,7 @@ class _TolerantEncoder:
                 continue
             self._report.ignore(result.ignored)
             self.chats += result.is_chat
+            self.converted += result.is_converted
             self.completions += isinstance(part.document, Completion) and not result.is_chat
             yield from ((part, sequence) for sequence in (*result.earlier, result))
 

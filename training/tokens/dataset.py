@@ -22,8 +22,8 @@ from gossamer.training.data.read_report import ReadReport, log
 from gossamer.training.data.text_files import DataFile
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.chat_templates import ChatTemplate
-from gossamer.training.tokens.cache import CacheUpdate, TokenFiles, cached
-from gossamer.training.tokens.cache_builder import write_tokens
+from gossamer.training.tokens.cache import CacheUpdate, TokenFiles, TokenStats, cached
+from gossamer.training.tokens.cache_builder import CONVERTED, KEEP_PLAIN, write_tokens
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, pack
 
 FORMAT = b"2"
@@ -137,6 +137,7 @@ class TokenData:
     def __init__(self, files: TokenFiles) -> None:
         self._files = files
         self.has_chats = files.stats.chats > 0
+        self.has_plain_completions = files.stats.completions > 0
         self.summary = files.stats.summary
         self.held_out_bytes = files.stats.held_out_bytes
         self.held_out_digest = bytes.fromhex(files.stats.held_out_digest)
@@ -199,11 +200,8 @@ class TokenData:
         """Yield what users may not expect about the way in which their examples are formatted."""
         if self.has_chats and not template.is_own:
             yield 'the model has no chat template, so messages become "User: ..." and "Assistant: ..."'
-        if self._files.stats.completions and template.is_own:
-            yield (
-                "completions follow their prompts as plain text; "
-                'to make them chat turns, start a run with completions = "chat" under [data]'
-            )
+        if self.has_plain_completions and template.is_own:
+            yield "completions follow their prompts as plain text, because plain_completions is set"
 
     def counts(self, context: int) -> TokenCounts:
         files, train = self._files, self._files.stats.train
@@ -270,13 +268,20 @@ def _is_current(source: str, encoder: Encoder, files: TokenFiles) -> bool:
     return not any(encoder.has_doubled_tokens(tokens[start : start + SCANNED_TOKENS + 2]) for start in starts)
 
 
-def _announce_correction(report: ReadReport) -> None:
-    if not report.corrections:  # Otherwise the reader has announced it.
-        log.warning(
-            "corrected result: this run now trains on other tokens than before the update",
-            why="the earlier version formatted some of this data wrongly, so earlier losses are not comparable",
-            fix="see what is trained now: gossamer data show",
-        )
+def _announce_correction(report: ReadReport, old: TokenStats, new: TokenStats) -> None:
+    if report.corrections:  # The reader has announced it.
+        return
+    cause, fix = (
+        "the earlier version formatted some of this data wrongly",
+        "see what is trained now: gossamer data show",
+    )
+    if new.converted and not old.converted:
+        cause, fix = CONVERTED, f"{KEEP_PLAIN}    or {fix}"
+    log.warning(
+        "corrected result: this run now trains on other tokens than before the update",
+        why=f"{cause}, so earlier losses are not comparable",
+        fix=fix,
+    )
 
 
 def _share(starts: Integers, lengths: Integers, k: int, n: int) -> tuple[Integers, Integers]:

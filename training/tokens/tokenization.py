@@ -29,12 +29,10 @@ from gossamer.training.data.documents import (
 from gossamer.training.models.chat_templates import ChatTemplate, Renderer
 from gossamer.training.models.conversation_text import ANSWER, CALL, QUESTION, Rendered
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec
 
 RULES = "2"
 """Part of the name of every token cache, so changing it discards them all."""
-REVISION = "1"
+REVISION = "2"
 """Bump it when some documents get other tokens. Existing caches are then checked, and replaced if they differ."""
 
 CHUNK_CHARS = 32 << 10
@@ -56,18 +54,17 @@ class _Marked(NamedTuple):
 
 
 class ModelEncoder:
-    def __init__(self, pretrained: Pretrained, spec: RunSpec | None = None) -> None:
-        """``spec`` is the run to encode data for. Raises PretrainedError if the tokenizer or template is unusable."""
+    def __init__(self, pretrained: Pretrained, *, plain_completions: bool = False) -> None:
+        """Raises PretrainedError if the tokenizer or template is unusable.
+
+        If the model has its own chat template, a prompt and its completion become a user's and an assistant's
+        turn, unless ``plain_completions`` is set or the prompt is already formatted.
+        """
         self.tokenizer = pretrained.open_tokenizer()
         self.template = ChatTemplate.of(
             pretrained.extra_files, end=_named_end(pretrained.config, self.tokenizer)
         )
-        self._completions_as_turns = (
-            self.template.is_own
-            and spec is not None
-            and isinstance(spec.data, JsonlDataSpec)
-            and spec.data.completions == "chat"
-        )
+        self._plain_completions = plain_completions
         self._added = self.tokenizer.get_added_tokens_decoder()
         self._begin = self._tokens_before_text()
         self._end = self._token_after_text()
@@ -86,7 +83,7 @@ class ModelEncoder:
             self.template.text,
             dict(self.template.special_tokens),
         ]
-        parts += ["completions as turns"] * self._completions_as_turns
+        parts += ["plain completions"] * (plain_completions and self.template.is_own)
         self.digest = blake3(json.dumps(parts, sort_keys=True).encode()).digest()
         self.revision = blake3(json.dumps([REVISION, self.template.tool_text]).encode()).hexdigest(8)
 
@@ -107,23 +104,31 @@ class ModelEncoder:
         return results
 
     def try_encode(self, documents: Sequence[Document]) -> list[TokenizedDocument | RefusedDocument]:
-        documents = [self._as_turns(document) for document in documents]
+        originals, documents = documents, [self._as_turns(document) for document in documents]
         rendered = iter(self._renderer.render([item for item in documents if isinstance(item, Conversation)]))
         items = [next(rendered) if isinstance(item, Conversation) else item for item in documents]
         encoded = self._encoded(
             [text for item in items if not isinstance(item, RefusedDocument) for text in self._marked(item)]
         )
         results: list[TokenizedDocument | RefusedDocument] = []
-        for item in items:
+        for original, item in zip(originals, items, strict=True):
             if isinstance(item, Rendered):
                 *earlier, whole = (next(encoded) for _ in item.samples)
                 results.append(
                     TokenizedDocument(
-                        whole.tokens, whole.loss_mask, tuple(earlier), tuple(item.ignored), True
+                        whole.tokens,
+                        whole.loss_mask,
+                        tuple(earlier),
+                        tuple(item.ignored),
+                        is_chat=True,
+                        is_converted=isinstance(original, Completion),
                     )
                 )
+            elif isinstance(item, RefusedDocument):
+                results.append(item)
             else:
-                results.append(item if isinstance(item, RefusedDocument) else next(encoded))
+                is_chat = isinstance(item, Completion) and self._is_formatted(item.prompt)
+                results.append(next(encoded)._replace(is_chat=is_chat))
         return results
 
     def prompt(self, conversation: Conversation) -> list[int]:
@@ -160,11 +165,36 @@ class ModelEncoder:
         return any((np.diff(np.flatnonzero(tokens == token)) <= 2).any() for token in single)
 
     def _as_turns(self, document: Document) -> Document:
-        if isinstance(document, Completion) and self._completions_as_turns:
-            return Conversation(
-                (ChatMessage("user", document.prompt), ChatMessage("assistant", document.completion))
-            )
-        return document
+        if not isinstance(document, Completion) or not self.template.is_own:
+            return document
+        if self._plain_completions or self._is_formatted(document.prompt):
+            return document
+        return Conversation(
+            (ChatMessage("user", document.prompt), ChatMessage("assistant", document.completion))
+        )
+
+    def _is_formatted(self, prompt: str) -> bool:
+        """Return whether the user has already applied the model's own chat template to ``prompt``."""
+        if not self.template.is_own:
+            return False
+        tokens, ending = self._template_markers
+        return any(token in prompt for token in tokens) or (bool(ending) and prompt.rstrip().endswith(ending))
+
+    @functools.cached_property
+    def _template_markers(self) -> tuple[list[str], str]:
+        """The start and end tokens and the special tokens around a question, and the template's text after it.
+
+        The text identifies templates without special tokens, such as Llama 2's ``[/INST]``.
+        """
+        added = [token for token in self._added.values() if token.content.strip()]
+        try:
+            text = self._renderer.prompt(Conversation((QUESTION,)))
+        except RefusedDocument:
+            return [token.content for token in added if token.special], ""
+        before, _, after = text.partition(QUESTION.content or "")
+        # Some role markers are not flagged as special. Neither is <think>, which an unformatted prompt may mention.
+        tokens = [token.content for token in added if token.content in (text if token.special else before)]
+        return [*tokens, *filter(None, (self._begin_text, self._single_end_text))], after.strip()
 
     def _marked(self, document: Text | Completion | Rendered) -> Iterator[_Marked]:
         if isinstance(document, Rendered):

@@ -5,14 +5,13 @@ from __future__ import annotations
 import json
 from pathlib import Path
 
-import msgspec
 import pytest
 
-from gossamer.cli.inputs.completions import with_chat_completions
+from gossamer.cli.commands.node import prepare_home, resolve_base_model
 from gossamer.cli.main import main
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.files import FOLDER
-from gossamer.training.data.corpus import DataLocation
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.training.tiny_models import CHATML, save_model
 
@@ -90,7 +89,10 @@ def test_json_counts_match_the_examples(capsys):
     assert (counts["records"], counts["truncated"], counts["skipped"], counts["ignored"]) == (20, 0, {}, {})
 
 
-def test_run_of_a_home_keeps_its_plain_completions(capsys, monkeypatch):
+def test_setting_keeps_completions_plain(capsys, monkeypatch):
+    turns = show(capsys, "--run", "run.toml", "--base", "base", "--data", "rows.jsonl")
+    assert "      | file 1?<|im_end|>↵\n" in turns
+    monkeypatch.setenv("GOSSAMER_PLAIN_COMPLETIONS", "true")
     expected = show(capsys, "--run", "run.toml", "--base", "base", "--data", "rows.jsonl", "--from", "2")
     assert "      | file 1?\ntrain | line<|im_end|>\n" in expected
     assert "completions follow their prompts as plain text" in expected
@@ -100,7 +102,8 @@ def test_run_of_a_home_keeps_its_plain_completions(capsys, monkeypatch):
     (run / SPEC_FILE).write_bytes(canonical_bytes(spec))
     Path("base").rename(run / FOLDER)
     monkeypatch.setattr(Home, "last_run", lambda self: run_id(spec))
-    home.config_file.write_text(f'data_path = "{Path("rows.jsonl").resolve()}"\n')
+    monkeypatch.delenv("GOSSAMER_PLAIN_COMPLETIONS")
+    home.config_file.write_text(f'data_path = "{Path("rows.jsonl").resolve()}"\nplain_completions = true\n')
     assert show(capsys, "--from", "2") == expected
 
 
@@ -125,21 +128,12 @@ def test_what_is_missing_is_named(capsys, arguments, expected):
     assert expected in capsys.readouterr().err
 
 
-def test_spec_gets_chat_completions_only_for_a_new_run_that_needs_them(tmp_path):
-    spec = parse_run_spec(SPEC)
-    changed = msgspec.structs.replace(spec, data=msgspec.structs.replace(spec.data, completions="chat"))
+def test_run_id_does_not_depend_on_the_data_or_the_setting(tmp_path):
     write("chats.jsonl", [chat("a", "b")])
-    save_model(tmp_path / "plain")
-
-    def resolved(data, model, *runs):
-        return with_chat_completions(
-            spec, DataLocation(Path(data)), Path(model), {*map(run_id, runs)}.__contains__
-        )
-
-    assert resolved("rows.jsonl", "base") == resolved("chats.jsonl", "base", changed) == changed
-    assert (
-        resolved("rows.jsonl", "base", spec)
-        == resolved("chats.jsonl", "base")
-        == resolved("rows.jsonl", "plain")
-        == spec
-    )
+    home, base = Home.at(tmp_path / "home"), Path("base")
+    prepare_home(home)
+    spec = parse_run_spec(SPEC)
+    expected = resolve_base_model(spec, NodeConfig(base_path=base), explicit=True)
+    for data, plain in (("rows.jsonl", False), ("rows.jsonl", True), ("chats.jsonl", False)):
+        config = NodeConfig(base_path=base, data_path=Path(data), plain_completions=plain)
+        assert resolve_base_model(spec, config, explicit=True, home=home) == expected

@@ -16,6 +16,7 @@ from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.model.base import pack_model, spec_based_on
+from gossamer.node.model.base_location import base_files, remember_base
 from gossamer.node.model.files import ModelFolder
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
@@ -93,3 +94,15 @@ def test_progress_is_read_from_the_unfinished_export(tmp_path):
     (tmp_path / STAGING).mkdir()
     (tmp_path / STAGING / "0.safetensors").write_bytes(bytes(2048))
     assert written_so_far(tmp_path) == "2.0 KiB"
+
+
+def test_stopped_node_does_not_overwrite_its_initial_weights(gossamer, stored_weights, home, tmp_path):
+    base = tmp_path / "base.safetensors"
+    base.write_bytes(b"weights")
+    disk = LocalDisk(home.run_folder(home.last_run()))
+    trio.run(remember_base, disk, parse_run_spec('name = "no-base"'), base)
+    assert not trio.run(base_files, disk)
+    trio.run(remember_base, disk, parse_run_spec(f'name = "a"\ninit = "shared"\nstart = "{"ab" * 32}"'), base)
+    assert "holds the model that this run started from" in gossamer("export", "--out", base.name).err
+    assert base.read_bytes() == b"weights"
+    assert gossamer("export", "--out", ".").code == ExitCode.OK

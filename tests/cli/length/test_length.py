@@ -19,7 +19,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
-from tests.training.tiny_models import save_model
+from tests.training.tiny_models import CHATML, save_model
 
 
 @pytest.fixture(scope="module")
@@ -113,6 +113,19 @@ def test_impossible_lengths_are_refused(new, fixed_speed, arguments, expected):
     code, err = new(*arguments)
     assert code in (ExitCode.USAGE, ExitCode.CONFIG)
     assert expected in err
+
+
+@pytest.mark.heavy
+def test_estimate_follows_the_setting_for_completions(new, fixed_speed, tmp_path, monkeypatch):
+    save_model(tmp_path / "chat", chat=CHATML)
+    data = tmp_path / "pairs.jsonl"
+    data.write_text("".join(f'{{"prompt": "file {n}", "completion": "line"}}\n' for n in range(500)))
+    arguments = ("--model", tmp_path / "chat", "--data", data, "--epochs", "20")
+    turns, _ = new(*arguments)
+    monkeypatch.setenv("GOSSAMER_PLAIN_COMPLETIONS", "true")
+    plain, _ = new(*arguments)
+    assert turns.train.steps > 1.5 * plain.train.steps
+    assert turns.data == plain.data
 
 
 @pytest.mark.heavy

@@ -107,7 +107,12 @@ async def test_hugging_face_model_is_trained_and_exported(tmp_path: Path) -> Non
         (out.parent / "config.json").write_text("{}")
         with pytest.raises(GossamerError, match="belongs to another model"):
             await ask(home.control_socket, "export", Export(path=str(out)), result_type=dict)
+        base = tmp_path / "model" / "model.safetensors"
+        before = base.read_bytes()
+        with pytest.raises(GossamerError, match="holds the model that this run started from"):
+            await ask(home.control_socket, "export", Export(path=str(base)), result_type=dict)
         nursery.cancel_scope.cancel()
+    assert base.read_bytes() == before
     assert written["bytes"] == out.stat().st_size
     assert (out.parent / "tokenizer.json").read_text() == Pretrained.read(tmp_path / "model").tokenizer
 

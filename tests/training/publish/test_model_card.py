@@ -74,3 +74,10 @@ def test_card_without_a_history_has_no_empty_sections():
 @pytest.mark.heavy
 def test_chart_is_drawn_whatever_the_names():
     assert draw_losses(RECORD).startswith(b"\x89PNG")
+
+
+@pytest.mark.parametrize("plain", [False, True])
+def test_example_matches_how_completions_were_trained(plain):
+    card = dataclasses.replace(CARD, plain_completions=plain)
+    text = write_card(card, HuggingFaceSpec(), BaseModel(), adapter=False, chats=True)
+    assert ("without the chat template" in text, '"role"' in text) == (plain, not plain)

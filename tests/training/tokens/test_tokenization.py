@@ -3,23 +3,24 @@
 from __future__ import annotations
 
 import contextlib
+import copy
 import dataclasses
 import json
 from collections.abc import Iterator
 from pathlib import Path
 
-import msgspec
 import numpy as np
 import pytest
 import tokenizers
 import transformers
 
+from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Text, ToolCall
 from gossamer.training.models import chat_templates
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.sections import JsonlDataSpec
+from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
-from tests.training.tiny_models import CHATML, save_model, spec_of
+from tests.training.tiny_models import CHATML, save_model
 
 pytestmark = pytest.mark.heavy
 
@@ -133,12 +134,15 @@ def test_fallback_template_uses_plain_role_lines(tmp_path: Path) -> None:
     encoder.close()
 
 
-def test_loss_covers_all_of_a_text_but_not_a_prompt(encoder: ModelEncoder) -> None:
+def test_loss_covers_all_of_a_text_but_not_a_prompt(tmp_path: Path) -> None:
+    save_model(tmp_path, chat=CHATML)
+    encoder = ModelEncoder(Pretrained.read(tmp_path), plain_completions=True)
     text, completion = encoder.encode([Text("file 1 line 1"), Completion("file 1", " line 1")])
     end = encoder.tokenizer.token_to_id("<|im_end|>")
     assert text.loss_mask.all()
     assert text.tokens[-1] == completion.tokens[-1] == end
     learned = encoder.tokenizer.decode(completion.tokens[completion.loss_mask].tolist())
+    encoder.close()
     assert learned == " line 1"
     assert encoder.vocabulary == end + 1
 
@@ -209,22 +213,59 @@ def decoded(encoder, document):
     )
 
 
-def test_completions_become_turns_only_in_new_runs_of_chat_models(tmp_path: Path) -> None:
+def test_completions_become_turns_for_chat_models(tmp_path: Path) -> None:
     save_model(tmp_path, chat=CHATML)
-    model = Pretrained.read(tmp_path)
-    old, new = (
-        msgspec.structs.replace(spec_of(), data=data)
-        for data in (JsonlDataSpec(), JsonlDataSpec(completions="chat"))
-    )
-    example = Completion("file?", "line")
-    assert decoded(ModelEncoder(model, old), example) == ("file?line<|im_end|>", "line<|im_end|>")
-    assert decoded(ModelEncoder(model.without_extra_files(), new), example)[0] == "file?line!"
-    with contextlib.closing(ModelEncoder(model, new)) as encoder:
+    model, example = Pretrained.read(tmp_path), Completion("file?", "line")
+    assert decoded(ModelEncoder(model.without_extra_files()), example)[0] == "file?line!"
+    with contextlib.closing(ModelEncoder(model, plain_completions=True)) as plain:
+        assert decoded(plain, example) == ("file?line<|im_end|>", "line<|im_end|>")
+    with contextlib.closing(ModelEncoder(model)) as encoder:
         assert decoded(encoder, example) == (
             "<|im_start|>user\nfile?<|im_end|>\n<|im_start|>assistant\nline<|im_end|>\n",
             "line<|im_end|>",
         )
-    assert ModelEncoder(model).digest == ModelEncoder(model, old).digest != encoder.digest
+    assert plain.digest != encoder.digest
+
+
+@pytest.mark.parametrize(
+    ("template", "prompt"),
+    [
+        ("prompted", "<|im_start|>user\nfile?<|im_end|>\n<|im_start|>assistant\n"),
+        ("prompted", "<|im_start|>file?"),
+        ("other words for roles", "[INST] file? [/INST] "),
+    ],
+)
+def test_formatted_prompt_stays_as_it_is(tmp_path: Path, template: str, prompt: str) -> None:
+    with contextlib.closing(encoder_of(tmp_path, TEMPLATES[template])) as encoder:
+        assert decoded(encoder, Completion(prompt, "line"))[0] == f"{prompt}line<|im_end|>"
+        formatted, bare = encoder.encode([Completion(prompt, "line"), Completion("file?", "line")])
+    assert (formatted.is_chat, formatted.is_converted, bare.is_converted) == (True, False, True)
+
+
+@pytest.mark.parametrize("reader_corrects", [False, True])
+def test_turns_replace_the_tokens_of_a_release_with_one_warning(
+    tmp_path: Path, log_entries, reader_corrects
+) -> None:
+    records = [{"prompt": f"file {n}?", "completion": "line"} for n in range(30)]
+    records += [{"question": "file?", "answer": "line", "system": "line"}] * reader_corrects
+    (tmp_path / "a.jsonl").write_text("".join(json.dumps(record) + "\n" for record in records))
+    location = DataLocation(tmp_path / "a.jsonl", cache=tmp_path / "cache")
+    with (
+        contextlib.closing(encoder_of(tmp_path / "model", CHATML)) as encoder,
+        contextlib.closing(
+            ModelEncoder(Pretrained.read(tmp_path / "model"), plain_completions=True)
+        ) as plain,
+    ):
+        released = copy.copy(plain)
+        released.digest, released.revision = encoder.digest, ""
+        old = TokenData.prepare("jsonl", location, released, held_out_bytes=4096)
+        log_entries.clear()
+        new, again = (TokenData.prepare("jsonl", location, encoder, held_out_bytes=4096) for _ in range(2))
+        (warning,) = [entry for entry in log_entries if "corrected result" in entry["event"]]
+        back = TokenData.prepare("jsonl", location, plain, held_out_bytes=4096)
+    assert "plain_completions = true" in str(warning)
+    assert back.counts(64) == old.counts(64) != new.counts(64) == again.counts(64)
+    assert (new.has_chats, new.has_plain_completions, back.has_plain_completions) == (True, False, True)
 
 
 def base_model(tmp_path: Path, **config: object) -> Pretrained:
@@ -246,8 +287,9 @@ def test_special_tokens_appear_once_and_a_base_model_stops_after_its_turn(tmp_pa
     template = "{{ bos_token }}{% for m in messages %}{{ m.content }}<|im_end|>{% endfor %}"
     with contextlib.closing(ModelEncoder(base_model(tmp_path, chat_template=template))) as encoder:
         for begin, end in (("", ""), ("<s>", "</s>")):
-            for document in (Text(f"{begin}file line{end}"), Completion(f"{begin}file", f" line{end}")):
+            for document in (Text(f"{begin}file line{end}"), Completion("<s>file", f" line{end}")):
                 assert decoded(encoder, document)[0] == "<s>file line</s>"
+            assert decoded(encoder, Completion("file", f"line{end}"))[0] == "<s>file<|im_end|>line<|im_end|>"
             chat = Conversation((ChatMessage("user", f"{begin}file"), ChatMessage("assistant", f"line{end}")))
             assert decoded(encoder, chat) == ("<s>file<|im_end|>line<|im_end|>", "line<|im_end|>")
             assert encoder.prompt(chat).count(encoder.tokenizer.token_to_id("<s>")) == 1
