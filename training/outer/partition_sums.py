@@ -23,7 +23,7 @@ from gossamer.training.outer.averaging import average_with_agreement
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, rejection_of
 from gossamer.training.outer.outliers import DirectionCheck, light_contributions, norm_outliers
 from gossamer.training.outer.state import LazyOuterState, OuterOptimizer, OuterState
-from gossamer.training.outer.variance_correction import VarianceCorrection
+from gossamer.training.outer.variance_correction import VarianceCorrection, leveled
 from gossamer.training.pooled_tensors import pooled_empty
 
 
@@ -166,21 +166,21 @@ class PartitionAverager:
             bounds.append(moments.within(math.sqrt(square / (span.stop - span.start))))
         return self.reference.check_moments(bounds, warming_up=warming_up) is None
 
-    def averages(self) -> Iterator[tuple[slice, Tensor]]:
+    def averages(self, inputs: Sequence[tuple[EncodedValues, int]]) -> Iterator[tuple[slice, Tensor]]:
         """Yield the weighted average block by block. ``fault`` is final only once the iterator is exhausted."""
         directions = DirectionCheck(self._norms if self._compared else [])
         for at in block_slices(self._count):
-            parts = [(contribution.part(at), weight) for contribution, weight in self._weighted()]
+            parts = [(contribution.part(at), weight) for contribution, weight in inputs]
             average = average_with_agreement(parts, directions.factors)
             directions.add(average)
             yield at, average.values
-        weights = [item.weight for item in self._inputs]
+        weights = [weight for _, weight in inputs]
         spared = light_contributions(self._norms, weights) if self._spares_light else set()
         opposed = (InputFault(*item) for item in directions.opposed().items())
         self.fault = next((fault for fault in opposed if fault.index not in spared), None)
 
-    def _weighted(self) -> list[tuple[EncodedValues, int]]:
-        return [(self._contributions[number], item.weight) for number, item in enumerate(self._inputs)]
+    def _weighted(self, weights: Sequence[int]) -> list[tuple[EncodedValues, int]]:
+        return [(self._contributions[number], weight) for number, weight in enumerate(weights)]
 
     def sum(self, residual: Tensor | None, *, corrected: bool = False) -> PartitionSum | InputFault:
         """Encode the average.
@@ -190,15 +190,18 @@ class PartitionAverager:
         """
         if self.fault is not None:
             return self.fault
-        blocks, correction = self.averages(), None
-        if corrected and self._global_weights is not None and len(self._inputs) > 1:
-            correction = VarianceCorrection.of(self._weighted(), self.reference.spans, self._count)
+        tokens = [item.weight for item in self._inputs]
+        corrected = corrected and self._global_weights is not None and len(tokens) > 1
+        inputs = self._weighted(leveled(tokens) if corrected else tokens)
+        blocks, correction = self.averages(inputs), None
+        if corrected:
+            correction = VarianceCorrection.of(self._weighted(tokens), self.reference.spans, self._count)
             blocks = ((at, correction.apply(at, values)) for at, values in blocks)
         if self._global_weights is not None:
             # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
             blocks = ((at, values.add_(0.0 if residual is None else residual[at])) for at, values in blocks)
         data = encode_blocks(self._codec, blocks, self._count)
-        return self.fault or PartitionSum(data, self._codec, self._weighted(), correction)
+        return self.fault or PartitionSum(data, self._codec, inputs, correction)
 
 
 def apply_update(

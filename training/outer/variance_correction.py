@@ -5,6 +5,8 @@ average shorter than its inputs, so the swarm would move less far than one membe
 each tensor of the average to the mean norm of the inputs. The factor is 1 if the inputs agree, and approaches
 the square root of their number if they are independent.
 
+Because the correction sets the length, the averaging weights only choose the direction. See ``leveled``.
+
 Replicas of a sum must be bit-identical, so squares are exact in fp64 and are added strictly in order.
 """
 
@@ -22,6 +24,19 @@ from gossamer.training.kernels import as_tensor
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import average_with_agreement
 
+LEVELED_DIVISOR = 3
+"""Weights of at least a third of the largest count in full. Lighter ones come from newcomers, or are stale."""
+
+
+def leveled(weights: Sequence[int]) -> list[int]:
+    """Return the averaging weights for pseudo-gradients with these token counts.
+
+    A pseudo-gradient is a sum over steps, so it already grows with its tokens. Weighting it by them again would count
+    each step of a half-speed member half, and waste part of that member's work.
+    """
+    largest = max(weights)
+    return [largest if LEVELED_DIVISOR * weight >= largest else weight for weight in weights]
+
 
 @dataclass(frozen=True, slots=True)
 class VarianceCorrection:
@@ -34,8 +49,9 @@ class VarianceCorrection:
     def of(
         cls, inputs: Sequence[tuple[EncodedValues, int]], spans: Sequence[TensorSpan], count: int
     ) -> VarianceCorrection:
-        """Compute the factors for the weighted average of ``inputs``, which have ``count`` values each."""
+        """Compute the factors for the leveled average of ``inputs``, which have ``count`` values each."""
         weights = [weight for _, weight in inputs]
+        inputs = [(values, weight) for (values, _), weight in zip(inputs, leveled(weights), strict=True)]
         squares = np.zeros((len(spans), len(inputs) + 1))
         for at in block_slices(count):
             parts = [(values.part(at), weight) for values, weight in inputs]

@@ -150,7 +150,7 @@ ROWS = (
     *_harder_rows(CODE_14M),
     Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
     _previous(CODE_14M),
-    _four_with_adapters(PROSE_70M),
+    *_adapter_rows(PROSE_70M),
     *_adapter_rows(HEADERS_31M),
     *(row(workload) for workload in (FULL, SCRATCH) for row in (_four, _previous)),
 )

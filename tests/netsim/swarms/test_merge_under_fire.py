@@ -173,7 +173,7 @@ class Trial:
         def wrong_summing(*arguments: object) -> object:
             summing = original(*arguments)  # type: ignore[arg-type]
             averages = summing.averages
-            summing.averages = lambda: ((at, values * 1.01) for at, values in averages())  # type: ignore[method-assign]
+            summing.averages = lambda inputs: ((at, values * 1.01) for at, values in averages(inputs))  # type: ignore[method-assign]
             return summing
 
         values._summing = wrong_summing  # type: ignore[method-assign, assignment]

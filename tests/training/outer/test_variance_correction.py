@@ -5,11 +5,13 @@ from __future__ import annotations
 import pytest
 import torch
 
+from gossamer.gossip.merge.record import capped_weights
 from gossamer.training.codecs import streaming
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.mixing import MeasuredValues
 from gossamer.training.outer.partition_sums import ErrorFeedbackResidual, PartitionAverager, PartitionInput
+from gossamer.training.outer.variance_correction import leveled
 
 SIZE = 6000
 SPANS = tuple(TensorSpan(str(n), n * SIZE, (n + 1) * SIZE, (SIZE,), "weight") for n in range(4))
@@ -28,9 +30,9 @@ def pseudo_gradients():
     ]
 
 
-def summed(deltas, wire="fp32", *, corrected=True, residual=None):
+def summed(deltas, wire="fp32", *, corrected=True, residual=None, tokens=(1, 1, 1, 1)):
     codec, global_weights = UPDATE_CODECS[wire], noise(99, COUNT) * 1000
-    inputs = [PartitionInput(codec.encode(delta), 1, False) for delta in deltas]
+    inputs = [PartitionInput(codec.encode(delta), tokens[n], False) for n, delta in enumerate(deltas)]
     reference = MeasuredValues.of(global_weights, SPANS)
     averager = PartitionAverager(inputs, codec, global_weights, reference, own=0, compared=False)
     result = averager.sum(residual, corrected=corrected)
@@ -51,6 +53,22 @@ def test_a_single_contribution_is_unchanged():
     assert torch.equal(summed([delta])[1], delta)
 
 
+def test_steps_of_a_half_speed_member_count_in_full_and_do_not_shorten_the_merge():
+    steps = [noise(n, COUNT) for n in range(5)]
+    deltas = [steps[0] + steps[1], steps[2] + steps[3], steps[4]]
+    _, average = summed(deltas, tokens=(200, 200, 100))
+    assert torch.cosine_similarity(average, sum(steps), dim=0).item() == pytest.approx(1, abs=1e-3)
+    mean_norm = (2 * deltas[0].norm() + 2 * deltas[1].norm() + deltas[2].norm()).item() / 5
+    assert average.norm().item() == pytest.approx(mean_norm, rel=0.03)
+
+
+def test_newcomers_and_idle_members_keep_their_small_weights():
+    assert leveled(capped_weights([800, 700, 400, 1, 800], newcomers=[4], ignore_idle=True)) == [800] * 3 + [
+        1,
+        87,
+    ]
+
+
 def test_tensors_may_span_several_blocks(monkeypatch):
     whole, _ = summed(pseudo_gradients())
     monkeypatch.setattr(streaming, "STREAM_BLOCK", 4096)
@@ -59,7 +77,8 @@ def test_tensors_may_span_several_blocks(monkeypatch):
 
 def test_error_feedback_carries_the_error_of_the_corrected_average():
     codec, feedback = UPDATE_CODECS["nf2"], ErrorFeedbackResidual(COUNT)
-    result, sent = summed(pseudo_gradients(), "nf2")
+    result, sent = summed(pseudo_gradients(), "nf2", tokens=(9, 8, 4, 1))
     feedback.add(result)
-    _, exact = summed([codec.decode(codec.encode(delta), COUNT) for delta in pseudo_gradients()])
+    decoded = [codec.decode(codec.encode(delta), COUNT) for delta in pseudo_gradients()]
+    _, exact = summed(decoded, tokens=(9, 8, 4, 1))
     assert torch.allclose(sent + feedback.values(), exact, atol=1e-8)
