@@ -453,7 +453,6 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
 
 
 def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None, *, lora: bool) -> RunSpec:
-
     from gossamer.training.inner.trainer import resolve_device
     from gossamer.training.spec import defaults
 
@@ -461,7 +460,14 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
         spec = defaults.default_run(name)
         return spec if data_info is None else msgspec.structs.replace(spec, data=data_spec(data_info))
     accelerated = resolve_device("auto").type != "cpu"
-    context = defaults.tuning_context(model_info.config_info.positions, accelerated=accelerated)
+    is_short = (
+        not accelerated
+        and data_info is not None
+        and _examples_fit(data_info, model_info, defaults.CPU_SHORT_CONTEXT)
+    )
+    context = defaults.tuning_context(
+        model_info.config_info.positions, accelerated=accelerated, short_examples=is_short
+    )
     model = model_info.spec(lora=lora, context=context)
     return defaults.fine_tuning_run(
         name,
@@ -470,6 +476,18 @@ def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None
         parameters=model_info.config_info.parameters,
         accelerated=accelerated,
     )
+
+
+def _examples_fit(data_info: DataSummary, model_info: ModelInfo, context: int) -> bool:
+    """Return whether the data consists of records, and all the sampled ones have at most ``context`` tokens."""
+    from gossamer.training.data.documents import RefusedDocument
+    from gossamer.training.tokens.tokenization import ModelEncoder
+
+    if data_info.source != "jsonl":
+        return False
+    with contextlib.closing(ModelEncoder(model_info.pretrained)) as encoder:
+        results = (encoder.try_encode([document])[0] for document in data_info.spread)
+        return all(isinstance(result, RefusedDocument) or len(result.tokens) <= context for result in results)
 
 
 def _limit_to_one_epoch(length: Length) -> Length:

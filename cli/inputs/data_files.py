@@ -8,9 +8,9 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
-from itertools import islice
+from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
@@ -40,6 +40,8 @@ if TYPE_CHECKING:
 COUNTED_MAX = 100_000
 SAMPLE_DOCUMENTS = 20
 """The size of the sample. A model must be able to encode at least one document in it."""
+SPREAD_DOCUMENTS = 128
+"""Between this many documents and twice as many are kept to judge their lengths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,6 +50,9 @@ class DataSummary:
     """The value for ``data.source`` in a run spec."""
     description: str
     sample: tuple[Document, ...]
+    """The first documents."""
+    spread: tuple[Document, ...]
+    """Evenly spaced documents, from all that were counted."""
 
 
 def parse_columns(text: str | Columns) -> Columns:
@@ -101,13 +106,25 @@ def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
     report = ReadReport()
     documents = UserData(source, location, report).documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
-    count = len(sample) + sum(1 for _ in islice(documents, COUNTED_MAX + 1 - len(sample)))
+    count, spread = _count_and_spread(islice(chain(sample, documents), COUNTED_MAX + 1))
     singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
     parts = [f"{number} {singular if count == 1 else plural} in {printable_name(path)}", *report.remarks()]
     if count > COUNTED_MAX and len(parts) > 1:
         parts.append("the rest was not counted")
-    return DataSummary(source, "; ".join(parts), sample)
+    return DataSummary(source, "; ".join(parts), sample, spread)
+
+
+def _count_and_spread(documents: Iterable[Document]) -> tuple[int, tuple[Document, ...]]:
+    kept: list[Document] = []
+    count, stride = 0, 1
+    for document in documents:
+        if count % stride == 0:
+            kept.append(document)
+        if len(kept) == 2 * SPREAD_DOCUMENTS:
+            kept, stride = kept[::2], 2 * stride
+        count += 1
+    return count, tuple(kept)
 
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:

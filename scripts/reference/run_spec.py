@@ -39,8 +39,9 @@ that the key does not exist for that kind.
 """
 TRAIN_NEW_NOTES = f"""
 * The fine-tuning columns assume a GPU.
-* Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, and `train.batch` and
-  `train.steps` are reduced. The context never exceeds the model's own.
+* Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, or
+  {defaults.CPU_SHORT_CONTEXT} if a sample of the records fits into that, and `train.batch` and `train.steps` are
+  reduced. The context never exceeds the model's own.
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
 * `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
   `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.

@@ -62,6 +62,9 @@ TOKENS_PER_STEP = 2048
 CPU_TOKENS_PER_STEP = 512
 """Per member without a GPU. A small model then takes seconds per step."""
 
+CPU_SHORT_CONTEXT = 256
+"""The context and the tokens per step on a CPU, if the examples fit. Twice as many steps then take the same time."""
+
 CPU_WORK_BUDGET = 3_000_000_000_000
 """CPU budget in parameters times tokens: about 15 minutes for four members and a baseline node on two cores."""
 
@@ -117,9 +120,13 @@ def for_new_run(spec: RunSpec) -> RunSpec:
     return replace(spec, data=replace(spec.data, reader=2))
 
 
-def tuning_context(positions: int | None, *, accelerated: bool) -> int:
-    """Return the context length for fine-tuning, at most the model's ``positions``. Most conversations are shorter."""
-    context = TOKENS_PER_STEP // 2 if accelerated else CPU_TOKENS_PER_STEP
+def tuning_context(positions: int | None, *, accelerated: bool, short_examples: bool = False) -> int:
+    """Return the context length for fine-tuning, at most the model's ``positions``. Most conversations are shorter.
+
+    ``short_examples`` is true if the examples fit into ``CPU_SHORT_CONTEXT``.
+    """
+    on_cpu = CPU_SHORT_CONTEXT if short_examples else CPU_TOKENS_PER_STEP
+    context = TOKENS_PER_STEP // 2 if accelerated else on_cpu
     return min(context, positions or context)
 
 
@@ -132,7 +139,8 @@ def fine_tuning_run(
     accelerated: bool,
 ) -> RunSpec:
     """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
-    tokens = TOKENS_PER_STEP if accelerated else CPU_TOKENS_PER_STEP
+    on_cpu = CPU_SHORT_CONTEXT if model.context == CPU_SHORT_CONTEXT else CPU_TOKENS_PER_STEP
+    tokens = TOKENS_PER_STEP if accelerated else on_cpu
     steps = TUNING_STEPS
     if not accelerated:
         steps = min(steps, max(TUNING_STEPS_MIN, CPU_WORK_BUDGET // (max(1, parameters) * tokens)))

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import numpy as np
 import pytest
+import torch
 
 from gossamer.cli.commands.node import resolve_base_model
 from gossamer.cli.commands.train import DEFERRED_KEYS
@@ -22,7 +23,7 @@ from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.node.model.hub_mock import COMMIT, NAME, open_hub
-from tests.training.tiny_models import CHATML, save_model
+from tests.training.tiny_models import CHATML, edit_json, save_model
 
 
 @pytest.fixture(autouse=True)
@@ -165,6 +166,22 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     assert "[model.lora]" in lines
     assert all(lines[number - 1].startswith("# ") for number in sections)
     assert not any(line in lines for line in DEFERRED_KEYS)
+
+
+@pytest.mark.parametrize(("later_answer", "context"), [("Yes.", 256), ("Yes. " * 100, 512)])
+def test_a_cpu_takes_smaller_steps_only_if_the_records_fit(
+    tmp_path, capsys, monkeypatch, later_answer, context
+):
+    monkeypatch.setattr("gossamer.training.inner.trainer.resolve_device", lambda _: torch.device("cpu"))
+    model, data, file = tmp_path / "model", tmp_path / "data.jsonl", tmp_path / "run.toml"
+    save_model(model, "llama")
+    edit_json(model / "config.json", max_position_embeddings=1024)
+    records = [{"question": f"Is it {n}?", "answer": later_answer if n >= 580 else "No."} for n in range(600)]
+    data.write_text("\n".join(map(json.dumps, records)))
+    code, _, err = new(capsys, file, "--model", model, "--lora", "--data", data)
+    assert code == ExitCode.OK, err
+    spec = load_run_spec(file)
+    assert (spec.model.context, spec.train.batch) == (context, 1)
 
 
 def test_local_model_is_passed_as_base_at_startup(
