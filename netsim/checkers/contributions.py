@@ -75,11 +75,17 @@ def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: MergeRou
 
 
 def average(
-    inputs: Sequence[Values], weights: Sequence[int], new: Sequence[bool] = (), *, ignore_idle: bool = False
+    inputs: Sequence[Values],
+    weights: Sequence[int],
+    new: Sequence[bool] = (),
+    *,
+    ignore_idle: bool = False,
+    level: bool = False,
 ) -> Values:
     """Return sum(w * values) / sum(w), accumulated in order in fp64 and rounded once to fp32.
 
     Weights are capped at twice the established members' median weight, or at an eighth of it for ``new`` members.
+    With ``level``, those that are then at least a third of the largest are raised to it.
     """
     new = new or [False] * len(weights)
     counted = [weight for weight, is_new in zip(weights, new, strict=True) if not is_new]
@@ -89,6 +95,8 @@ def average(
     caps = [max(1, median // 8) if is_new else 2 * median for is_new in new]
     total = np.zeros(inputs[0].shape, np.float64)
     capped = [min(float(weight), cap) for weight, cap in zip(weights, caps, strict=True)]
+    if level:
+        capped = [max(capped) if 3 * weight >= max(capped) else weight for weight in capped]
     for values, weight in zip(inputs, capped, strict=True):
         total += values.astype(np.float64) * weight
     return (total / sum(capped)).astype(np.float32)

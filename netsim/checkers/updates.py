@@ -108,8 +108,12 @@ class ExactUpdates(BaseChecker):
                 decoded = [codec.decode(data, partitions.size(partition)).numpy() for data in given]
                 new = newcomers_among(spec, [peer for peer, _, _ in inputs], round_)
                 weights = [weight for _, _, weight in inputs]
-                expected = average(decoded, weights, new, ignore_idle=spec.train.sampling == "disjoint")
-                if is_variance_corrected(spec.outer):
+                is_disjoint, is_corrected = (
+                    spec.train.sampling == "disjoint",
+                    is_variance_corrected(spec.outer),
+                )
+                expected = average(decoded, weights, new, ignore_idle=is_disjoint, level=is_corrected)
+                if is_corrected:
                     correct_variance(expected, decoded, weights, partitions.spans(partition))
                 expected = expected + before
                 data = codec.encode(torch.from_numpy(expected))

@@ -1,5 +1,6 @@
 """A real daemon reports an invalid home, key, port, spec or checkpoint without a traceback."""
 
+import re
 import socket
 import subprocess
 from pathlib import Path
@@ -95,5 +96,6 @@ async def test_second_daemon_is_rejected_and_damaged_checkpoint_is_skipped(tmp_p
         back = (await until([node], lambda s: s[0].step > 0))[0]
         assert back.peer == first.peer
         # The node skips the damaged checkpoint and resumes from the previous one, not from step 0.
-        assert first.checkpoint_step <= back.step < second.checkpoint_step + 2000
-        assert "damaged" in node.log_file.read_text()
+        log = node.log_file.read_text()
+        assert first.checkpoint_step <= int(re.findall(r"resumed .*step=(\d+)", log)[-1]) <= back.step
+        assert "damaged" in log

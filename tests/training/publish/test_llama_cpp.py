@@ -83,7 +83,15 @@ def test_sentencepiece_treats_spaces_after_special_tokens_alike(tmp_path, name):
 
 def test_generation_stops_at_the_end_of_a_turn(tmp_path):
     model, _ = exported(tmp_path, "smollm2", template=TEMPLATE)
-    force = ["--logit-bias", f"{SPECIAL.index('<|done|>')}+100"]
-    text = run("llama-completion", "-m", model, "-p", "Hi", "-no-cnv", "--special", "-n", "5", *force, *EXACT)
-    assert text.count("<|done|>") == 1
-    assert "[end of text]" in text
+
+    def times_evaluated(forced: str) -> int:
+        """Count a forced token in the saved session. The program's output can be lost if it exits quickly."""
+        token = SPECIAL.index(forced)
+        session = tmp_path / f"{token}.session"
+        options = ["--logit-bias", f"{token}+100", "--prompt-cache", session, "--prompt-cache-all"]
+        run("llama-completion", "-m", model, "-p", "Hi", "-no-cnv", "-n", "5", *options, *EXACT)
+        count = np.fromfile(session, np.uint32, 3)[2]  # After a magic number and a version.
+        return np.fromfile(session, np.int32, count, offset=12).tolist().count(token)
+
+    assert times_evaluated("<|turn|>") >= 4
+    assert times_evaluated("<|done|>") <= 1
