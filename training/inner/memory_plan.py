@@ -24,6 +24,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 BasePrecision: TypeAlias = Literal["auto", "fp32", "bf16", "4bit"]
 CheckpointActivations: TypeAlias = Literal["auto", "on", "off"]
+StreamSource: TypeAlias = Literal["ram", "disk"]
 
 MEMORY_SHARE = 0.9
 """Fraction of the free memory that a plan may use."""
@@ -101,6 +102,14 @@ class MemoryPlan:
     checkpoint_activations: bool = False
     compile: bool = False
     has_frozen_base: bool = False
+    stream_from: StreamSource | None = None
+    """Where the frozen decoder layers are kept if they are streamed through the device. None keeps all on it."""
+    resident_layers: int = 0
+    """With streaming, the number of decoder layers that stay on the device."""
+    pass_rows: int = 0
+    """With streaming, the sequences that share one pass over the weights, in micro-batches of ``rows``. A pass may
+    span the accumulated batches of a step. 0 means all sequences of the step.
+    """
     summary: str = ""
 
 
