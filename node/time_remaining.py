@@ -15,7 +15,7 @@ from msgspec import UNSET
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.p2p.transport import PeerId
-from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 WINDOW_SHARE = 0.2
@@ -169,7 +169,7 @@ def sequences_per_step(spec: RunSpec) -> int:
 
 def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:
     """Return roughly how many training steps take as long as one evaluation on ``held_out_bytes``."""
-    if isinstance(spec.model, MlpSpec):
-        return 0.0  # Its evaluation is one large batch.
+    if isinstance(spec.model, MlpSpec | CustomSpec):
+        return 0.0  # An MLP's evaluation is one large batch, and a user's model is not evaluated.
     tokens = held_out_bytes / (BYTES_PER_TOKEN if isinstance(spec.model, HuggingFaceSpec) else 1)
     return FORWARD_SHARE * tokens / (sequences_per_step(spec) * spec.model.context)

@@ -4,7 +4,7 @@ All nodes of a run use this canonical order. Fragments are stored back to back, 
 slice that can be read, sent, mixed and written as a unit. With S fragments, layer l belongs to fragment l mod
 S, so that each fragment spans the model's whole depth (Streaming DiLoCo, arXiv 2501.18512, section 3.1). The
 remaining tensors are assigned, largest first, to the currently smallest fragment. Tied tensors appear once;
-frozen tensors are omitted.
+frozen tensors are omitted. The buffers of a user's model form a last fragment of their own.
 """
 
 from __future__ import annotations
@@ -13,14 +13,13 @@ import math
 import re
 from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
-from typing import Literal
+from itertools import accumulate, pairwise
 
 import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
-Kind = Literal["weight", "bias", "norm", "embedding", "scalar"]
-"""The role of a tensor, which decides how it is mixed. ``norm`` is the scale or shift of a normalization layer."""
+from gossamer.training.spec.tensor_table import Kind, TensorEntry
 
 _LAYER = re.compile(r"^blocks\.(\d+)\.")
 _NORMS = (nn.LayerNorm, nn.RMSNorm, nn.GroupNorm, nn.modules.batchnorm._BatchNorm)
@@ -59,6 +58,21 @@ class ParameterLayout:
             spans += list(_spans_of(items, start=bounds[-1]))
             bounds.append(spans[-1].stop)
         return cls(tuple(spans), tuple(bounds))
+
+    @classmethod
+    def of_table(cls, entries: Sequence[TensorEntry]) -> ParameterLayout:
+        """Lay out tensors in the given order, in which buffers must come last."""
+        ends = [0, *accumulate(entry.size for entry in entries)]
+        spans = tuple(
+            TensorSpan(entry.name, start, stop, entry.shape, entry.kind)
+            for entry, (start, stop) in zip(entries, pairwise(ends), strict=True)
+        )
+        buffers = [span.start for span in spans if span.kind == "buffer"]
+        return cls(spans, (0, *buffers[:1], ends[-1]))
+
+    @property
+    def has_buffers(self) -> bool:
+        return self.spans[-1].kind == "buffer"
 
     @property
     def total(self) -> int:
@@ -111,10 +125,10 @@ def _named_kinds(model: nn.Module) -> Iterator[tuple[str, Tensor, Kind]]:
     for name, parameter in model.named_parameters():  # yields tied tensors once
         if parameter.requires_grad:
             module = model.get_submodule(name.rpartition(".")[0])
-            yield name, parameter, _kind(module, parameter)
+            yield name, parameter, kind_of(module, parameter)
 
 
-def _kind(module: nn.Module, parameter: Tensor) -> Kind:
+def kind_of(module: nn.Module, parameter: Tensor) -> Kind:
     if parameter.numel() == 1:
         return "scalar"
     if isinstance(module, _NORMS):

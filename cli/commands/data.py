@@ -16,7 +16,7 @@ from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
 from gossamer.training.data.columns import Columns
-from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec, reader_of
 
 if TYPE_CHECKING:
@@ -111,6 +111,10 @@ def _show(
     from gossamer.training.tokens import preview
     from gossamer.training.tokens.tokenization import ModelEncoder
 
+    if isinstance(spec.model, CustomSpec):
+        from gossamer.training.spec.run_spec import needs_program
+
+        raise needs_program(spec, "has no data that Gossamer reads")
     if isinstance(spec.model, MlpSpec):
         raise GossamerError(
             f"the run {spec.name} has no text to show",

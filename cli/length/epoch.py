@@ -25,7 +25,7 @@ from gossamer.training.data.record_formats import CURRENT_READER
 from gossamer.training.data.records import record_of
 from gossamer.training.inner.language_task import source_of
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, reader_of
 from gossamer.training.tokens.dataset import TokenData
@@ -54,6 +54,7 @@ def measure_epoch(
 ) -> Epoch:
     """Measure ``data``. For a Hugging Face model, leave a sample at ``sample_in(folder)``. Raises DataError."""
     model = spec.model
+    assert not isinstance(model, CustomSpec)
     if isinstance(model, MlpSpec):
         return Epoch(len(LabelledData.load(data.path, inputs=model.inputs, classes=model.classes).train))
     sample = _Sample()

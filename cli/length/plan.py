@@ -22,7 +22,7 @@ from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.documents import DataError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError
-from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec
@@ -254,7 +254,7 @@ def _no_model() -> GossamerError:
 
 
 def _step_size(spec: RunSpec) -> str:
-    if isinstance(spec.model, MlpSpec):
+    if isinstance(spec.model, MlpSpec | CustomSpec):
         return pluralize(sequences_per_step(spec), "example")
     unit = "byte" if isinstance(spec.model, GptSpec) else "token"
     return pluralize(sequences_per_step(spec) * spec.model.context, unit)

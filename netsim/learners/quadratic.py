@@ -34,9 +34,10 @@ from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.messages import Count, GossipMessage, Hash
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
-from gossamer.training.layout import Kind, ParameterLayout, TensorSpan
+from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.tensor_table import Kind
 
 CHECKPOINT_FORMAT = 1
 NOISE_STEPS = 64

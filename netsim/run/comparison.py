@@ -107,7 +107,7 @@ def schedules_of(spec: RunSpec) -> dict[str, RunSpec]:
     intervals: dict[tuple[tuple[float, ...], int], int] = {}
     for steps in (min(max(1, steps), spec.train.steps) for steps in wanted):
         schedule = Schedule.of(_with_interval(spec, steps))
-        intervals.setdefault((schedule.merge_points, steps * schedule.exchanges), steps)
+        intervals.setdefault((tuple(schedule.merge_points), steps * schedule.exchanges), steps)
     return {
         _schedule_name(steps, is_adaptive=is_adaptive): _with_interval(spec, steps)
         for steps in sorted(intervals.values())

@@ -44,12 +44,14 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import RejectedValues
+from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import OuterState, decode_state, merge_partitions, outer_optimizer_of
 from gossamer.training.serialization import read_safetensors
-from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import JsonlDataSpec
+from gossamer.training.spec.tensor_table import unpack_table
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 T = TypeVar("T")
@@ -158,9 +160,9 @@ async def _global_weights(
         )
     store = await open_store(home, run)
     partitions, parts = merge_partitions(layout, run.spec.outer), []
-    replay = MergeReplay(chain, store, run.spec)
+    replay = MergeReplay(chain, store, run.spec, partitions)
     for partition in range(len(partitions)):
-        part = await replay.state_after(chain.head_record.record, partition, partitions.size(partition))
+        part = await replay.state_after(chain.head_record.record, partition)
         if part is None:
             raise GossamerError(
                 "the last merged model is incomplete in this home",
@@ -178,20 +180,21 @@ class MergeReplay:
     chain: MergeChain
     store: BlobStore
     spec: RunSpec
+    partitions: Partitions
 
-    async def state_after(
-        self, record: MergeRecord, partition: int, count: int, steps: int = 0
-    ) -> OuterState | None:
-        """Return the state of one partition of ``count`` values after ``record``, or None if it cannot be rebuilt."""
+    async def state_after(self, record: MergeRecord, partition: int, steps: int = 0) -> OuterState | None:
+        """Return the state of one partition after ``record``, or None if it cannot be rebuilt."""
+        count = self.partitions.size(partition)
         state = await self._read(record.results[partition], lambda data: decode_state(data, count))
         if state is not None or steps == UPDATES_RETAINED_MAX:
             return state
         before, optimizer = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
         if before is None or optimizer is None or not record.updates:
             return None
-        base = await self.state_after(before.record, partition, count, steps + 1)
+        base = await self.state_after(before.record, partition, steps + 1)
         if base is None or partition not in record.moved:
             return base
+        optimizer = optimizer.for_partition(self.partitions, partition)
         update = record.updates[record.moved.index(partition)]
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
         stage = stage_after(before.record, self.spec, points=len(Schedule.of(self.spec).merge_points))
@@ -213,6 +216,8 @@ async def _load_model(home: Home, run: PastRun) -> tuple[TunedModel | None, Para
         with closing(ModelEncoder(pretrained)) as encoder:
             tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("meta"), folder=folder)
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)
+    if isinstance(spec.model, CustomSpec):
+        return None, ParameterLayout.of_table(unpack_table(spec.model.tensors))
     return None, ParameterLayout.of(build_builtin_model(spec), spec.exchange.fragments)
 
 

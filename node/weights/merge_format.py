@@ -35,7 +35,7 @@ class MergeFormat:
     is_frequent: bool = False
     """True if merges may be less than a second apart."""
     spares_light: bool = False
-    """True if members may skip steps, so that a contribution can be a single noisy step."""
+    """True if members may skip steps or pause, so that a contribution can be a single noisy step."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -48,7 +48,7 @@ class MergeFormat:
             error_feedback=spec.merge.replicas == 1,
             variance_correction=is_variance_corrected(spec.outer),
             is_frequent=spec.schedule.preset == "adaptive",
-            spares_light=spec.train.sampling == "disjoint",
+            spares_light=spec.train.sampling == "disjoint" or spec.is_custom,
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:
@@ -58,7 +58,10 @@ class MergeFormat:
             return MergeShape(weights)
         return MergeShape(
             weights,
-            updates=tuple(updates.codec.size_bytes(size) for size in sizes),
+            updates=tuple(
+                updates.for_partition(partitions, partition).codec.size_bytes(size)
+                for partition, size in enumerate(sizes)
+            ),
             states=tuple(state_bytes(size) for size in sizes),
             shared_init=self.shared_init,
             turns=partitions.by_fragment if self.streaming else (),

@@ -42,6 +42,7 @@ from gossamer.training.outer.rebasing import Difference, RebaseOrigin
 from gossamer.training.outer.state import (
     LazyOuterState,
     ModelOuterState,
+    OuterOptimizer,
     OuterState,
     decode_state,
     encode_state,
@@ -128,10 +129,9 @@ class MergeValues:
         self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
     ) -> list[BlobRef]:
         """Store and pin the ``moved`` partitions: as pseudo-gradients from ``base`` if given, else as weights."""
-        updates = self._updates
 
         def encode() -> list[Blob]:
-            if updates is None or base is None:
+            if self._updates is None or base is None:
                 return [
                     Blob.of(FP32.encode(self.partitions.cut(pending.values, partition)))
                     for partition in moved
@@ -142,14 +142,19 @@ class MergeValues:
                     base.partition(partition).global_weights,
                     self.partitions.cut(pending.values, partition),
                 )
-                data = encode_difference(updates.codec, global_weights, own)
-                if not updates.codec.lossless:
-                    pending.sent[partition] = EncodedValues(updates.codec, data, len(own))
+                codec = self._optimizer(partition).codec
+                data = encode_difference(codec, global_weights, own)
+                if not codec.lossless:
+                    pending.sent[partition] = EncodedValues(codec, data, len(own))
                 blobs.append(Blob.of(data))
             return blobs
 
         blobs = await self._live.in_background(encode)
         return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
+
+    def _optimizer(self, partition: int) -> OuterOptimizer:
+        assert self._updates is not None
+        return self._updates.for_partition(self.partitions, partition)
 
     def included_part(
         self, pending: PendingContribution, record: MergeRecord, before: ModelOuterState | None
@@ -215,23 +220,22 @@ class MergeValues:
         """
         summing = self._summing(base, inputs, payloads)
         residual = None if base is None else self._residuals[inputs.partition].values()
-        total = summing.sum(residual, corrected=self.form.variance_correction)
+        corrected = self.form.variance_correction and not self.partitions.holds_buffers(inputs.partition)
+        total = summing.sum(residual, corrected=corrected)
         if isinstance(total, InputFault):
             return total
         if base is None:
             return Blob.of(total.data)
-        stored = self._outer_step(
-            base.partition(inputs.partition), total.data, summing.reference, inputs.warming_up
-        )
+        stored = self._outer_step(base, inputs.partition, total.data, summing.reference, inputs.warming_up)
         return Blob.of(total.data), total, stored
 
     def _outer_step(
-        self, before: OuterState, update: Data, reference: MeasuredValues, warming_up: bool
+        self, base: ModelOuterState, partition: int, update: Data, reference: MeasuredValues, warming_up: bool
     ) -> _Applied:
-        assert self._updates is not None
+        optimizer, before = self._optimizer(partition), base.partition(partition)
         manifest_builder = ManifestBuilder(state_bytes(len(before.global_weights)))
         step = apply_update(
-            self._updates, before, update, reference, warming_up=warming_up, on_block=manifest_builder.add
+            optimizer, before, update, reference, warming_up=warming_up, on_block=manifest_builder.add
         )
         if isinstance(step, RejectedValues):
             raise ResultRefused(step.code, step.text)
@@ -243,7 +247,8 @@ class MergeValues:
         codec: BlockCodec = FP32
         global_weights: Tensor | None = None
         if base is not None and self._updates is not None:
-            codec, global_weights = self._updates.codec, base.partition(inputs.partition).global_weights
+            codec = self._optimizer(inputs.partition).codec
+            global_weights = base.partition(inputs.partition).global_weights
         return PartitionAverager(
             [
                 PartitionInput(data, weight, peer in inputs.far_ahead)
@@ -253,7 +258,8 @@ class MergeValues:
             global_weights,
             MeasuredValues.of(inputs.own(), self.partitions.spans(inputs.partition)),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
-            compared=self.form.outliers == "leave-out",
+            compared=self.form.outliers == "leave-out"
+            and not self.partitions.holds_buffers(inputs.partition),
             spares_light=self.form.spares_light,
         )
 
@@ -277,7 +283,7 @@ class MergeValues:
 
         def compute() -> _Applied:
             reference = MeasuredValues.of(own(), self.partitions.spans(partition))
-            return self._outer_step(base.partition(partition), data, reference, warming_up)
+            return self._outer_step(base, partition, data, reference, warming_up)
 
         return await self._store_applied(base, partition, update, await self._live.in_background(compute))
 

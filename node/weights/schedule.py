@@ -55,7 +55,7 @@ class NodeSchedule:
         exchanging: bool,
     ) -> None:
         self.steps_total = steps_total
-        self.merge_points = tuple(merge_points)
+        self.merge_points = merge_points
         self.step = 0
         self.points_passed = 0
         self._steps_spent = 0.0
@@ -72,7 +72,7 @@ class NodeSchedule:
     def plan(self) -> Train | AwaitFinalMerge | Finished:
         """Return the training task's next action. The final merge ends training, as no later step would be merged."""
         is_merged = self.points_passed >= len(self.merge_points)
-        if is_merged and self.merge_points[-1:] == (1.0,):
+        if is_merged and tuple(self.merge_points[-1:]) == (1.0,):
             return Finished()
         if self.step < self.steps_total:
             to_boundary = self._every_steps - self.step % self._every_steps
@@ -108,8 +108,10 @@ class NodeSchedule:
             self.points_passed = points_passed
 
     def _cost(self, point: int) -> float:
-        ends = (0.0, *self.merge_points)
-        return POINT_COST_SHARE * (ends[point] - ends[max(point - 1, 0)]) * self.steps_total
+        return POINT_COST_SHARE * (self._progress_at(point) - self._progress_at(point - 1)) * self.steps_total
+
+    def _progress_at(self, point: int) -> float:
+        return self.merge_points[point - 1] if point > 0 else 0.0
 
     def is_near(self, point: int, members: Sequence[MemberProgress]) -> bool:
         """Return whether any of ``members`` is at least halfway from the previous point to ``point``.
@@ -119,7 +121,7 @@ class NodeSchedule:
         """
         if not 1 <= point <= len(self.merge_points):
             return False
-        before, target = (0.0, *self.merge_points)[point - 1 : point + 1]
+        before, target = self._progress_at(point - 1), self._progress_at(point)
         is_next = point == self.points_passed + 1 < len(self.merge_points)
         if is_next and self.step - self._steps_spent >= self._cost(point):
             return True

@@ -19,7 +19,7 @@ from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.precision import HalfDtype
 from gossamer.training.models import huggingface
 from gossamer.training.models.tuned_model import BaseDtype
-from gossamer.training.spec.models import GptSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 BasePrecision: TypeAlias = Literal["auto", "fp32", "bf16", "4bit"]
@@ -116,6 +116,7 @@ class MemoryPlan:
 def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     """Return the workload, or None for an MLP, which always fits. Raises PretrainedError for a bad ``config``."""
     model = spec.model
+    assert not isinstance(model, CustomSpec)
     if isinstance(model, MlpSpec):
         return None
     if isinstance(model, GptSpec):

@@ -124,6 +124,7 @@ def build_task(
     if isinstance(spec.model, GptSpec):
         assert isinstance(data, Corpus), "a GPT learns from text"
         return TextTask(spec, spec.model, data, part, seed, generator, device)
+    assert isinstance(spec.model, MlpSpec)
     assert isinstance(data, LabelledData), "an MLP learns from labelled examples"
     return LabelledTask(spec, spec.model, data, part, seed, generator, device)
 

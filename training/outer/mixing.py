@@ -144,6 +144,10 @@ class MeasuredValues:
     def check_moments(self, theirs: Sequence[Moments], *, warming_up: bool = False) -> RejectedValues | None:
         own_square_sum = their_square_sum = 0.0
         for span, mine, peer in zip(self.spans, self.moments, theirs, strict=True):
+            if span.kind == "buffer":  # Statistics and counters can have any size.
+                if not math.isfinite(peer.mean_square):
+                    return RejectedValues("non-finite", f"an element of {span.name} is not finite")
+                continue
             size = span.stop - span.start
             floor = ZERO_RMS_FLOOR if span.kind == "bias" or ".lora_B." in span.name else RMS_FLOOR
             floor_square = (WARMING_UP_RMS_FLOOR if warming_up else floor) ** 2

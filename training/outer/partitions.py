@@ -51,6 +51,8 @@ class Partitions:
         firsts = [0]
         for fragment in range(layout.fragments):
             start, size = layout.bounds[fragment], layout.fragment_size(fragment)
+            if layout.has_buffers:
+                count_max = 1 if fragment else PARTITIONS_MAX - 1
             count = max(1, min(size // PARTITION_VALUES_MIN, count_max))
             if states and size > STATE_VALUES_MAX:
                 count = max(count, -(-size // (STATE_VALUES_MAX - _ALIGNMENT)))
@@ -74,6 +76,9 @@ class Partitions:
 
     def cut(self, values: Tensor, partition: int) -> Tensor:
         return values[self.bounds[partition] : self.bounds[partition + 1]]
+
+    def holds_buffers(self, partition: int) -> bool:
+        return self._spans[-1].kind == "buffer" and partition in self.by_fragment[-1]
 
     def locate(self, partition: int) -> tuple[int, slice]:
         """Return the fragment that contains the partition, and the partition's slice of that fragment."""

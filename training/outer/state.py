@@ -241,3 +241,9 @@ class OuterOptimizer:
         rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
         momentum_factor *= before.stage.momentum_share
         return OuterStep(before.global_weights, delta, before.momentum, rate, momentum_factor)
+
+    def for_partition(self, partitions: Partitions, partition: int) -> OuterOptimizer:
+        """Return the optimizer of one partition. Buffers get the exact mean, so that a variance stays positive."""
+        return (
+            OuterOptimizer(UPDATE_CODECS["fp32"], 1.0, 0.0) if partitions.holds_buffers(partition) else self
+        )

@@ -16,7 +16,7 @@ from collections.abc import Sequence
 
 from msgspec import UNSET
 
-from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.models import CustomSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
 
@@ -47,7 +47,9 @@ def momentum_share(spec: RunSpec, weights: Sequence[int]) -> float:
     """
     if not scales_with_swarm(spec):
         return 1.0
-    batch_tokens = spec.train.batch * (1 if isinstance(spec.model, MlpSpec) else spec.model.context)
+    batch_tokens = spec.train.batch * (
+        1 if isinstance(spec.model, MlpSpec | CustomSpec) else spec.model.context
+    )
     step_tokens = batch_tokens * (1 if spec.train.accumulate is UNSET else spec.train.accumulate)
     by_interval = statistics.median_high(weights) / (FULL_MOMENTUM_STEPS * step_tokens)
     by_contributors = (effective_contributors(weights) - 1) / (FULL_MOMENTUM_CONTRIBUTORS - 1)

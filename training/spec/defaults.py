@@ -13,8 +13,8 @@ from typing import Literal
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec
+from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec
 from gossamer.training.spec.sections import (
     AdamWSpec,
     ExchangeSpec,
@@ -110,6 +110,22 @@ def default_run(name: str) -> RunSpec:
         outer=NesterovSpec(
             rate=1.0, momentum=0.6, warmup=0.3, wire="nf2", variance_correction=True, scale_with_swarm=True
         ),
+    )
+
+
+def custom_run(name: str, model: CustomSpec, *, every_steps: int = EXCHANGE.every_steps) -> RunSpec:
+    """Return the spec of a run that the members' own programs train.
+
+    Its first merge is the founder's weights, so members need not initialize their models alike.
+    """
+    return RunSpec(
+        name=name,
+        model=model,
+        train=OPEN_ENDED,
+        schedule=ADAPTIVE,
+        exchange=ExchangeSpec(every_steps=every_steps),
+        merge=MERGE,
+        outer=replace(TUNING_OUTER, scale_with_swarm=UNSET),
     )
 
 

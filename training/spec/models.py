@@ -8,6 +8,8 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from gossamer.training.spec.tensor_table import unpack_table
+
 PARAMETERS_MAX = 1 << 28
 """Limit on trainable parameters: 1 GiB in fp32, so that every fragment fits in one blob."""
 
@@ -154,4 +156,32 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
         return 1
 
 
-ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec
+FROZEN_GROUPS_MAX = 64
+
+
+class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="custom"):
+    """Any PyTorch module, trained by each member's own program. `gossamer.Swarm` writes this section, so do not
+    write it by hand. The program owns the data and the optimizer, and the run has no fixed length.
+    """
+
+    tensors: str
+    """The names and shapes of the merged parameters and buffers, compressed."""
+    parameters: Annotated[int, Meta(ge=1)]
+    """The number of values in those tensors."""
+    frozen: Annotated[
+        tuple[Annotated[str, Meta(pattern=r"^[0-9a-f]{16}\Z")], ...], Meta(max_length=FROZEN_GROUPS_MAX)
+    ] = ()
+    """Hashes of the frozen parameters, in groups, so that members can check that they have the same ones."""
+
+    def __post_init__(self) -> None:
+        _check_size(self.parameters)
+        if sum(entry.size for entry in unpack_table(self.tensors)) != self.parameters:
+            raise ValueError("parameters does not match tensors")
+
+    @property
+    def layers(self) -> int:
+        """The number of layer groups available for fragments. A user's model is never split."""
+        return 1
+
+
+ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec

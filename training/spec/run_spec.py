@@ -19,7 +19,7 @@ from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
-from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
+from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
 from gossamer.training.spec.sections import (
     AdamWSpec,
     DataSpec,
@@ -49,6 +49,9 @@ FILE_BYTES_MAX = 4 * SPEC_BYTES_MAX + 4
 """Size limit of a spec file, allowing for any text encoding."""
 
 TOKENS_PER_STEP_MAX = 1 << 22
+
+OPEN_ENDED = TrainSpec(steps=100_000_000)
+"""The ``[train]`` section of a run of users' own programs, which decide for themselves when to stop."""
 
 ACTIVATIONS_PER_STEP_MAX = 1 << 26
 """Limit on the elements in one MLP layer's output for one batch: 256 MiB in fp32."""
@@ -108,7 +111,9 @@ class RunSpec(Section, frozen=True):
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):
             raise ValueError("model.kind = mlp and data.source = npz require each other: set both or neither")
-        if isinstance(self.one_byte, OneByteSpec):
+        if self.is_custom:
+            self._check_custom()
+        elif isinstance(self.one_byte, OneByteSpec):
             self._check_one_byte(self.one_byte)
         elif self.init != "shared" and (isinstance(self.model, HuggingFaceSpec) or self.start is not UNSET):
             raise ValueError(
@@ -146,6 +151,29 @@ class RunSpec(Section, frozen=True):
                 raise ValueError(
                     f"train.batch times the widest layer must not exceed {ACTIVATIONS_PER_STEP_MAX:,} activations"
                 )
+
+    @property
+    def is_custom(self) -> bool:
+        """True if the members' own programs train the model, through ``gossamer.Swarm``."""
+        return isinstance(self.model, CustomSpec)
+
+    def _check_custom(self) -> None:
+        required = {
+            "init": "per-peer",
+            "data": StdlibDataSpec(),
+            "optimizer": AdamWSpec(),
+            "train": OPEN_ENDED,
+            "schedule": ScheduleSpec(preset="adaptive"),
+            "start": UNSET,
+            "one_byte": UNSET,
+        }
+        for key, value in required.items():
+            if getattr(self, key) != value:
+                raise ValueError(f"model.kind = custom does not allow changing {key}")
+        if not isinstance(self.outer, NesterovSpec) or self.outer.scale_with_swarm:
+            raise ValueError(
+                "model.kind = custom needs outer.kind = nesterov, without outer.scale_with_swarm"
+            )
 
     def _check_pairs(self) -> None:
         if self.exchange.fragments != 1:
@@ -220,7 +248,19 @@ def load_run_spec(path: Path) -> RunSpec:
         toml = decode_text(data)
     except UnreadableText as error:
         raise _unusable(str(path), str(error), error.fix) from error
-    return parse_run_spec(toml, origin=str(path))
+    spec = parse_run_spec(toml, origin=str(path))
+    if spec.is_custom:
+        raise needs_program(spec, "cannot be used from a spec file")
+    return spec
+
+
+def needs_program(spec: RunSpec, what: str) -> SpecError:
+    """Return the error for something that only the program of a custom run can do. ``what`` follows the run's name."""
+    return SpecError(
+        f"the run {spec.name} {what}",
+        why="each member trains it with its own PyTorch program, and no code travels between members",
+        fix="get the program from a member, and pass the invite to gossamer.Swarm in it",
+    )
 
 
 def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
@@ -290,9 +330,12 @@ def spec_from_bytes(data: bytes) -> RunSpec:
 
 
 def spec_as_toml(spec: RunSpec) -> str:
-    """Return ``spec`` as TOML with every key written out. The result parses back to an equal spec."""
+    """Return ``spec`` as TOML with every key that it uses written out. The result parses back to an equal spec."""
     # tomli-w would put each array element on its own line and respell floats, changing the bytes of exports.
-    return "\n".join(_toml_table(msgspec.to_builtins(spec), "")) + "\n"
+    fields = msgspec.to_builtins(spec)
+    if spec.is_custom:
+        del fields["data"], fields["optimizer"]  # These are the program's.
+    return "\n".join(_toml_table(fields, "")) + "\n"
 
 
 def _toml_table(fields: dict[str, Any], prefix: str) -> list[str]:

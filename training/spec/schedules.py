@@ -10,7 +10,9 @@ evenly spaced with the last at the end of the phase.
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass
+from typing import overload
 
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.sections import PHASE_MERGES_MAX, PhaseSpec, SchedulePreset
@@ -23,16 +25,39 @@ THINNING = 5
 
 
 @dataclass(frozen=True, slots=True)
+class EvenPoints(Sequence[float]):
+    """Evenly spaced merge points that are too many to list."""
+
+    total: int
+
+    def __len__(self) -> int:
+        return self.total
+
+    @overload
+    def __getitem__(self, index: int) -> float: ...
+    @overload
+    def __getitem__(self, index: slice) -> tuple[float, ...]: ...
+    def __getitem__(self, index: int | slice) -> float | tuple[float, ...]:
+        numbers = range(1, self.total + 1)[index]
+        if isinstance(numbers, int):
+            return numbers / self.total
+        return tuple(number / self.total for number in numbers)
+
+
+@dataclass(frozen=True, slots=True)
 class Schedule:
     """A run's phases, and the progress values at which merges are due, in ascending order."""
 
     phases: tuple[PhaseSpec, ...]
-    merge_points: tuple[float, ...]
+    merge_points: Sequence[float]
 
     @classmethod
     def of(cls, spec: RunSpec) -> Schedule:
         steps, every_steps = spec.train.steps, spec.exchange.every_steps
         phases = spec.schedule.phases or _preset_phases(spec.schedule.preset, steps, every_steps)
+        if spec.is_custom:
+            # Each merge record then states the swarm's step, to within ``every_steps``.
+            return cls(phases, EvenPoints(steps // every_steps))
         points: list[float] = []
         start = 0.0
         for phase in phases:

@@ -6,7 +6,7 @@ from collections.abc import Mapping
 from typing import Any, NamedTuple
 
 from gossamer.node.daemon.control.socket import Sample
-from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec
 
@@ -31,7 +31,7 @@ class GeneratedSample(NamedTuple):
 
 def prompt_of(spec: RunSpec) -> str | None:
     """Return the prompt for samples, or None if this run's model cannot generate text."""
-    if isinstance(spec.model, MlpSpec):
+    if isinstance(spec.model, MlpSpec | CustomSpec):
         return None
     return "def " if isinstance(spec.data, StdlibDataSpec) else ""
 

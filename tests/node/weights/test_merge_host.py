@@ -449,9 +449,9 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
     again = Node(0.5, updates=updates, disk=disk)
     await again.store.load()
     spec = replace(default_run("large"), outer=NesterovSpec(wire="fp32", rate=0.7, momentum=0.9, warmup=0.0))
-    read = await last_result.MergeReplay(SimpleNamespace(get=known.get), again.store, spec).state_after(
-        last.record, 0, VALUES
-    )
+    chain = SimpleNamespace(get=known.get)
+    replay = last_result.MergeReplay(chain, again.store, spec, again.host.values.partitions)
+    read = await replay.state_after(last.record, 0)
     assert torch.equal(read.global_weights, node.host.global_weights), "readable without a running node"
     await again.host.recover(last, head, rebase=True, find=known.get)
     assert torch.equal(again.host.global_weights, node.host.global_weights)

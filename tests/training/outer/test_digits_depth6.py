@@ -17,9 +17,10 @@ import torch
 from sklearn.datasets import load_digits
 from torch.nn import functional as F
 
-from gossamer.training.layout import Kind, TensorSpan
+from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.mixing import mix
 from gossamer.training.spec.sections import MixingRuleName
+from gossamer.training.spec.tensor_table import Kind
 
 pytestmark = pytest.mark.heavy
 
