@@ -27,7 +27,10 @@ KEY_CONTEXT = "gossamer one-byte directions 1"
 """Domain separator, so that no other hash in the protocol can yield a key."""
 
 WORDS_AT_ONCE = 4096
-"""Words of a direction generated at a time. Their signs take 256 KiB, or 1 MiB in fp32."""
+"""Words of a direction generated at a time on a CPU. Their signs take 256 KiB, or 1 MiB in fp32."""
+
+GPU_BLOCK_FACTOR = 64
+"""Blocks are this much larger on a GPU, where launching kernels costs more than cache misses."""
 
 Key = tuple[int, int]
 """The start and step of the sequence, as signed 64-bit integers. The step is odd."""
@@ -57,9 +60,21 @@ class KeySequence:
         return start, step | 1
 
 
-def direction_words(keys: Sequence[Key], first: int, count: int, device: torch.device) -> Tensor:
+def block_words(cpu_words: int, device: torch.device) -> int:
+    """Return the size on ``device`` of a block that has ``cpu_words`` on a CPU. It never affects a result."""
+    return cpu_words if device.type == "cpu" else cpu_words * GPU_BLOCK_FACTOR
+
+
+def upload_keys(keys: Sequence[Key] | Tensor, device: torch.device) -> Tensor:
+    """Return ``keys`` as int64 (R, 2) on ``device``. The copy blocks, so do it once for many blocks."""
+    return (keys if isinstance(keys, Tensor) else torch.tensor(keys, dtype=torch.int64).view(-1, 2)).to(
+        device
+    )
+
+
+def direction_words(keys: Sequence[Key] | Tensor, first: int, count: int, device: torch.device) -> Tensor:
     """Return words ``first`` onwards of each direction, as int64 (R, ``count``). Each word holds 64 signs."""
-    starts, steps = torch.tensor(keys, dtype=torch.int64).view(-1, 2).to(device).unbind(1)
+    starts, steps = upload_keys(keys, device).unbind(1)
     z_RW = torch.arange(first + 1, first + count + 1, device=device) * steps[:, None] + starts[:, None]
     z_RW.bitwise_xor_(_shifted_right(z_RW, 30)).mul_(_MIX_1)
     z_RW.bitwise_xor_(_shifted_right(z_RW, 27)).mul_(_MIX_2)
@@ -91,10 +106,11 @@ def perturber(key: Key, words: int, device: torch.device) -> Perturb:
 
 
 def _perturb_in_torch(words: Tensor, weights: Tensor, first: int, step: float, out: Tensor) -> None:
-    for at in range(0, len(weights) // SIGNS_PER_WORD, WORDS_AT_ONCE):
-        chunk = slice(at * SIGNS_PER_WORD, (at + WORDS_AT_ONCE) * SIGNS_PER_WORD)
+    block = block_words(WORDS_AT_ONCE, weights.device)
+    for at in range(0, len(weights) // SIGNS_PER_WORD, block):
+        chunk = slice(at * SIGNS_PER_WORD, (at + block) * SIGNS_PER_WORD)
         target = out[chunk]
-        target.copy_(signs_of(words[:, first + at : first + at + WORDS_AT_ONCE])[0, : len(target)])
+        target.copy_(signs_of(words[:, first + at : first + at + len(target) // SIGNS_PER_WORD])[0])
         torch.add(weights[chunk], target, alpha=step, out=target)
 
 

@@ -27,8 +27,10 @@ from gossamer.training.one_byte.byte_code import ByteTable, coefficient
 from gossamer.training.one_byte.directions import (
     SIGNS_PER_WORD,
     Key,
+    block_words,
     direction_words,
     signs_of,
+    upload_keys,
     uses_kernels,
 )
 
@@ -39,10 +41,10 @@ EXPONENT_MAX = 62
 
 MOVES_AT_ONCE = 64
 BLOCK_WORDS = 8192
-"""Words generated at a time across all directions. Their signs take 2 MiB in fp32 and fit in a core's cache."""
+"""Words generated at a time across all directions on a CPU. Their signs take 2 MiB in fp32 and fit in a cache."""
 
 BLOCK_WORDS_EACH = 4096
-"""Words generated at a time per direction. Their signs take 1 MiB in int32."""
+"""Words generated at a time per direction on a CPU. Their signs take 1 MiB in int32."""
 
 FEW_MOVES = 8
 """Up to this many moves, adding them one by one is faster than a matrix product."""
@@ -159,11 +161,13 @@ class IntegerState:
 
     def _move_in_torch(self, keys: Sequence[Key], coefficients: Mapping[int, Sequence[int]]) -> None:
         few = len(keys) <= FEW_MOVES
-        words_at_once = min(BLOCK_WORDS // len(keys), BLOCK_WORDS_EACH)
-        limbs = {exponent: _limbs(row, self.values.device) for exponent, row in coefficients.items()}
+        device = self.values.device
+        words_at_once = block_words(min(BLOCK_WORDS // len(keys), BLOCK_WORDS_EACH), device)
+        keys_R2 = upload_keys(keys, device)
+        limbs = {exponent: _limbs(row, device) for exponent, row in coefficients.items()}
         for word in range(0, self.grid.words, words_at_once):
             count = min(words_at_once, self.grid.words - word)
-            signs_RN = signs_of(direction_words(keys, word, count, self.values.device))
+            signs_RN = signs_of(direction_words(keys_R2, word, count, device))
             signs_RN = signs_RN.int() if few else signs_RN.float()
             for first, end, exponent in self.grid.runs_within(word, word + count):
                 slot = self.values[first * SIGNS_PER_WORD : end * SIGNS_PER_WORD]

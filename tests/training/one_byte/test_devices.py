@@ -5,9 +5,17 @@ from __future__ import annotations
 import pytest
 import torch
 
+from gossamer.training import kernels
+from gossamer.training.one_byte import directions, integer_state
 from gossamer.training.one_byte.byte_code import rate_units
-from gossamer.training.one_byte.directions import KeySequence, direction_words, signs_of
-from gossamer.training.one_byte.integer_state import IntegerState, Move
+from gossamer.training.one_byte.directions import (
+    GPU_BLOCK_FACTOR,
+    KeySequence,
+    direction_words,
+    perturber,
+    signs_of,
+)
+from gossamer.training.one_byte.integer_state import Grid, GridSpan, IntegerState, Move
 
 SEQUENCE = KeySequence(bytes(range(32)), b"a log of 16 byte")
 SHAPES = {
@@ -65,3 +73,34 @@ def test_state_digest_after_known_probes(device: str, count: int, digest: str) -
     assert torch.equal(weights.cpu(), on_cpu)
     state.subtract(moves(count))
     assert state.digest().hex() == EMPTY
+
+
+@pytest.mark.parametrize("count", [5, 64])
+def test_the_block_size_does_not_change_the_result(device: str, count: int, monkeypatch) -> None:
+    base = {"first": torch.linspace(-1, 1, 300_000), "second": torch.linspace(-9, 9, 10_001)}
+    expected, state = (IntegerState.rounded(base, torch.device(name)) for name in ("cpu", device))
+    weights = torch.linspace(-1, 1, state.grid.size)
+    perturbed, out = torch.empty_like(weights), torch.empty_like(weights, device=device)
+    expected.add(moves(count))
+    perturber(SEQUENCE.key(0), state.grid.words, weights.device)(weights, 0, 1e-3, perturbed)
+    monkeypatch.setattr(kernels, "available", lambda: False)
+    for module in (directions, integer_state):
+        monkeypatch.setattr(module, "block_words", lambda words, _: words * GPU_BLOCK_FACTOR)
+    state.add(moves(count))
+    perturber(SEQUENCE.key(0), state.grid.words, out.device)(weights.to(device), 0, 1e-3, out)
+    assert state.digest() == expected.digest()
+    assert torch.equal(out.cpu(), perturbed)
+
+
+def test_a_gpu_gets_few_large_blocks_and_its_keys_once(monkeypatch) -> None:
+    blocks = []
+
+    def recording(keys, first, count, device):
+        blocks.append((keys, count))
+        return direction_words(keys, first, count, device)
+
+    monkeypatch.setattr(integer_state, "direction_words", recording)
+    grid = Grid([GridSpan("weight", (1 << 20,), 0, 1 << 20, 27)])
+    IntegerState(grid, torch.empty(grid.size, dtype=torch.int32, device="meta")).add(moves(64))
+    assert [count for _, count in blocks] == [8192, 8192]
+    assert all(keys is blocks[0][0] and keys.is_meta for keys, _ in blocks)
