@@ -9,12 +9,12 @@ import torch
 from blake3 import blake3
 from msgspec import UNSET
 from torch import Tensor
-from torch.func import functional_call
 from torch.nn import functional as F
 
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.learner import HeldOutSample
+from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task
 from gossamer.training.spec.sections import TrainSpec
 
@@ -33,22 +33,20 @@ SAMPLE_PIECES_MIN = 8
 def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None) -> float:
     """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
     total, count = 0.0, 0
-    for inputs, targets in task.held_out(bytes_max):
-        logits = functional_call(task.model, weights, (inputs,))
-        total += F.cross_entropy(
-            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
-        ).item()
-        count += int((targets != IGNORE_INDEX).sum())
+    for batch in task.held_out(bytes_max):
+        for logits, targets in logit_chunks(task.model, weights, batch):
+            total += summed_loss(logits, targets).item()
+            count += int((targets != IGNORE_INDEX).sum())
     return total / count
 
 
 @torch.inference_mode()
 def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
     correct, count = 0, 0
-    for inputs, targets in task.held_out(None):
-        logits = functional_call(task.model, weights, (inputs,))
-        correct += int((logits.argmax(-1) == targets).sum())
-        count += int((targets != IGNORE_INDEX).sum())
+    for batch in task.held_out(None):
+        for logits, targets in logit_chunks(task.model, weights, batch):
+            correct += int((logits.argmax(-1) == targets).sum())
+            count += int((targets != IGNORE_INDEX).sum())
     return correct / count
 
 
@@ -85,7 +83,8 @@ def _pieces(task: Task, rows: int) -> Iterator[Batch]:
 
 @torch.inference_mode()
 def _target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
-    inputs, targets = batch[0], batch[1].flatten()
-    logits = functional_call(task.model, weights, (inputs,)).flatten(0, -2).float()
-    losses = F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
-    return losses[targets != IGNORE_INDEX].cpu()
+    losses = [
+        F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
+        for logits, targets in logit_chunks(task.model, weights, batch)
+    ]
+    return torch.cat(losses)[batch[1].flatten() != IGNORE_INDEX].cpu()

@@ -26,7 +26,6 @@ import torch
 from blake3 import blake3
 from msgspec import UNSET, Meta, UnsetType
 from torch import Tensor
-from torch.nn import functional as F
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
@@ -38,6 +37,7 @@ from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss,
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
 from gossamer.training.inner.lazy_copy import PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
+from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
 from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.optimizers import RATE_FACTOR_MAX, build_optimizer, rate_factor_for, rate_in_run
 from gossamer.training.inner.precision import SCALE_MAX, SCALE_MIN, MixedPrecision
@@ -149,7 +149,12 @@ class Trainer:
     @torch.no_grad()
     def _check_fp16_range(self) -> None:
         """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
-        if not all(self._loss(batch).isfinite() for batch in micro_batches(self.task.batch(0), self._rows)):
+        batches = micro_batches(self.task.batch(0), self._rows)
+        with self.precision.autocast():
+            losses = [
+                summed_loss(*chunk) for batch in batches for chunk in logit_chunks(self._model, {}, batch)
+            ]
+        if not all(loss.isfinite() for loss in losses):
             self.precision.turn_off_fp16()
             if isinstance(self.task, TunedModel):
                 probe_packing(self._model)  # The first probe may have overflowed too.
@@ -247,18 +252,8 @@ class Trainer:
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
-        loss = self._loss(batch)
-        self.precision.scaled(loss / divisor).backward()  # type: ignore[no-untyped-call]
-        return loss.detach()
-
-    def _loss(self, batch: Batch) -> Tensor:
-        """Return the summed loss. The logits are large, and are freed on return because backward does not need them."""
-        inputs, targets = batch if self._forward is self._model else with_dense_targets(batch)
-        with self.precision.autocast():
-            logits = self._forward(inputs)
-        return F.cross_entropy(
-            logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
-        )
+        batch = batch if self._forward is self._model else with_dense_targets(batch)
+        return accumulate_gradient(self._model, self._forward, batch, self.precision, divisor)
 
     def _compile(self) -> None:
         self._forward = torch.compile(self._model)

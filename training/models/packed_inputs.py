@@ -20,6 +20,8 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.models.output_head import OutputHead, probe_output_head
+
 NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 """Model types that do not infer document boundaries from position ids."""
 
@@ -42,6 +44,8 @@ class PackedInputs(NamedTuple):
     """Position ids of the same shape, restarting at 0 for each document. None means one document per row."""
     logit_indices: Tensor | None = None
     """Indices (n,) into the flattened tokens for which logits are needed. None means all."""
+    skips_head: bool = False
+    """If True, the model returns the input of its output head instead of logits. See ``output_head_of``."""
 
 
 def take_packed_inputs(model: Any) -> None:
@@ -68,6 +72,12 @@ def packs_documents(model: Any) -> bool:
     return bool(model.forward.packs)
 
 
+def output_head_of(model: Any) -> OutputHead | None:
+    """Return the head that turns a ``skips_head`` result into logits, or None if the head cannot be separated."""
+    head: OutputHead | None = model.forward.output_head
+    return head
+
+
 class _PackedForward:
     def __init__(self, model: Any) -> None:
         functools.update_wrapper(self, model.forward, updated=())  # transformers inspects the signature.
@@ -75,6 +85,7 @@ class _PackedForward:
         self._model = model
         self._forward = model.forward
         self._logit_indices: Tensor | None = None
+        self._head_inputs: list[Tensor] | None = None
         self._takes_positions = "position_ids" in inspect.signature(model.forward).parameters
         self._needs_mask = model.config.model_type in NEEDS_EXPLICIT_MASK
         head = model.get_output_embeddings()
@@ -87,7 +98,13 @@ class _PackedForward:
         inputs = args[0] if isinstance(args[0], PackedInputs) else PackedInputs(args[0])
         if inputs.positions is None or self.packs:
             return self._logits(inputs)
-        return self._logits_of_separate_documents(inputs.tokens, inputs.positions, inputs.logit_indices)
+        return self._logits_of_separate_documents(inputs, inputs.positions)
+
+    @functools.cached_property
+    def output_head(self) -> OutputHead | None:
+        indices = torch.arange(PROBE_TOKENS, device=self._model.get_output_embeddings().weight.device)
+        inputs = PackedInputs(indices[None], None, indices[-1:])
+        return probe_output_head(self._model, functools.partial(self._logits, inputs))
 
     def isolates_documents(self) -> bool:
         """Return whether the logits of a second document depend on its own tokens and not on the first one's.
@@ -124,25 +141,32 @@ class _PackedForward:
                 dtype = self._model.get_input_embeddings().weight.dtype
                 kwargs["attention_mask"] = _document_mask(inputs.positions, dtype)
         self._logit_indices = indices = inputs.logit_indices
+        head_inputs: list[Tensor] = []
+        self._head_inputs = head_inputs if inputs.skips_head else None
         try:
             logits: Tensor = self._forward(**kwargs).logits
         finally:
-            self._logit_indices = None
+            self._logit_indices = self._head_inputs = None
+        if inputs.skips_head:
+            return head_inputs[0]
         return _at(indices, logits) if indices is not None and logits.dim() == 3 else logits
 
     def _select(self, _head: nn.Module, args: tuple[Any, ...]) -> tuple[Any, ...]:
-        return args if self._logit_indices is None else (_at(self._logit_indices, args[0]), *args[1:])
+        hidden = args[0] if self._logit_indices is None else _at(self._logit_indices, args[0])
+        if self._head_inputs is not None:
+            self._head_inputs.append(hidden)
+            hidden = hidden.detach().flatten(0, -2)[:1]  # The model calls its head anyway.
+        return (hidden, *args[1:])
 
-    def _logits_of_separate_documents(
-        self, tokens: Tensor, positions: Tensor, indices: Tensor | None
-    ) -> Tensor:
+    def _logits_of_separate_documents(self, inputs: PackedInputs, positions: Tensor) -> Tensor:
+        tokens, _, indices, skips_head = inputs
         wanted = torch.arange(tokens.numel()) if indices is None else indices.cpu()
         if not len(wanted):
-            return self._logits(PackedInputs(tokens, None, indices))
+            return self._logits(PackedInputs(tokens, None, indices, skips_head))
         parts, order = [], []
         for sources, logit_indices, places in _unpacked(positions.cpu(), wanted):
             rows = tokens.flatten()[sources.to(tokens.device)]
-            parts.append(self._logits(PackedInputs(rows, None, logit_indices.to(tokens.device))))
+            parts.append(self._logits(PackedInputs(rows, None, logit_indices.to(tokens.device), skips_head)))
             order.append(places)
         logits = torch.cat(parts)
         parts.clear()  # Logits are large, and the next line copies them again.

@@ -20,10 +20,10 @@ import torch
 from blake3 import blake3
 from safetensors.torch import save
 from torch import Tensor
-from torch.nn import functional as F
 
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
+from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.inner.trainer import (
     Counter,
@@ -165,14 +165,13 @@ class OneByteLearner:
         self._prober = Prober(task.model, self.state.grid, self._weights)
 
     def probe(self, log: bytes, first: int) -> ProbeResult:
-        inputs, targets = self.task.batch(self.step)
+        batch = self.task.batch(self.step)
+        count = (batch[1] != IGNORE_INDEX).sum()
         losses: list[float] = []
 
         def loss() -> Tensor:
-            logits = self.task.model(inputs)
-            value = F.cross_entropy(
-                logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX
-            )
+            sums = [summed_loss(*chunk) for chunk in logit_chunks(self.task.model, {}, batch)]
+            value = torch.stack(sums).sum() / count
             losses.append(value.item())
             return value
 

@@ -1,0 +1,137 @@
+"""The cross-entropy loss, computed in chunks of tokens if the logits of a whole batch would be large.
+
+With a vocabulary of 150,000, the logits of 4,096 tokens and their gradients take 7 GiB. Instead the model stops before
+its output head, and each chunk goes through the head, the loss and their backward pass before the next one starts.
+Nothing is computed twice. A batch that fits in one chunk takes the ordinary path through the model.
+
+torch's own chunked ``linear_cross_entropy`` is used for plain fp32 heads. In 16 bits it rounds the summed loss to
+that format and, except on CUDA, copies the whole head to fp32.
+
+Shape suffixes: N tokens, D width, V vocabulary.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Iterator
+from functools import partial
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.func import functional_call
+from torch.nn import functional as F
+
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.models.output_head import OutputHead
+from gossamer.training.models.packed_inputs import PackedInputs, output_head_of
+
+SMALL_VOCABULARY = 1 << 16
+SMALL_VOCABULARY_LOGITS = 1 << 26
+"""The logits in a chunk if the vocabulary is small, which makes at least 1,024 tokens."""
+
+CHUNK_TOKENS = 256
+"""Enough for a GPU to spend more time multiplying than reading the head's weights."""
+TRAINED_CHUNK_TOKENS = 1024
+"""Each chunk also writes the whole gradient of a trained head, so larger chunks are needed to hide that cost."""
+
+
+def chunk_tokens(vocabulary: int, *, is_trained: bool = False) -> int:
+    """Return the most tokens whose logits exist at once. ``is_trained`` says whether the head gets a gradient."""
+    if vocabulary <= SMALL_VOCABULARY:
+        return SMALL_VOCABULARY_LOGITS // vocabulary
+    return TRAINED_CHUNK_TOKENS if is_trained else CHUNK_TOKENS
+
+
+def summed_loss(logits: Tensor, targets: Tensor) -> Tensor:
+    return F.cross_entropy(
+        logits.flatten(0, -2).float(), targets.flatten(), ignore_index=IGNORE_INDEX, reduction="sum"
+    )
+
+
+def logit_chunks(
+    model: nn.Module, weights: dict[str, Tensor], batch: Batch
+) -> Iterator[tuple[Tensor, Tensor]]:
+    """Yield fp32 logits (N, V) and their targets (N,), for evaluation. ``weights`` replace the model's own."""
+    inputs, targets_N = batch[0], batch[1].flatten()
+    # functional_call adds a noticeable cost to the short forward passes of one-byte mode.
+    forward: Callable[[Any], Tensor] = partial(_call_with, model, weights) if weights else model
+    head, size = _chunking(model, batch, is_training=False)
+    if head is None:
+        yield forward(inputs).flatten(0, -2).float(), targets_N
+        return
+    head = head.with_weights(model, weights)
+    hidden_ND = forward(inputs._replace(skips_head=True)).flatten(0, -2)
+    for hidden, targets in zip(torch.split(hidden_ND, size), torch.split(targets_N, size), strict=True):
+        yield head.logits(hidden), targets
+
+
+def accumulate_gradient(
+    model: nn.Module,
+    forward: Callable[[Any], Tensor],
+    batch: Batch,
+    precision: MixedPrecision,
+    divisor: Tensor,
+) -> Tensor:
+    """Add the gradient of the summed loss over ``divisor`` to the parameters', and return the undivided loss.
+
+    ``forward`` is ``model`` or its compiled form.
+    """
+    inputs, targets = batch
+
+    def backward(loss: Tensor) -> Tensor:
+        precision.scaled(loss / divisor).backward()  # type: ignore[no-untyped-call]
+        return loss.detach()
+
+    def autocast(call: Callable[[Any], Tensor], argument: Any) -> Tensor:
+        with precision.autocast():
+            return call(argument)
+
+    # Logits are never assigned to a name, so that they are freed before the backward pass.
+    head, size = _chunking(model, batch, is_training=True)
+    if head is None:
+        return backward(summed_loss(autocast(forward, inputs), targets))
+    hidden_ND = autocast(forward, inputs._replace(skips_head=True)).flatten(0, -2)
+    if precision.dtype is None and _suits_torch(head):
+        return backward(_torch_loss(head, hidden_ND, targets.flatten(), size))
+    loss = torch.zeros((), device=hidden_ND.device)
+    gradient_ND = torch.empty_like(hidden_ND)
+    chunks = (torch.split(tensor, size) for tensor in (hidden_ND.detach(), targets.flatten(), gradient_ND))
+    for hidden, chunk_targets, gradient in zip(*chunks, strict=True):
+        leaf = hidden.detach().requires_grad_()
+        loss += backward(summed_loss(autocast(head.logits, leaf), chunk_targets))
+        assert leaf.grad is not None
+        gradient.copy_(leaf.grad)
+    hidden_ND.backward(gradient_ND)  # type: ignore[no-untyped-call]
+    return loss
+
+
+def _call_with(model: nn.Module, weights: dict[str, Tensor], inputs: Any) -> Tensor:
+    outputs: Tensor = functional_call(model, weights, (inputs,))
+    return outputs
+
+
+def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHead | None, int]:
+    """Return the model's head and the tokens per chunk. The head is None if the batch is processed whole."""
+    inputs, targets = batch
+    layer = model.get_output_embeddings() if isinstance(inputs, PackedInputs) else None
+    if not isinstance(layer, nn.Linear):
+        return None, 0
+    size = chunk_tokens(layer.out_features, is_trained=is_training and layer.weight.requires_grad)
+    return output_head_of(model) if targets.numel() > size else None, size
+
+
+def _suits_torch(head: OutputHead) -> bool:
+    return hasattr(nn, "LinearCrossEntropyOptions") and head.is_linear and head.weight.dtype == torch.float32
+
+
+def _torch_loss(head: OutputHead, hidden_ND: Tensor, targets_N: Tensor, size: int) -> Tensor:
+    return F.linear_cross_entropy(
+        hidden_ND,
+        head.weight,
+        targets_N,
+        linear_bias=head.bias,
+        reduction="sum",
+        ignore_index=IGNORE_INDEX,
+        options=nn.LinearCrossEntropyOptions(batch_chunk_size=size),
+    )

@@ -1,0 +1,69 @@
+"""Separates a language model's output head from the rest, so that logits can be computed for a few tokens at a time.
+
+Some models scale their logits (Cohere, Granite, Falcon-H1) or soft-cap them (Gemma 2 and 4), each under a different
+config key. Instead of listing these keys, a probe replaces the head's output with known values and checks what the
+model returns.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+_TINY, _HUGE = 2.0**-12, 2.0**30
+"""A soft cap leaves the first value unchanged and turns the second into the cap itself."""
+_RAMP_MAX = 100.0
+_TOLERANCE = 1e-4
+
+
+@dataclass(frozen=True, slots=True)
+class OutputHead:
+    """Computes ``cap * tanh(scale * linear(hidden) / cap)``, or ``scale * linear(hidden)`` without a cap."""
+
+    weight: Tensor
+    bias: Tensor | None
+    scale: float = 1.0
+    cap: float | None = None
+
+    @property
+    def is_linear(self) -> bool:
+        return self.scale == 1.0 and self.cap is None
+
+    def logits(self, hidden: Tensor) -> Tensor:
+        """Return the logits in fp32."""
+        return self.transform(F.linear(hidden, self.weight, self.bias).float())
+
+    def transform(self, values: Tensor) -> Tensor:
+        if self.cap is not None:
+            return (values * (self.scale / self.cap)).tanh() * self.cap
+        return values if self.is_linear else values * self.scale
+
+    def with_weights(self, model: nn.Module, weights: Mapping[str, Tensor]) -> OutputHead:
+        """Return the head that ``model`` has under ``functional_call(model, weights)``."""
+        given = {id(tensor): weights[name] for name, tensor in model.named_parameters() if name in weights}
+        bias = given.get(id(self.bias), self.bias)
+        return OutputHead(given.get(id(self.weight), self.weight), bias, self.scale, self.cap)
+
+
+@torch.no_grad()
+def probe_output_head(model: Any, run: Callable[[], Tensor]) -> OutputHead | None:
+    """Return the head of ``model``, or None if it has another form. ``run`` returns the logits of one token."""
+    layer = model.get_output_embeddings()
+    if type(layer) is not nn.Linear:
+        return None
+    values = torch.linspace(-_RAMP_MAX, _RAMP_MAX, layer.out_features)
+    values[:2] = torch.tensor([_TINY, _HUGE])
+    with layer.register_forward_hook(lambda _layer, _args, out: values.to(out.device, copy=True)[None]):
+        results = run().float().cpu().flatten()
+    scale, largest = results[0].item() / _TINY, results[1].item()
+    if results.shape != values.shape or not (scale > 0 and largest > 0):
+        return None
+    cap = None if math.isclose(largest, scale * _HUGE, rel_tol=_TOLERANCE) else largest
+    head = OutputHead(layer.weight, layer.bias, scale, cap)
+    return head if torch.allclose(head.transform(values), results, rtol=_TOLERANCE) else None
