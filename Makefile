@@ -40,7 +40,8 @@ quick: check  ## lint, types, and the fast tests: two minutes at most
 test: $(READY)  ## what every change must pass
 	$(MAKE) --jobs 2 processes check conformance stand-in unit
 
-test-full: check stand-in  ## everything, the slow tests included
+test-full: check  ## everything, the slow tests included
+	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES)
 	$(PYTEST) tests
 
 test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
@@ -73,7 +74,7 @@ unit: $(READY)
 
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES)
+	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
 
 conformance: $(READY)
 	$(PYTEST) tests/conformance -m "not process and not slow"

@@ -9,11 +9,9 @@ from functools import partial
 from pathlib import Path
 from typing import Any
 
-import torch
 import trio
 
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.node.home.config import format_bytes
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import WeightsKind
 from gossamer.node.model import hub
@@ -31,21 +29,19 @@ from gossamer.node.model.files import FOLDER
 from gossamer.node.model.last_result import stored_pretrained, stored_weights
 from gossamer.node.model.past_runs import PastRun
 from gossamer.training.chat.decoding import Decoder, with_weights
-from gossamer.training.chat.prompts import ChatError, ChatFormat
+from gossamer.training.chat.memory import choose_frozen_base
+from gossamer.training.chat.prompts import ChatFormat
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
 from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unusable
-from gossamer.training.models.tuned_model import BaseDtype, TunedModel
+from gossamer.training.models.streaming.loading import load_frozen
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.sections import JsonlDataSpec
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
-MEMORY_SHARE = 0.8
-"""The weights may take this share of the free memory. The rest is for the key-value cache and activations."""
-
-_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16}
 
 
 class LoadedModel:
@@ -81,7 +77,7 @@ async def load_last_result(home: Home, run: PastRun, which: WeightsKind | None, 
         chat_format.template,
         device=target,
         folder=folder,
-        base_dtype=_precision(pretrained, folder, target),
+        frozen=choose_frozen_base(pretrained, folder, detect_capabilities(target)),
     ).model
     layout = ParameterLayout.of(model, run.spec.exchange.fragments)
     which, (values, _) = await choose_weights(which, partial(stored_weights, home, run, layout))
@@ -103,12 +99,8 @@ def load_named(name: str, base: Path | None, device: str) -> LoadedModel:
         pretrained = _with_files_of(folder, pretrained)
     chat_format = ChatFormat(pretrained)
     check_template(chat_format, is_chat_run=False)
-    model = pretrained_weights.load(
-        pretrained.config,
-        pretrained.weights_in(weights_folder),
-        dtype=_DTYPES[_precision(pretrained, weights_folder, target)],
-        device=target,
-    )
+    frozen = choose_frozen_base(pretrained, weights_folder, detect_capabilities(target))
+    model = load_frozen(pretrained.config, pretrained.weights_in(weights_folder), frozen, target)
     if has_adapters:
         _load_adapters(model, folder)
     return LoadedModel(chat_format, model.eval())
@@ -200,22 +192,3 @@ def _load_adapters(model: Any, folder: Path) -> None:
         raise unusable(f"the adapters in {folder}", huggingface.first_line(error), fix=fix) from error
     for name in sorted({*report.missing_keys, *report.unexpected_keys}):
         raise unusable(f"the adapters in {folder}", f"they differ from the base model in {name}", fix=fix)
-
-
-def _precision(pretrained: Pretrained, folder: Path, device: torch.device) -> BaseDtype:
-    """Return bf16 if both the weights and the device use it, and otherwise fp32 if it fits. Raises ChatError."""
-    parameters = huggingface.inspect_config(pretrained.config, 1).parameters
-    capabilities = detect_capabilities(device)
-    budget = MEMORY_SHARE * capabilities.memory
-    if 2 * parameters > budget:
-        raise ChatError(
-            f"the model does not fit in the memory of {device}",
-            why=f"its weights take {format_bytes(2 * parameters)}, and {format_bytes(capabilities.memory)} are free",
-            fix="close other programs" + ("" if device.type == "cpu" else "    or pass --device cpu"),
-        )
-    is_bf16 = pretrained_weights.stored_dtype(pretrained.weights_in(folder)) == torch.bfloat16
-    if is_bf16 and capabilities.fast_bf16:
-        return "bf16"
-    if 4 * parameters <= budget:
-        return "fp32"
-    return "fp16" if capabilities.fast_fp16 else "bf16"

@@ -11,6 +11,7 @@ import trio
 
 from gossamer.node.model.base import spec_based_on
 from gossamer.training.data.corpus import DataLocation
+from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.inner.trainer import Trainer, resolve_device
@@ -70,6 +71,7 @@ class Run:
             pretrained=Pretrained.read(self.base),
             folder=self.base,
             base_dtype=plan.base_dtype,
+            streaming=streaming_of(plan),
         )
         run = run_id(self.spec)
         return Trainer(self.spec, data, run=run, peer=peer, part=None, device=device, task=task, plan=plan)

@@ -43,6 +43,8 @@ NOT_REACHING_THE_FALLBACK = [
     aten.convolution_backward.default,
 ]
 """These have a default kernel, which expects a backend that is written in C++."""
+FOUR_BIT_KERNELS = ["dequantize_4bit", "dequantize_blockwise"]
+"""For a device that it has no kernels for, bitsandbytes would spend a minute in torch.compile."""
 INDEXING = {aten.index, aten.index_put_, aten._index_put_impl_}
 AUTOCAST = [
     aten.linear.default,
@@ -124,15 +126,28 @@ class Allocation:
 def register() -> None:
     backend_registration._setup_privateuseone_for_python_backend(NAME, BACKEND)
     default, specific = torch.library.Library("_", "IMPL"), torch.library.Library("aten", "IMPL")
-    _libraries.extend([default, specific])
+    four_bit = torch.library.Library("bitsandbytes", "IMPL")
+    _libraries.extend([default, specific, four_bit])
     default.fallback(_run_on_cpu, "PrivateUse1")
     for operator in NOT_REACHING_THE_FALLBACK:
         specific.impl(operator, partial(_run_on_cpu, operator), "PrivateUse1")
+    for name in FOUR_BIT_KERNELS:
+        four_bit.impl(name, partial(_run_four_bit_kernel, name), "PrivateUse1")
+    specific.impl(aten.histc.default, _histogram, "PrivateUse1")
     default.fallback(torch.library.fallthrough_kernel, "AutocastPrivateUse1")
     for operator in AUTOCAST:
         specific.impl(operator, partial(_run_in_half_precision, operator), "AutocastPrivateUse1")
     for operator in VIEWS:
         specific.impl(operator, partial(operator.redispatch, CPU_KERNELS), "PrivateUse1")
+
+
+def _run_four_bit_kernel(name, *args):
+    return _run_on_cpu(getattr(torch.ops.bitsandbytes, name).default, *args)
+
+
+def _histogram(values, *args):
+    """MoE models count integers, which CUDA supports and the CPU does not."""
+    return _run_on_cpu(aten.histc.default, values.float(), *args).to(values.dtype)
 
 
 def _run_in_half_precision(operator, *args, **kwargs):

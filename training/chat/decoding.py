@@ -11,6 +11,8 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.models.streaming.loading import stream_of
+
 _CACHE_ARGUMENTS = ("past_key_values", "cache_params", "state")
 """The names under which attention models, Mamba and RWKV take and return their cache."""
 
@@ -26,12 +28,15 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
         for name, parameter in model.named_parameters()
         if name in weights
     }
-    return _copy_modules(model, replacements)
+    result = _copy_modules(model, replacements)
+    if (stream := stream_of(model)) is not None:
+        stream.serve_copy(result)
+    return result
 
 
 def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -> nn.Module:
     result = copy.copy(module)
-    vars(result).pop("forward", None)  # Activation checkpointing binds this to the original.
+    vars(result).pop("forward", None)  # Activation checkpointing and streaming bind this to the original.
     vars(result).update(
         _parameters={name: replacements.get(id(own), own) for name, own in module._parameters.items()},
         _buffers=dict(module._buffers),

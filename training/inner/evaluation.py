@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from functools import partial
+from typing import Any, TypeAlias
 
 import torch
 from blake3 import blake3
@@ -29,14 +30,30 @@ SAMPLE_PIECES_MIN = 8
 """If the sample has enough rows, they come from at least this many places in the held-out data."""
 
 
+RunBatches: TypeAlias = Callable[[dict[str, Tensor], Iterable[Batch], Callable[[Batch], Any]], list[Any]]
+"""Applies a function that calls the model with these weights to the batches, or to consecutive parts of them."""
+
+
+def _run_whole(
+    _weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], Any]
+) -> list[Any]:
+    return [work(batch) for batch in batches]
+
+
 @torch.inference_mode()
-def held_out_loss(task: Task, weights: dict[str, Tensor], bytes_max: int | None) -> float:
+def held_out_loss(
+    task: Task, weights: dict[str, Tensor], bytes_max: int | None, run: RunBatches = _run_whole
+) -> float:
     """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
     total, count = 0.0, 0
-    for batch in task.held_out(bytes_max):
+
+    def add(batch: Batch) -> None:
+        nonlocal total, count
         for logits, targets in logit_chunks(task.model, weights, batch):
             total += summed_loss(logits, targets).item()
             count += int((targets != IGNORE_INDEX).sum())
+
+    run(weights, task.held_out(bytes_max), add)
     return total / count
 
 
@@ -51,7 +68,10 @@ def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
 
 
 def held_out_sample(
-    task: Task, train: TrainSpec, named: Callable[[Tensor | None], dict[str, Tensor]]
+    task: Task,
+    train: TrainSpec,
+    named: Callable[[Tensor | None], dict[str, Tensor]],
+    run: RunBatches = _run_whole,
 ) -> HeldOutSample:
     """Choose evenly spaced rows of the held-out data. The choice depends only on that data and on ``train``.
 
@@ -66,8 +86,10 @@ def held_out_sample(
     chosen = [candidates[(2 * index + 1) * len(candidates) // (2 * count)] for index in range(count)]
     targets = torch.cat([targets[targets != IGNORE_INDEX] for _, targets in chosen]).cpu()
 
+    @torch.inference_mode()
     def evaluate(batch: Batch, values: Tensor | None) -> Tensor:
-        return _target_losses(task, named(values), batch)
+        weights = named(values)
+        return torch.cat(run(weights, [batch], partial(_target_losses, task, weights)))
 
     return HeldOutSample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
@@ -81,7 +103,6 @@ def _pieces(task: Task, rows: int) -> Iterator[Batch]:
         yield from (piece for piece in micro_batches(batch, rows) if (piece[1] != IGNORE_INDEX).any())
 
 
-@torch.inference_mode()
 def _target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
     losses = [
         F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")

@@ -11,14 +11,30 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.models.packed_inputs import PackedInputs
+from gossamer.training.models.streaming.layer_stream import Streaming
+
+
+def streaming_of(plan: MemoryPlan | None) -> Streaming | None:
+    """Return the ``streaming`` argument of ``build_task`` for ``plan``."""
+    return (
+        None
+        if plan is None or plan.stream_from is None
+        else Streaming(plan.stream_from, plan.resident_layers)
+    )
+
+
+def rows_in(batch: Batch) -> int:
+    inputs = batch[0]
+    return len(inputs.tokens if isinstance(inputs, PackedInputs) else inputs)
 
 
 def micro_batches(batch: Batch, rows: int | None) -> Iterator[Batch]:
     """Split ``batch`` into micro-batches of at most ``rows`` rows. With None, yield it whole."""
     inputs, targets = batch
     packed = isinstance(inputs, PackedInputs)
-    count = len(inputs.tokens if packed else inputs)
+    count = rows_in(batch)
     if rows is None or count <= rows:
         yield batch
     elif packed and inputs.logit_indices is not None:

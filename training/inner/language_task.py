@@ -16,7 +16,8 @@ from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
 from gossamer.training.models.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.models.tuned_model import BaseDtype, TunedModel
+from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
@@ -43,7 +44,7 @@ class LanguageTask(TunedModel):
         seed: bytes,
         device: torch.device,
         folder: Path | None = None,
-        base_dtype: BaseDtype = "fp32",
+        frozen: FrozenBase = RESIDENT_FP32,
     ) -> None:
         """See ``TunedModel``. Also raises DataError if there is too little data."""
         model = spec.model
@@ -57,9 +58,7 @@ class LanguageTask(TunedModel):
             data = TokenData.prepare(
                 source_of(spec.data), location, encoder, held_out_bytes=spec.data.held_out_bytes
             )
-        super().__init__(
-            spec, pretrained, encoder.template, device=device, folder=folder, base_dtype=base_dtype
-        )
+        super().__init__(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
         self.encoder = encoder
         self.trains_conversations = data.has_chats
         """True if some of this node's training data is in the format of the chat template."""

@@ -76,7 +76,11 @@ def _convert_frozen(model: nn.Module, source: torch.dtype, target: torch.dtype) 
     """Convert the tensors of dtype ``source`` in place, and return whether there were any. Trained ones are fp32."""
     tensors = [tensor for tensor in (*model.parameters(), *model.buffers()) if tensor.dtype == source]
     for tensor in tensors:
-        tensor.data = tensor.data.to(target)
+        is_placeholder = tensor.numel() > 1 and not any(
+            tensor.stride()
+        )  # Of a streamed layer: it must stay small.
+        values = tensor.data.as_strided((), ()) if is_placeholder else tensor.data
+        tensor.data = values.to(target).expand(tensor.shape)
     return bool(tensors)
 
 

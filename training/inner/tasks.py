@@ -24,6 +24,8 @@ from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.mlp import MLP
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.streaming.layer_stream import Streaming
+from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -101,12 +103,13 @@ def build_task(
     pretrained: Pretrained | None = None,
     folder: Path | None = None,
     base_dtype: BaseDtype = "fp32",
+    streaming: Streaming | None = None,
 ) -> Task:
     """Build the task for ``part`` of ``data``. Raises DataError if there is too little data.
 
     ``seed`` determines the batches and ``generator`` the initial weights. A Hugging Face model is instead
     built from ``pretrained``, and its weights are loaded from ``folder`` or written later by the caller. With
-    adapters, the frozen weights use ``base_dtype``.
+    adapters, the frozen weights use ``base_dtype``, and their layers are streamed according to ``streaming``.
     """
     if isinstance(spec.model, HuggingFaceSpec):
         assert isinstance(data, DataLocation), "a model with a tokenizer reads its data itself"
@@ -119,7 +122,7 @@ def build_task(
             seed=seed,
             device=device,
             folder=folder,
-            base_dtype=base_dtype,
+            frozen=FrozenBase(base_dtype, streaming),
         )
     if isinstance(spec.model, GptSpec):
         assert isinstance(data, Corpus), "a GPT learns from text"

@@ -18,7 +18,7 @@ import re
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 
 import msgspec
 import structlog
@@ -28,11 +28,12 @@ from msgspec import UNSET, Meta, UnsetType
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
+from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
+from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
 from gossamer.training.inner.lazy_copy import PendingCopies
@@ -60,6 +61,7 @@ LARGE_WEIGHTS_BYTES = 128 << 20
 
 log = structlog.get_logger()
 
+T = TypeVar("T")
 Counter = Annotated[int, Meta(ge=0, le=2**62)]
 
 
@@ -102,7 +104,7 @@ class Trainer:
 
         If ``task`` is given, it must be on ``device`` and replaces the task built from ``data`` and ``part``.
         Without a ``plan``, batches are processed whole, in bf16 if the device is a GPU that has it. Raises
-        DeviceError for a missing device and DataError if there is too little data.
+        DeviceError for a missing device, DataError if there is too little data, and StreamingError.
         """
         self.spec = spec
         self.device = resolve_device(device)
@@ -133,23 +135,25 @@ class Trainer:
         self._model_rate_factor = _model_rate_factor(spec, self.task)
         self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
-        self._rows = plan.rows if plan else None
         self._remedy = out_of_memory_remedy(self.device.type, plan)
         use_bf16 = spec.train.precision == "auto" and gpu_multiplies_bf16(self.device)
         autocast = plan.autocast if plan else "bf16" if use_bf16 else None
         self.precision = MixedPrecision(self._model, self.device, autocast)
         self._forward: Callable[[Any], Tensor] = self._model
+        self._runner = BatchRunner(
+            self._model, self.precision, plan, batch=spec.train.batch, accumulate=self._accumulate
+        )
         if autocast == "fp16":
             self._check_fp16_range()
-        if plan and plan.checkpoint_activations:
+        if plan and plan.checkpoint_activations and not self._runner.is_streaming:
             checkpoint_layers(self._model)
-        if plan and plan.compile:
+        if plan and plan.compile and not self._runner.is_streaming:
             self._compile()
 
     @torch.no_grad()
     def _check_fp16_range(self) -> None:
         """Turn fp16 off if the model overflows in it. Steps check this too, but an evaluation may come first."""
-        batches = micro_batches(self.task.batch(0), self._rows)
+        batches = micro_batches(self.task.batch(0), self._runner.rows)
         with self.precision.autocast():
             losses = [
                 summed_loss(*chunk) for batch in batches for chunk in logit_chunks(self._model, {}, batch)
@@ -202,7 +206,7 @@ class Trainer:
         """Take one step on the mean loss over all accumulated batches. Return the summed loss and the target count."""
         batches = [self._next_batch(index) for index in range(self._accumulate)]
         while True:
-            loss, targets_count = self._compute_gradient_within_memory(batches)
+            loss, targets_count = self._runner.within_memory(partial(self._compute_gradient, batches))
             if self.precision.unscale_(self._gradient, loss, self.step):
                 break
         self._clip()
@@ -214,32 +218,14 @@ class Trainer:
         self.step += 1
         return loss, targets_count
 
-    def _compute_gradient_within_memory(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
-        """Compute the gradient, halving the micro-batches for as long as they do not fit in memory."""
-        while True:
-            rows = self._rows or self.spec.train.batch
-            try:
-                return self._compute_gradient(batches)
-            except (RuntimeError, MemoryError) as error:
-                if rows == 1 or not is_out_of_memory(error):
-                    raise
-            self._rows = rows // 2
-            log.warning("out of memory: repeating the step with smaller micro-batches", sequences=self._rows)
-
     def _compute_gradient(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
         self._gradient.zero_()
-        loss = torch.zeros((), device=self.device)
-        targets_count = torch.zeros((), device=self.device, dtype=torch.int64)
-        divisor = targets_count
-        for index, batch in enumerate(batches):
-            targets_count = targets_count + (batch[1] != IGNORE_INDEX).sum()
-            if index == 0:
-                divisor = targets_count.clamp(min=1)
-            for micro_batch in micro_batches(batch, self._rows):
-                loss += self._add_gradient(micro_batch, divisor)
+        counts = torch.stack([(targets != IGNORE_INDEX).sum() for _, targets in batches])
+        divisor, targets_count = counts[0].clamp(min=1), counts.sum()
+        losses = self._runner.train(batches, partial(self._add_gradient, divisor=divisor))
         if len(batches) > 1:
             self._gradient.mul_(divisor / targets_count.clamp(min=1))
-        return loss, targets_count
+        return sum(losses, torch.zeros((), device=self.device)), targets_count
 
     def _before_update(self) -> None:
         """Finish pending copies of a small model, so that each reflects a single step."""
@@ -252,12 +238,14 @@ class Trainer:
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
+        if self._runner.is_streaming:  # It may have started after running out of memory.
+            self._forward = self._model
         batch = batch if self._forward is self._model else with_dense_targets(batch)
         return accumulate_gradient(self._model, self._forward, batch, self.precision, divisor)
 
     def _compile(self) -> None:
         self._forward = torch.compile(self._model)
-        micro_batch = next(micro_batches(self.task.batch(0), self._rows))
+        micro_batch = next(micro_batches(self.task.batch(0), self._runner.rows))
         try:
             self._add_gradient(micro_batch, torch.ones((), device=self.device))
         except Exception as error:  # Compilers fail in many ways, and none should stop the node.
@@ -313,12 +301,21 @@ class Trainer:
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""
-        with _explain_evaluation_out_of_memory():
-            return held_out_loss(self.task, self._weights(values), bytes_max)
+        run = self._runner.evaluate
+        return self._evaluate_within_memory(
+            lambda: held_out_loss(self.task, self._weights(values), bytes_max, run)
+        )
 
     def held_out_sample(self) -> HeldOutSample:
-        sample = held_out_sample(self.task, self.spec.train, self._weights)
-        return replace(sample, pieces=[_explain_evaluation_out_of_memory()(piece) for piece in sample.pieces])
+        sample = held_out_sample(self.task, self.spec.train, self._weights, self._runner.evaluate)
+        return replace(
+            sample, pieces=[partial(self._evaluate_within_memory, piece) for piece in sample.pieces]
+        )
+
+    def _evaluate_within_memory(self, evaluate: Callable[..., T], *arguments: object) -> T:
+        remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
+        with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
+            return self._runner.within_memory(partial(evaluate, *arguments), is_evaluation=True)
 
     def accuracy(self, values: Tensor | None = None) -> float:
         return held_out_accuracy(self.task, self._weights(values))
@@ -394,13 +391,6 @@ class Trainer:
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}
-
-
-_explain_evaluation_out_of_memory = partial(
-    explain_out_of_memory,
-    "measuring the held-out loss",
-    remedy="set measure = [] in config.toml; then resume from the last checkpoint: gossamer run",
-)
 
 
 def _model_rate_factor(spec: RunSpec, task: Task) -> float:

@@ -1,7 +1,8 @@
 """Lazy access to the tensors of a safetensors checkpoint, under the names that its files use.
 
-Some models are published only in mxfp4 (gpt-oss) or mainly in FP8 (Mistral 3). Their quantized tensors are
-presented as bf16 tensors, so that loading, 4-bit quantization and exports treat all checkpoints the same.
+Some models are published only in mxfp4 (gpt-oss) or mainly in FP8 (Mistral 3), and many also in the 4 bits of
+bitsandbytes. Their quantized tensors are presented as ordinary ones, so that loading and exports treat all
+checkpoints the same.
 """
 
 from __future__ import annotations
@@ -16,8 +17,10 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from gossamer.training.models.four_bit import STATE_SUFFIXES, StoredFourBit
 from gossamer.training.models.huggingface import dequantize_mxfp4
 from gossamer.training.models.pretrained_config import COPY_AGAIN, FP8_BLOCK, unreadable, unusable
+from gossamer.training.models.weight_files import StoredTensor, WeightFile
 
 WEIGHT_DTYPES = {"F32": torch.float32, "BF16": torch.bfloat16, "F16": torch.float16}
 """The dtypes accepted as weights, by their names in safetensors."""
@@ -36,19 +39,33 @@ class LazyTensor(Protocol):
     def __getitem__(self, index: Any, /) -> Tensor: ...
 
 
+class Checkpoint:
+    """Open weight files, and their tensors by name with quantized ones dequantized. Any thread may read them."""
+
+    def __init__(self, paths: Sequence[Path]) -> None:
+        """Raises PretrainedError."""
+        self.files = [WeightFile(path) for path in paths]
+        self.tensors = _dequantized(
+            {name: each for file in self.files for name, each in file.tensors().items()}
+        )
+
+
 @contextlib.contextmanager
-def open_checkpoint(files: Sequence[Path]) -> Iterator[dict[str, LazyTensor]]:
-    """Yield the tensors in ``files`` by name, with quantized ones dequantized. Raises PretrainedError."""
+def open_checkpoint(files: Sequence[Path], *, mapped: bool = False) -> Iterator[dict[str, LazyTensor]]:
+    """Yield the tensors in ``files`` by name, with quantized ones dequantized. Raises PretrainedError.
+
+    If ``mapped``, unquantized tensors are views of the files instead of copies.
+    """
+    tensors = Checkpoint(files).tensors
     with contextlib.ExitStack() as opened:
-        tensors: dict[str, LazyTensor] = {}
-        for file in files:
-            tensors |= opened.enter_context(open_file(file))
-        yield _dequantized(tensors)
+        for file in files if mapped else ():
+            views = opened.enter_context(_map_file(file))
+            tensors |= {name: views[name] for name in views if isinstance(tensors.get(name), StoredTensor)}
+        yield tensors
 
 
 @contextlib.contextmanager
-def open_file(file: Path) -> Iterator[dict[str, LazyTensor]]:
-    """Yield the tensors in ``file`` by name, as they are stored. Raises PretrainedError."""
+def _map_file(file: Path) -> Iterator[dict[str, LazyTensor]]:
     try:
         handle: Any = safe_open(file, framework="pt", device="cpu")
     except OSError as error:
@@ -63,7 +80,12 @@ def _dequantized(stored: dict[str, LazyTensor]) -> dict[str, LazyTensor]:
     tensors = dict(stored)
     for name, tensor in stored.items():
         stem = name.removesuffix("_blocks")
-        if tensor.get_dtype() == "U8" and stem != name and f"{stem}_scales" in tensors:
+        if name.endswith(STATE_SUFFIXES):
+            key = name.rpartition(".quant_state.")[0]
+            tensors[key] = StoredFourBit.take(key, tensors.pop(name), tensors)
+        elif name not in tensors:
+            continue
+        elif tensor.get_dtype() == "U8" and stem != name and f"{stem}_scales" in tensors:
             tensors[stem] = _Mxfp4(stem, tensors.pop(name), tensors.pop(f"{stem}_scales"))
         elif tensor.get_dtype() == "F8_E4M3" and f"{name}_scale_inv" in tensors:
             tensors[name] = _Fp8(name, tensor, tensors.pop(f"{name}_scale_inv"))

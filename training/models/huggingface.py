@@ -10,9 +10,9 @@ variables are deliberately not set, because ``node.model.hub`` downloads with hu
 
 from __future__ import annotations
 
-import importlib.util
 import inspect
 import json
+import logging
 import math
 import re
 from dataclasses import dataclass, field
@@ -169,22 +169,6 @@ def persistent_buffers(model: nn.Module) -> dict[str, torch.Tensor]:
     return {name: tensor for name, tensor in model.state_dict().items() if name not in parameters}
 
 
-def four_bit_config(dtype: torch.dtype) -> Any:
-    """Return the config that loads a frozen model in 4 bits and computes in ``dtype``. Raises PretrainedError."""
-    if importlib.util.find_spec("bitsandbytes") is None:
-        raise PretrainedError(
-            "4-bit quantization needs bitsandbytes, which is not installed",
-            why="it works only on NVIDIA GPUs, so gossamer does not install it",
-            fix="pip install bitsandbytes",
-        )
-    return libraries()[0].BitsAndBytesConfig(
-        load_in_4bit=True,
-        bnb_4bit_quant_type="nf4",
-        bnb_4bit_use_double_quant=True,
-        bnb_4bit_compute_dtype=dtype,
-    )
-
-
 def open_tokenizer(text: str, vocabulary: int | None) -> Any:
     """Load a tokenizer from the text of a tokenizer.json. Raises PretrainedError.
 
@@ -224,6 +208,9 @@ def libraries() -> tuple[Any, Any]:
         ) from error
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
+    logging.getLogger(
+        "bitsandbytes.backends.cpu.ops"
+    ).disabled = True  # It asks for a kernel that we never use.
     return transformers, tokenizers
 
 

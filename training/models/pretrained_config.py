@@ -54,8 +54,9 @@ _REFUSED = {
     ),
     _QUANTIZATION: (
         "is quantised",
-        "training needs its weights in fp32, bf16 or fp16, and only mxfp4 and FP8 can be converted to these",
-        "choose the repository or folder with the original, unquantised weights; its name may end in -BF16",
+        "the supported formats are 4-bit bitsandbytes, mxfp4 and FP8, but not GPTQ, AWQ, 8-bit bitsandbytes or others",
+        "choose the repository or folder with the original weights, whose name may end in -BF16, or one whose name"
+        " ends in -bnb-4bit",
     ),
 }
 
@@ -96,6 +97,11 @@ def as_json(fields: dict[str, Any]) -> str:
 def model_fields(config: str) -> dict[str, Any]:
     """Return the fields of a canonical config from which transformers builds the unquantized model."""
     return without_quantization(json.loads(config, object_hook=_decoded_float))
+
+
+def is_four_bit(config: str) -> bool:
+    """Return whether a config belongs to a checkpoint that bitsandbytes has quantized to 4 bits."""
+    return _is_four_bit(json.loads(config).get(_QUANTIZATION))
 
 
 def without_quantization(fields: dict[str, Any]) -> dict[str, Any]:
@@ -162,7 +168,13 @@ def _can_dequantize(quantization: Any) -> bool:
     if not isinstance(quantization, dict):
         return False
     method, block = quantization.get("quant_method"), quantization.get("weight_block_size")
-    return method == "mxfp4" or (method == "fp8" and block in (None, [FP8_BLOCK, FP8_BLOCK]))
+    is_fp8 = method == "fp8" and block in (None, [FP8_BLOCK, FP8_BLOCK])
+    return method == "mxfp4" or is_fp8 or _is_four_bit(quantization)
+
+
+def _is_four_bit(quantization: Any) -> bool:
+    is_bitsandbytes = isinstance(quantization, dict) and quantization.get("quant_method") == "bitsandbytes"
+    return is_bitsandbytes and quantization.get("load_in_4bit") is True
 
 
 def _is_float_tag(value: dict[str, Any]) -> bool:

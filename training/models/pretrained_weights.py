@@ -1,7 +1,7 @@
 """Loads the weights of a Hugging Face model from one or more safetensors files.
 
-Files are memory-mapped. A tensor that already has the requested dtype stays file-backed, so processes on one
-machine share it; others are converted once. safetensors validates the untrusted headers, and transformers
+For the CPU, files are memory-mapped. A tensor that already has the requested dtype stays file-backed, so processes on
+one machine share it; others are converted once. safetensors validates the untrusted headers, and transformers
 handles legacy tensor names and weight tying.
 """
 
@@ -12,6 +12,7 @@ import math
 import os
 import statistics
 from collections.abc import Container, Mapping, Sequence
+from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
@@ -20,7 +21,7 @@ import torch
 from gossamer.common.out_of_memory import FREE_MEMORY, is_out_of_memory
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.models import huggingface
-from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint, open_file
+from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
 from gossamer.training.models.pretrained_config import (
     CONFIG,
     COPY_AGAIN,
@@ -29,6 +30,7 @@ from gossamer.training.models.pretrained_config import (
     unreadable,
     unusable,
 )
+from gossamer.training.models.weight_files import WeightFile
 
 WEIGHTS = "model.safetensors"
 INDEX = "model.safetensors.index.json"
@@ -76,8 +78,7 @@ def write_index(files: Sequence[Path]) -> None:
         return
     weight_map: dict[str, str] = {}
     for file in files:
-        with open_file(file) as tensors:
-            weight_map |= dict.fromkeys(tensors, file.name)
+        weight_map |= dict.fromkeys(WeightFile(file).tensors(), file.name)
     index = {"metadata": {"total_size": sum(file.stat().st_size for file in files)}, "weight_map": weight_map}
     (files[0].parent / INDEX).write_text(json.dumps(index, indent=2), encoding="utf-8")
 
@@ -113,22 +114,26 @@ def load(
     *,
     dtype: torch.dtype,
     device: torch.device = CPU,
-    quantised: bool = False,
+    deferred: Container[str] = (),
 ) -> Any:
-    """Load the model, in 4 bits if ``quantised``. Raises PretrainedError unless ``files`` match ``config`` exactly."""
+    """Load the model. Raises PretrainedError unless ``files`` match ``config`` exactly.
+
+    The tensors with the keys ``deferred`` are validated but not read, and their parameters are left on ``meta``.
+    """
     options: dict[str, Any] = {} if device == CPU else {"device_map": {"": device}}
-    if quantised:
-        options["quantization_config"] = huggingface.four_bit_config(dtype)
     where = f"the weights in {files[0].parent}"
     skeleton = huggingface.build(config, torch.device("meta"))
     if not is_thread_safe(device):
         os.environ["HF_DEACTIVATE_ASYNC_LOAD"] = "1"  # Otherwise several threads copy weights to the device.
-    with open_checkpoint(files) as tensors:
+    with open_checkpoint(files, mapped=device == CPU and not deferred) as tensors:
+        weights = {
+            key: _Deferred(each) if key in deferred else each for key, each in _weights(tensors).items()
+        }
         try:
             model, info = type(skeleton).from_pretrained(
                 None,
                 config=skeleton.config,
-                state_dict=_weights(tensors) | _integer_buffers(tensors, skeleton),
+                state_dict=weights | _integer_buffers(tensors, skeleton),
                 dtype=dtype,
                 output_loading_info=True,
                 **options,
@@ -137,7 +142,7 @@ def load(
             if is_out_of_memory(error):
                 raise
             if "automatic conversion" in str(error):  # transformers hides the original error.
-                reason = "quantizing them or fusing their experts failed, usually for lack of memory"
+                reason = "fusing their experts failed, usually for lack of memory"
                 raise unusable(where, reason, fix=f"{FREE_MEMORY}    or {SAVE_AGAIN}") from error
             raise unusable(where, huggingface.first_line(error)) from error
     for name in sorted(info["missing_keys"]):
@@ -145,6 +150,19 @@ def load(
     for name in sorted(info["unexpected_keys"]):
         raise unusable(where, f"the model that {CONFIG} describes has no {name}")
     return model
+
+
+@dataclass(frozen=True, slots=True)
+class _Deferred:
+    """Gives transformers a tensor on ``meta`` when it reads ``stored`` with ``tensor[...].to(device, dtype)``."""
+
+    stored: LazyTensor
+
+    def __getitem__(self, index: Any) -> _Deferred:
+        return self
+
+    def to(self, device: object = None, dtype: torch.dtype | None = None) -> torch.Tensor:
+        return torch.empty(self.stored.get_shape(), dtype=dtype, device="meta")
 
 
 def _weights(tensors: Mapping[str, LazyTensor]) -> dict[str, LazyTensor]:

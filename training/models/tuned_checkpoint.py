@@ -6,24 +6,20 @@ that transformers does not load. Tensors are produced one at a time, so memory d
 
 from __future__ import annotations
 
-import copy
 import json
-from collections import defaultdict
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Iterator, Mapping
 from functools import partial
-from typing import Any, TypeAlias
+from typing import Any
 
 import torch
 from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.training.models import huggingface, lora, pretrained_weights, towers
-from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
+from gossamer.training.models.checkpoint import WEIGHT_DTYPES, open_checkpoint
+from gossamer.training.models.checkpoint_keys import Update, sources_of
 from gossamer.training.models.pretrained_config import as_json, unusable, without_quantization
 from gossamer.training.models.tuned_model import TunedModel
-
-Update: TypeAlias = Callable[[Tensor], Tensor]
-"""Maps a parameter's base value to its tuned value."""
 
 
 def tuned_config(task: TunedModel, dtype: torch.dtype | None = None) -> str:
@@ -48,7 +44,7 @@ def tuned_tensors(
         return
     updates, applied = _updates(task, weights), set[Update]()
     with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:
-        for source in _sources(skeleton, stored):
+        for source in sources_of(skeleton, stored):
             own = {name: updates[name] for name in source.names if name in updates}
             applied.update(own.values())
             tuned = source.updated(stored, own) if own else {}
@@ -71,7 +67,7 @@ def decoder_keys(task: TunedModel) -> set[str] | None:
     with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:
         return {
             key
-            for source in _sources(skeleton, stored)
+            for source in sources_of(skeleton, stored)
             if source.names[0].rpartition(".")[0] in paths
             for key in source.keys
         }
@@ -97,63 +93,3 @@ def _updates(task: TunedModel, weights: Mapping[str, Tensor]) -> dict[str, Updat
 
 def _replaced(value: Tensor, _base: Tensor) -> Tensor:
     return value.detach().to("cpu", torch.float32, copy=True)
-
-
-class _Renamed:
-    """A checkpoint tensor that transformers loads as it is."""
-
-    def __init__(self, key: str, name: str) -> None:
-        self.keys, self.names = [key], [name]
-
-    def updated(self, stored: Mapping[str, LazyTensor], updates: Mapping[str, Update]) -> dict[str, Tensor]:
-        return {self.keys[0]: updates[self.names[0]](stored[self.keys[0]][...].float())}
-
-
-class _Converted:
-    """Checkpoint tensors that transformers fuses, splits or permutes into parameters, such as a layer's experts."""
-
-    def __init__(self, skeleton: Any, name: str, converter: Any, patterns: Mapping[str, str]) -> None:
-        self._skeleton = skeleton
-        self._converter = converter
-        self._patterns = patterns
-        self.keys = list(patterns)
-        self.names = [name.replace(converter.target_patterns[0], each) for each in converter.target_patterns]
-
-    def updated(self, stored: Mapping[str, LazyTensor], updates: Mapping[str, Update]) -> dict[str, Tensor]:
-        """Converting element indices instead of values shows where each element of a parameter is stored."""
-        shapes = [torch.Size(stored[key].get_shape()) for key in self.keys]
-        sizes = [shape.numel() for shape in shapes]
-        values = torch.cat([stored[key][...].float().flatten() for key in self.keys])
-        converter = copy.deepcopy(self._converter)
-        for key, shape, indices in zip(
-            self.keys, shapes, torch.split(torch.arange(len(values)), sizes), strict=True
-        ):
-            converter.add_tensor(self.names[0], key, self._patterns[key], indices.view(shape))
-        converted = converter.convert(self.names[0], model=self._skeleton, config=self._skeleton.config)
-        for name, update in updates.items():
-            indices = converted[name][0] if isinstance(converted[name], list) else converted[name]
-            values[indices] = update(values[indices])
-        parts = zip(self.keys, shapes, torch.split(values, sizes), strict=True)
-        return {key: part.view(shape).clone() for key, shape, part in parts}
-
-
-def _sources(skeleton: Any, keys: Iterable[str]) -> Iterator[_Renamed | _Converted]:
-    """Group checkpoint keys by the parameters that transformers loads them into."""
-    loading, transforms = huggingface.weight_conversions(skeleton)
-    state = skeleton.state_dict()
-    renamings = [each for each in transforms if isinstance(each, loading.WeightRenaming)]
-    converters = [each for each in transforms if isinstance(each, loading.WeightConverter)]
-    groups: dict[str, dict[str, str]] = defaultdict(dict)
-    for key in sorted(keys, key=loading.dot_natural_key):
-        name, pattern = loading.rename_source_key(
-            key, renamings, converters, skeleton.base_model_prefix, state
-        )
-        if name not in state:
-            yield _Renamed(key, key)
-        elif pattern is None:
-            yield _Renamed(key, name)
-        else:
-            groups[name][key] = pattern
-    by_pattern = {pattern: converter for converter in converters for pattern in converter.source_patterns}
-    for name, patterns in groups.items():
-        yield _Converted(skeleton, name, by_pattern[next(iter(patterns.values()))], patterns)

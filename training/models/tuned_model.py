@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Any, Literal, TypeAlias
+from typing import Any
 
 import torch
 from msgspec import UNSET
@@ -13,15 +13,12 @@ from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.models.packed_inputs import take_packed_inputs
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.streaming.loading import RESIDENT_FP32, BaseDtype, FrozenBase, load_frozen
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 
-BaseDtype: TypeAlias = Literal["fp32", "bf16", "fp16", "nf4"]
-"""The dtype of the frozen base model under adapters."""
-
-_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "nf4": torch.bfloat16}
-"""With nf4, this is the dtype of the layers that are not quantized."""
+__all__ = ["BaseDtype", "TunedModel"]
 
 
 class TunedModel:
@@ -33,11 +30,12 @@ class TunedModel:
         *,
         device: torch.device,
         folder: Path | None = None,
-        base_dtype: BaseDtype = "fp32",
+        frozen: FrozenBase = RESIDENT_FP32,
     ) -> None:
         """Load the weights from ``folder``; without one, the caller must write them. Raises PretrainedError.
 
-        On the ``meta`` device no weights are read, which is enough for layouts and exports.
+        On the ``meta`` device no weights are read, which is enough for layouts and exports. ``frozen`` applies only
+        to LoRA.
         """
         assert isinstance(spec.model, HuggingFaceSpec)
         self.spec = spec.model
@@ -46,26 +44,24 @@ class TunedModel:
         self.has_plain_template = isinstance(spec.data, JsonlDataSpec) and not template.is_own
         self.chats = template.is_own or self.has_plain_template
         """True if the model has a chat template, its own or the fallback."""
-        self.model = self._build(spec.seed, device, base_dtype)
+        self.model = self._build(spec.seed, device, frozen)
 
     def files(self) -> dict[str, bytes]:
         """Return the base model's files by name, except its weights. Raises PretrainedError."""
         return ({} if self.folder is None else read_attachments(self.folder)) | self.pretrained.files()
 
-    def _build(self, seed: int, device: torch.device, base_dtype: BaseDtype) -> Any:
+    def _build(self, seed: int, device: torch.device, frozen: FrozenBase) -> Any:
         if self.folder is None:
             return self.pretrained.build_model().to(device)
-        storage = "fp32" if self.spec.lora is UNSET else base_dtype
+        config = self.pretrained.config
         if device.type == "meta":
-            model = huggingface.build(self.pretrained.config, device)
+            model = huggingface.build(config, device)
+        elif self.spec.lora is UNSET:
+            files = self.pretrained.weights_in(self.folder)
+            model = pretrained_weights.load(config, files, dtype=torch.float32, device=device)
         else:
-            model = pretrained_weights.load(
-                self.pretrained.config,
-                self.pretrained.weights_in(self.folder),
-                dtype=_DTYPES[storage],
-                device=device,
-                quantised=storage == "nf4",
-            )
+            files = self.pretrained.weights_in(self.folder)
+            model = load_frozen(config, files, frozen, device)
         if self.spec.lora is UNSET:
             towers.freeze_untrained(model, freeze_towers=self.spec.freeze_towers)
         else:

@@ -11,13 +11,12 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
-import torch
 import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.model import hub
 from gossamer.node.model.base import spec_based_on
-from gossamer.training.models import huggingface, lora
+from gossamer.training.models import four_bit, huggingface, lora
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, check_startable, parse_run_spec, run_id
 from tests.node.model.hub_mock import COMMIT, NAME, HubMock, open_hub
@@ -164,9 +163,9 @@ async def test_missing_library_error_shows_the_install_command(monkeypatch: pyte
         with pytest.raises(GossamerError, match="not installed") as refused:
             use()
         assert re.match(rf"pip install .*{missing}", refused.value.fix)
-    monkeypatch.setattr("importlib.util.find_spec", lambda _: None)
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
     with pytest.raises(GossamerError, match="4-bit quantization") as refused:
-        huggingface.four_bit_config(torch.bfloat16)
+        four_bit.library()
     assert refused.value.fix == "pip install bitsandbytes"
 
 

@@ -1,0 +1,61 @@
+"""A model that is too large for memory is streamed for chatting."""
+
+import pytest
+
+from gossamer.node.model import chat_models
+from gossamer.node.model.chat_request import Chat, Message
+from gossamer.training.chat.memory import choose_frozen_base
+from gossamer.training.chat.prompts import ChatError
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.streaming.layer_stream import Streaming
+from gossamer.training.models.streaming.loading import FrozenBase
+from gossamer.training.publish.model_card import ModelCard
+from gossamer.training.publish.model_folder import write_model
+from tests.training.streamed_runs import gradient_of, make_run, with_layers
+from tests.training.tiny_models import CHATML
+
+TIGHT = 250_000
+
+
+@pytest.fixture(scope="module")
+def run(tmp_path_factory):
+    """Its base has 120,000 parameters."""
+    run = make_run(tmp_path_factory.mktemp("run"), with_layers("Llama 3", num_hidden_layers=16), "q_proj")
+    (run.base / "chat_template.jinja").write_text(CHATML)
+    return run
+
+
+def cpu_with(memory, *, fast_bf16=False):
+    return DeviceCapabilities("cpu", memory, fast_bf16=fast_bf16)
+
+
+def test_the_choice_follows_the_free_memory(run):
+    def choose(machine):
+        return choose_frozen_base(Pretrained.read(run.base), run.base, machine)
+
+    assert choose(cpu_with(1 << 20)) == FrozenBase("fp32")
+    assert choose(cpu_with(400_000)) == FrozenBase("bf16")
+    assert choose(cpu_with(TIGHT, fast_bf16=True)) == FrozenBase("bf16", Streaming("disk", 7))
+    assert choose(cpu_with(TIGHT)) == FrozenBase("fp32", Streaming("disk", 0))
+    with pytest.raises(ChatError, match="does not fit in the memory of cpu"):
+        choose(cpu_with(50_000))
+
+
+@pytest.mark.heavy
+def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, monkeypatch, log_entries):
+    trainer = run.trainer("cpu")
+    gradient_of(trainer)
+    card = ModelCard(run="chat", run_id="ab12", data="text", tokens=1)
+    write_model(tmp_path, trainer.task, trainer.layout.views(trainer.read()), merged=False, card=card)
+    answers = []
+    for memory in (1 << 30, TIGHT):
+        monkeypatch.setattr(chat_models, "detect_capabilities", lambda _, memory=memory: cpu_with(memory))
+        model, parts = chat_models.load_named(str(tmp_path), None, "cpu"), []
+        model.answer(
+            Chat(messages=(Message(role="user", content="file"),), temperature=0, max_tokens=6), parts.append
+        )
+        model.close()
+        answers.append("".join(part.text for part in parts))
+    assert answers[0] == answers[1] != ""
+    assert len([entry for entry in log_entries if "answers will be slow" in entry["event"]]) == 1

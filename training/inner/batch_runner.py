@@ -1,0 +1,154 @@
+"""Runs batches in micro-batches and passes over streamed layers, and uses less memory whenever it runs out."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+from collections.abc import Callable, Iterable, Iterator
+from typing import TypeVar
+
+import structlog
+import torch
+from torch import Tensor, nn
+
+from gossamer.common.out_of_memory import is_out_of_memory
+from gossamer.training.data.windows import Batch
+from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.models.streaming.layer_stream import using_weights
+from gossamer.training.models.streaming.loading import stream_of
+from gossamer.training.models.streaming.self_test import check_streaming
+from gossamer.training.models.streaming.shared_pass import Autocast, SharedPasses
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class BatchRunner:
+    def __init__(
+        self,
+        model: nn.Module,
+        precision: MixedPrecision,
+        plan: MemoryPlan | None,
+        *,
+        batch: int,
+        accumulate: int,
+    ) -> None:
+        """A step has ``accumulate`` batches of ``batch`` sequences. Raises StreamingError."""
+        self.rows = plan.rows if plan else None
+        """Sequences per micro-batch in training. None means whole batches."""
+        self._evaluation_rows: int | None = None
+        self._pass_rows = (plan.pass_rows if plan else 0) or batch * accumulate
+        self._batch = batch
+        self._model = model
+        self._precision = precision
+        self._stream = stream_of(model)
+        self._passes = None if self._stream is None else SharedPasses(model, self._stream)
+        self._has_passed_self_test = False
+        self.within_memory(lambda: None)
+
+    @property
+    def is_streaming(self) -> bool:
+        return self._stream is not None and bool(self._stream.streamed)
+
+    def train(self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
+        """Return ``work`` for each micro-batch. It must call the model once, and run the backward pass."""
+        self._check_base_files()
+        results = self._run(batches, self.rows, work, self._precision.autocast)
+        self._check_base_files()
+        return results
+
+    def evaluate(
+        self, weights: dict[str, Tensor], batches: Iterable[Batch], work: Callable[[Batch], T]
+    ) -> list[T]:
+        """Return ``work`` for each micro-batch. It must call the model once, with ``weights``."""
+        if not self.is_streaming:
+            return self._run(batches, self._evaluation_rows, work, contextlib.nullcontext)
+        values = {each: weights[name] for name, each in self._model.named_parameters() if name in weights}
+        with using_weights(self._model, values):
+            return self._run(batches, self._evaluation_rows or self.rows, work, contextlib.nullcontext)
+
+    def within_memory(self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
+        """Repeat ``attempt`` with less memory for as long as it runs out, and there is a way to use less."""
+        while True:
+            try:
+                self._self_test_once()
+                return attempt()
+            except (RuntimeError, MemoryError) as error:
+                if not is_out_of_memory(error):
+                    raise
+                # The traceback holds the tensors of the failed attempt, and the next line may need memory.
+                failure = error.with_traceback(None)
+            gc.collect()
+            if not (
+                self._shrink_micro_batches(is_evaluation) or self._stream_more() or self._shrink_passes()
+            ):
+                raise failure
+
+    def _run(
+        self, batches: Iterable[Batch], rows: int | None, work: Callable[[Batch], T], autocast: Autocast
+    ) -> list[T]:
+        parts = (part for batch in batches for part in micro_batches(batch, rows))
+        if self._passes is None or not self.is_streaming:
+            return [work(part) for part in parts]
+        results: list[T] = []
+        for group in _passes_of(parts, self._pass_rows):
+            with self._passes.sharing([inputs for inputs, _ in group], autocast):
+                results += [work(part) for part in group]
+        return results
+
+    def _check_base_files(self) -> None:
+        if self._stream is not None:
+            self._stream.check_files()
+
+    def _self_test_once(self) -> None:
+        if self._passes is not None and self.is_streaming and not self._has_passed_self_test:
+            with torch.inference_mode(False), torch.enable_grad():
+                check_streaming(self._model, self._passes, self._precision.autocast)
+            self._has_passed_self_test = True
+            log.info("layer streaming passed its self-test")
+
+    def _shrink_micro_batches(self, is_evaluation: bool) -> bool:
+        if self.is_streaming and not self._has_passed_self_test:
+            return False
+        rows = self.rows or self._batch
+        if not is_evaluation and rows > 1:
+            self.rows = rows // 2
+            log.warning("out of memory: repeating the step with smaller micro-batches", sequences=self.rows)
+            return True
+        if is_evaluation and self._evaluation_rows != 1:
+            self._evaluation_rows = self._evaluation_rows // 2 if self._evaluation_rows else rows
+            log.warning("out of memory: evaluating in smaller micro-batches", sequences=self._evaluation_rows)
+            return True
+        return False
+
+    def _stream_more(self) -> bool:
+        if self._stream is None or not self._stream.stream_more_layers():
+            return False
+        streamed = f"{len(self._stream.streamed)} of {len(self._stream.layers)}"
+        log.warning("out of memory: streaming more of the base model's layers", streamed=streamed)
+        return True
+
+    def _shrink_passes(self) -> bool:
+        if not self._has_passed_self_test or self._pass_rows == 1:
+            return False
+        self._pass_rows //= 2
+        log.warning(
+            "out of memory: fewer sequences now share a pass over the weights", sequences=self._pass_rows
+        )
+        return True
+
+
+def _passes_of(parts: Iterable[Batch], rows_max: int) -> Iterator[list[Batch]]:
+    group: list[Batch] = []
+    rows = 0
+    for part in parts:
+        if group and rows + rows_in(part) > rows_max:
+            yield group
+            group, rows = [], 0
+        group.append(part)
+        rows += rows_in(part)
+    if group:
+        yield group

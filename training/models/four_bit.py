@@ -1,0 +1,197 @@
+"""Frozen linear layers in the 4-bit formats of bitsandbytes (Dettmers et al., arXiv 2305.14314).
+
+bitsandbytes provides the kernels, but its own layer cannot be streamed: it keeps the scales outside its parameters,
+and holds on to its weight until the backward pass without telling autograd. On some CPUs it also rewrites the weight
+into a layout that has no backward pass.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+from collections.abc import Mapping
+from dataclasses import dataclass
+from typing import Any, Literal
+
+import msgspec
+import torch
+from torch import Tensor, nn
+from torch.nn import functional as F
+
+from gossamer.training.models.pretrained_config import COPY_AGAIN, PretrainedError, unusable
+from gossamer.training.models.weight_files import StoredTensor
+
+NESTED_BLOCK = 256
+"""With double quantization, this many 8-bit scales share one fp32 scale."""
+
+STATE_SUFFIXES = (".quant_state.bitsandbytes__nf4", ".quant_state.bitsandbytes__fp4")
+"""A checkpoint stores the format of each 4-bit weight as JSON, under the weight's key plus one of these."""
+STATE_BYTES_MAX = 4096
+
+_DTYPE_NAMES = {"float32": "F32", "bfloat16": "BF16", "float16": "F16"}
+
+
+class FourBitFormat(msgspec.Struct, frozen=True, kw_only=True):
+    """How one matrix is quantized. The defaults are those of QLoRA."""
+
+    shape: tuple[int, int]
+    quant_type: Literal["nf4", "fp4"] = "nf4"
+    blocksize: Literal[32, 64, 128, 256, 512, 1024, 2048, 4096] = 64
+    dtype: Literal["float32", "bfloat16", "float16"] = "bfloat16"
+    nested_blocksize: Literal[256] | None = None
+    nested_offset: float = 0.0
+
+    def parts(self) -> dict[str, Tensor]:
+        """Return the tensors that hold the matrix, on the ``meta`` device."""
+        values = math.prod(self.shape)
+        blocks = -(-values // self.blocksize)
+        parts = {"weight": (-(-values // 2), torch.uint8), "absmax": (blocks, torch.float32)}
+        if self.nested_blocksize:
+            parts |= {
+                "absmax": (blocks, torch.uint8),
+                "nested_absmax": (-(-blocks // NESTED_BLOCK), torch.float32),
+                "nested_quant_map": (256, torch.float32),
+                "nested_offset": (1, torch.float32),
+            }
+        return {name: torch.empty(size, dtype=dtype, device="meta") for name, (size, dtype) in parts.items()}
+
+    def dequantize(self, parts: Mapping[str, Tensor], dtype: torch.dtype) -> Tensor:
+        kernels, absmax = library(), parts["absmax"]
+        if self.nested_blocksize:
+            scales, code = parts["nested_absmax"], parts["nested_quant_map"]
+            absmax = kernels.dequantize_blockwise(absmax, absmax=scales, code=code, blocksize=NESTED_BLOCK)
+            absmax += parts["nested_offset"]
+        state = kernels.QuantState(
+            absmax, torch.Size(self.shape), blocksize=self.blocksize, quant_type=self.quant_type, dtype=dtype
+        )
+        weight: Tensor = kernels.dequantize_4bit(parts["weight"].view(-1, 1), state)
+        return weight
+
+
+class Linear4bit(nn.Linear):
+    """Replaces a Linear or a Conv1D. The caller fills its quantized parameters, which are created on ``meta``."""
+
+    def __init__(self, layer: Any, stored: FourBitFormat | None) -> None:
+        """Use the ``stored`` format of a quantized checkpoint, or else NF4 with double quantization."""
+        self._is_transposed = not isinstance(layer, nn.Linear)
+        outputs, inputs = (layer.weight.T if self._is_transposed else layer.weight).shape
+        super().__init__(inputs, outputs, bias=False, device="meta")
+        self.format = stored or FourBitFormat(shape=(outputs, inputs), nested_blocksize=256)
+        self.source_cls = type(layer)
+        self.compute_dtype: torch.dtype | None = None
+        """The dtype of the multiplication. None means that of the input."""
+        self.bias = layer.bias
+        parts = self.format.parts()
+        self.part_names = list(parts)
+        for name, part in parts.items():
+            setattr(self, name, nn.Parameter(part, requires_grad=False))
+
+    def quantize(self, weight: Tensor) -> dict[str, Tensor]:
+        """Return the values of the quantized parameters for the original layer's ``weight``."""
+        matrix = (weight.T if self._is_transposed else weight).contiguous()
+        packed, state = library().quantize_4bit(
+            matrix,
+            blocksize=self.format.blocksize,
+            compress_statistics=True,
+            quant_type=self.format.quant_type,
+        )
+        return {
+            "weight": packed.view(-1),
+            "absmax": state.absmax,
+            "nested_absmax": state.state2.absmax,
+            "nested_quant_map": state.state2.code,
+            "nested_offset": state.offset.view(1),
+        }
+
+    def forward(self, input: Tensor) -> Tensor:
+        parts = [getattr(self, name) for name in self.part_names]
+        inputs = input.to(self.compute_dtype or input.dtype)
+        output: Tensor = _Multiply.apply(inputs, self, *parts)  # type: ignore[no-untyped-call]
+        return (output if self.bias is None else output + self.bias).to(input.dtype)
+
+
+class _Multiply(torch.autograd.Function):
+    """Dequantizes the weight again for the backward pass, instead of storing it."""
+
+    @staticmethod
+    def forward(ctx: Any, inputs: Tensor, layer: Linear4bit, *parts: Tensor) -> Tensor:
+        ctx.layer = layer
+        ctx.save_for_backward(*parts)
+        return F.linear(inputs, _weight_of(layer, parts, inputs.dtype))
+
+    @staticmethod
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor | None, ...]:
+        parts = ctx.saved_tensors
+        return gradient @ _weight_of(ctx.layer, parts, gradient.dtype), None, *(None for _ in parts)
+
+
+def _weight_of(layer: Linear4bit, parts: tuple[Tensor, ...], dtype: torch.dtype) -> Tensor:
+    return layer.format.dequantize(dict(zip(layer.part_names, parts, strict=True)), dtype)
+
+
+@dataclass(frozen=True, slots=True)
+class StoredFourBit:
+    """A 4-bit matrix in a checkpoint. Indexing dequantizes it, to the dtype that it was quantized from."""
+
+    format: FourBitFormat
+    parts: Mapping[str, Any]
+    """The lazy tensors of ``format.parts()``. The packed weight may be stored under another dtype."""
+
+    @classmethod
+    def take(cls, key: str, state: Any, tensors: dict[str, Any]) -> StoredFourBit:
+        """Remove the tensors of the weight ``key`` from ``tensors``, and validate them. Raises PretrainedError."""
+        try:
+            if state.get_dtype() != "U8" or math.prod(state.get_shape()) > STATE_BYTES_MAX:
+                raise ValueError("its format is not described")
+            stored = msgspec.convert(json.loads(state[...].numpy().tobytes()), FourBitFormat)
+            if not 0 < min(stored.shape) <= max(stored.shape) < 1 << 31:
+                raise ValueError(f"its shape is {stored.shape}")
+            tensors[f"{key}.nested_offset"] = torch.tensor(
+                [stored.nested_offset], dtype=torch.float64
+            ).float()
+            parts = {
+                name: _take_part(tensors, key if name == "weight" else f"{key}.{name}", expected)
+                for name, expected in stored.parts().items()
+            }
+        except (ValueError, RecursionError, msgspec.ValidationError) as error:
+            reason = f"the 4-bit tensor {key[:200]} is invalid: {str(error)[:200]}"
+            raise unusable("the weights", reason, fix=COPY_AGAIN) from error
+        for unused in ("quant_map", "nested_offset"):  # The kernels have their own tables.
+            tensors.pop(f"{key}.{unused}", None)
+        return cls(stored, parts)
+
+    def get_dtype(self) -> str:
+        return _DTYPE_NAMES[self.format.dtype]
+
+    def get_shape(self) -> list[int]:
+        return list(self.format.shape)
+
+    def __getitem__(self, index: Any, /) -> Tensor:
+        parts = {name: part[...] for name, part in self.parts.items()}
+        return self.format.dequantize(parts, getattr(torch, self.format.dtype))[index]
+
+
+def _take_part(tensors: dict[str, Any], key: str, expected: Tensor) -> Any:
+    """Raise ValueError unless the tensor has the ``expected`` size, because the kernels do not check bounds."""
+    part = tensors.pop(key, None)
+    if isinstance(part, StoredTensor) and expected.dtype == torch.uint8:
+        part = part.as_bytes()
+    if not isinstance(part, StoredTensor | Tensor) or (part.dtype, part.shape) != (
+        expected.dtype,
+        expected.shape,
+    ):
+        raise ValueError(f"{key} is missing, or has the wrong size")
+    return part
+
+
+def library() -> Any:
+    """Import and return the kernels of bitsandbytes. Raises PretrainedError if it is missing."""
+    try:
+        import bitsandbytes.functional
+    except ImportError as error:
+        raise PretrainedError(
+            "4-bit quantization needs bitsandbytes, which is not installed",
+            why=f"it is an optional extra of gossamer ({error})",
+            fix="pip install bitsandbytes",
+        ) from error
+    return bitsandbytes.functional

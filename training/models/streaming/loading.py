@@ -1,0 +1,88 @@
+"""Loads a frozen base model: resident or streamed, in a floating-point format or in 4 bits."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Any, Literal, TypeAlias
+
+import torch
+from torch import nn
+
+from gossamer.training.models import pretrained_weights
+from gossamer.training.models.four_bit import Linear4bit
+from gossamer.training.models.streaming.base_reader import BaseReader
+from gossamer.training.models.streaming.layer_stream import LayerStream, Streaming, placeholder
+from gossamer.training.models.streaming.transfer import upload
+
+BaseDtype: TypeAlias = Literal["fp32", "bf16", "fp16", "nf4"]
+"""The dtype of the frozen base model under adapters."""
+
+_DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, "fp16": torch.float16, "nf4": torch.bfloat16}
+"""With nf4, this is the dtype of the layers that are not quantized."""
+
+
+@dataclass(frozen=True, slots=True)
+class FrozenBase:
+    """How a member holds the frozen base model."""
+
+    dtype: BaseDtype = "fp32"
+    streaming: Streaming | None = None
+
+
+RESIDENT_FP32 = FrozenBase()
+
+
+def load_frozen(config: str, files: Sequence[Path], base: FrozenBase, device: torch.device) -> Any:
+    """Return the model, with its ``LayerStream`` as the attribute ``layer_stream``. Raises PretrainedError.
+
+    With nf4, a checkpoint that is already quantized keeps its own 4-bit format and its own choice of layers.
+    """
+    reader = BaseReader(config, files)
+    if base.streaming is None and base.dtype != "nf4":
+        model = pretrained_weights.load(config, files, dtype=_DTYPES[base.dtype], device=device)
+        model.requires_grad_(False)
+        reader.attach(model, device)
+        model.layer_stream = LayerStream(model, reader, device)
+        return model
+    four_bit = reader.four_bit_layers() if base.dtype == "nf4" else {}
+    model = pretrained_weights.load(
+        config, files, dtype=_DTYPES[base.dtype], deferred=reader.deferred_keys(four_bit)
+    )
+    model.requires_grad_(False)
+    for path, stored in four_bit.items():
+        model.set_submodule(path, Linear4bit(model.get_submodule(path), stored))
+    deferred = _move_with_placeholders(model, device)
+    reader.attach(model, device)
+    model.layer_stream = stream = LayerStream(model, reader, device)
+    in_layers = {parameter for layer in stream.layers for parameter in layer.parameters()}
+    others = [parameter for parameter in deferred if parameter not in in_layers]
+    for parameter, values in upload(reader.read(others), device).items():
+        parameter.data = values
+    stream.load(base.streaming)
+    return model
+
+
+def stream_of(model: nn.Module) -> LayerStream | None:
+    """Return the stream of a model from ``load_frozen``, or None for any other model."""
+    stream: LayerStream | None = getattr(model, "layer_stream", None)
+    return stream
+
+
+def _move_with_placeholders(model: nn.Module, device: torch.device) -> list[nn.Parameter]:
+    """Move ``model`` to ``device``. Return the placeholders that replace its parameters on ``meta``."""
+    moved = {
+        each: nn.Parameter(
+            placeholder(each, device) if each.is_meta else each.to(device), requires_grad=False
+        )
+        for each in model.parameters()
+    }
+    for module in model.modules():
+        module._parameters.update(
+            {name: moved[each] for name, each in module._parameters.items() if each is not None}
+        )
+        module._buffers.update(
+            {name: each.to(device) for name, each in module._buffers.items() if each is not None}
+        )
+    return [new for old, new in moved.items() if old.is_meta]
