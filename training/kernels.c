@@ -325,6 +325,45 @@ WIDE double average(const struct input *inputs, const double *weights, const flo
     return square;
 }
 
+/* Continue the running sums of squares of `columns` vectors over a range, strictly in order. Each addition must wait
+ * for the previous one, so four vectors are processed together. */
+INLINE void add_squares(const float *const *vectors, int columns, int from, int to, double *sums) {
+    for (int first = 0; first < columns; first += 4) {
+        const float *values[4];
+        double running[4];
+        for (int i = 0; i < 4; i++) {
+            int column = at_most(first + i, columns - 1);
+            values[i] = vectors[column];
+            running[i] = sums[column];
+        }
+        for (int at = from; at < to; at++)
+#pragma GCC unroll 4
+            for (int i = 0; i < 4; i++) running[i] += (double)values[i][at] * (double)values[i][at];
+        for (int i = 0; i < at_most(columns - first, 4); i++) sums[first + i] = running[i];
+    }
+}
+
+/* For each of the ascending `ranges`, sum the squares of every input and of their average into a row of `sums`.
+ * `buffers` holds a tile per input and one more, and `pointers` as many pointers. */
+WIDE void ordered_squares(const struct input *inputs, const double *weights, int inputs_count, double weight_sum,
+                          int64_t count, const int64_t (*ranges)[2], int64_t ranges_count, float *buffers,
+                          const float **pointers, double *sums) {
+    float *mean = buffers + (int64_t)inputs_count * TILE;
+    pointers[inputs_count] = mean;
+    for (int64_t start = 0, row = 0; start < count; start += TILE) {
+        int here = at_most(count - start, TILE);
+        for (int input = 0; input < inputs_count; input++)
+            pointers[input] = read_at(inputs + input, start, here, buffers + (int64_t)input * TILE);
+        average_of(pointers, weights, inputs_count, weight_sum, here, mean);
+        for (; row < ranges_count && ranges[row][0] < start + here; row++) {
+            int from = ranges[row][0] > start ? (int)(ranges[row][0] - start) : 0;
+            int to = at_most(ranges[row][1] - start, here);
+            add_squares(pointers, inputs_count + 1, from, to, sums + row * (inputs_count + 1));
+            if (ranges[row][1] > start + here) break;
+        }
+    }
+}
+
 /* Return the new global weight and store the new momentum. `rest` is 1 - eta and `pull` is eta * mu. */
 INLINE float stepped(float parent, float delta, float momentum, float mu, float rest, float pull,
                      float *next_momentum) {

@@ -49,6 +49,7 @@ _ARGUMENTS = {
     "e3m0_pack": (_POINTER, _COUNT, _POINTER, _POINTER),
     "unpack": (_INPUTS, _COUNT, _POINTER),
     "average": (_INPUTS, _POINTER, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, *[_POINTER] * 4),
+    "ordered_squares": (_INPUTS, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, _POINTER, _COUNT, *[_POINTER] * 3),
     "nesterov": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _POINTER, _TALLY),
     "rebase": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _INPUTS, _POINTER),
     "count_values": (_POINTER, _INPUTS, _COUNT, _TALLY),
@@ -131,12 +132,16 @@ def available() -> bool:
 
 def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_bytes: int) -> bytes | None:
     """Run an encoding kernel. Return all block scales followed by the codes, or None if a value is not finite."""
-    values, out = values.contiguous(), ctypes.create_string_buffer(size_bytes)
-    scales = ctypes.addressof(out)
+    out = memoryview(bytearray(size_bytes))
+    return bytes(out) if encode_into(out, kernel, values, *extra) else None
+
+
+def encode_into(out: memoryview, kernel: str, values: Tensor, *extra: float | Tensor | None) -> bool:
+    """Like ``encode``, but write to a buffer of the encoded size. Return whether all values are finite."""
+    values, scales = values.contiguous(), ctypes.addressof((ctypes.c_char * 0).from_buffer(out))
     packed = scales + 4 * -(-len(values) // BLOCK)
     arguments = [_input(argument).values if isinstance(argument, Tensor) else argument for argument in extra]
-    finite = getattr(_library, kernel)(values.data_ptr(), len(values), *arguments, scales, packed)
-    return out.raw if finite else None
+    return bool(getattr(_library, kernel)(values.data_ptr(), len(values), *arguments, scales, packed))
 
 
 def average(
@@ -156,6 +161,19 @@ def average(
     outputs = buffers.data_ptr(), pointers, out.data_ptr(), dots
     square = _library.average(structs, weights, scaling, inputs_count, weight_sum, count, *outputs)
     return out, list(dots), square
+
+
+def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice]) -> Tensor:
+    """Kernel for ``training.outer.variance_correction.ordered_squares``."""
+    count, columns = count_of(inputs[0][0]), len(inputs) + 1
+    structs = (_Input * len(inputs))(*[_input(values) for values, _ in inputs])
+    weights = [weight for _, weight in inputs]
+    ends = (_COUNT * (2 * len(ranges)))(*[end for at in ranges for end in (at.start, at.stop)])
+    buffers, pointers = torch.empty(columns * _TILE), (_POINTER * columns)()
+    sums = torch.zeros(len(ranges), columns, dtype=torch.float64)
+    averaged = structs, (_DOUBLE * len(inputs))(*weights), len(inputs), sum(weights), count
+    _library.ordered_squares(*averaged, ends, len(ranges), buffers.data_ptr(), pointers, sums.data_ptr())
+    return sums
 
 
 class MomentCounter:

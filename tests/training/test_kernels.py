@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Callable
+from itertools import pairwise
 from typing import TypeVar
 
 import pytest
@@ -23,6 +24,7 @@ from gossamer.training.one_byte.probing import Prober
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.rebasing import Difference, rebase
 from gossamer.training.outer.state import OuterOptimizer, OuterStage, OuterState
+from gossamer.training.outer.variance_correction import ordered_squares
 
 T = TypeVar("T")
 
@@ -61,7 +63,7 @@ def test_codecs_match_torch(codec: Codec, seed: int, count: int, size: float) ->
 @given(seed=st.integers(0, 99), count=COUNTS, size=SIZES)
 def test_encoded_difference_matches_torch(seed: int, count: int, size: float) -> None:
     values, subtrahend = random_values(seed, count, size), random_values(seed + 1, count, size)
-    assert NF2().encode(values, subtrahend) == by_torch(lambda: NF2().encode(values, subtrahend))
+    assert NF2().encode_difference(values, subtrahend) == by_torch(lambda: NF2().encode(values - subtrahend))
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)
@@ -79,6 +81,24 @@ def test_non_finite_value_is_rejected(codec: Codec, wrong: float) -> None:
 def test_average_matches_torch(seed: int, count: int, weights: list[int]) -> None:
     inputs = [(random_values(seed + index, count, 1.0), weight) for index, weight in enumerate(weights)]
     assert torch.equal(weighted_average(inputs), by_torch(lambda: weighted_average(inputs)))
+
+
+@given(
+    seed=st.integers(0, 99),
+    count=COUNTS,
+    size=SIZES,
+    weights=st.lists(st.integers(1, 1 << 40), min_size=1, max_size=9),
+    cuts=st.lists(st.integers(0, 5000) | st.sampled_from([1024, 2048]), max_size=5),
+)
+def test_ordered_squares_match_numpy(
+    seed: int, count: int, size: float, weights: list[int], cuts: list[int]
+) -> None:
+    ranges = [slice(*ends) for ends in pairwise(sorted({0, count, *(cut for cut in cuts if cut < count)}))]
+    vectors = [random_values(seed + index, count, size) for index in range(len(weights))]
+    vectors[::2] = [NF2().packed(NF2().encode(values), count) for values in vectors[::2]]
+    decoded = list(zip(map(kernels.as_tensor, vectors), weights, strict=True))
+    sums = ordered_squares(list(zip(vectors, weights, strict=True)), ranges)
+    assert sums.tobytes() == by_torch(lambda: ordered_squares(decoded, ranges)).tobytes()
 
 
 @given(

@@ -9,9 +9,10 @@ from __future__ import annotations
 import torch
 from torch import Tensor
 
+from gossamer.common.buffers import allocate_buffer
 from gossamer.training import kernels
 from gossamer.training.codecs.blocks import ROWS_AT_ONCE, SubByteCodec
-from gossamer.training.codecs.codec import bytes_of, check_finite, in_blocks, require_finite
+from gossamer.training.codecs.codec import NotFinite, bytes_of, check_finite, in_blocks, require_finite
 
 SMALL, LARGE = 0.4528, 1.5104
 """The two magnitudes for values with a mean square of 1. ``LIMIT`` is the threshold between them."""
@@ -19,6 +20,7 @@ LIMIT = 0.9816
 
 _LARGEST_SCALE = torch.finfo(torch.float32).max / 2
 _LEVELS = torch.tensor([SMALL, LARGE, -SMALL, -LARGE])
+_KERNEL_CONSTANTS = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, _LARGEST_SCALE
 
 
 class NF2(SubByteCodec):
@@ -32,16 +34,26 @@ class NF2(SubByteCodec):
     scale_max = _LARGEST_SCALE
     table = _LEVELS[torch.arange(256)[:, None].bitwise_right_shift(torch.arange(0, 8, 2)).bitwise_and(3)]
 
-    def encode(self, values: Tensor, subtrahend: Tensor | None = None) -> bytes:
-        """Encode ``values``, minus ``subtrahend`` if given. Raises NotFinite."""
-        assert subtrahend is None or subtrahend.shape == values.shape
-        if self.block == kernels.BLOCK and kernels.available():
-            constants = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, _LARGEST_SCALE
+    @property
+    def has_kernel(self) -> bool:
+        return self.block == kernels.BLOCK and kernels.available()
+
+    def encode_difference(self, values: Tensor, subtrahend: Tensor) -> memoryview:
+        """Encode ``values - subtrahend`` in one pass, into a pooled buffer. Needs the kernel. Raises NotFinite."""
+        assert subtrahend.shape == values.shape
+        data = allocate_buffer(self.size_bytes(len(values)))
+        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, *_KERNEL_CONSTANTS):
+            raise NotFinite("a value is not finite")
+        return data
+
+    def encode(self, values: Tensor) -> bytes:
+        """Raises NotFinite."""
+        if self.has_kernel:
             size_bytes = self.size_bytes(len(values))
             return require_finite(
-                kernels.encode("nf2_pack", values, subtrahend, *constants, size_bytes=size_bytes)
+                kernels.encode("nf2_pack", values, None, *_KERNEL_CONSTANTS, size_bytes=size_bytes)
             )
-        rows = in_blocks(values if subtrahend is None else values - subtrahend, self.block)
+        rows = in_blocks(values, self.block)
         counts = torch.full((len(rows),), float(self.block))
         counts[-1:] -= -len(values) % self.block
         largest = rows.abs().amax(1, keepdim=True)

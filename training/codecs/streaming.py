@@ -13,7 +13,6 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, allocate_buffer
-from gossamer.training import kernels
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values
@@ -34,7 +33,7 @@ class EncodedValues:
     def __init__(self, codec: BlockCodec, data: Data, count: int) -> None:
         check_size(codec, data, count)
         self._codec = codec
-        self._data = memoryview(data)
+        self.data = memoryview(data)
         self._count = count
         self._packed = codec.packed(data, count)
         self._plain = tensor_in(data, torch.float32) if codec.lossless else None
@@ -51,7 +50,7 @@ class EncodedValues:
             return self._packed.part(at)
         if self._plain is not None:
             return self._plain[at]
-        parts = [self._data[byte_range] for byte_range in _byte_ranges(self._codec, self._count, at)]
+        parts = [self.data[byte_range] for byte_range in _byte_ranges(self._codec, self._count, at)]
         return self._codec.decode(parts[0] if len(parts) == 1 else b"".join(parts), at.stop - at.start)
 
 
@@ -70,8 +69,8 @@ def encode_difference(codec: BlockCodec, values: Tensor, subtrahend: Tensor) -> 
     count = len(values)
     if codec.lossless:
         return memory_of(torch.sub(values, subtrahend, out=pooled_empty(count)))
-    if isinstance(codec, NF2) and kernels.available():
-        return codec.encode(values, subtrahend)
+    if isinstance(codec, NF2) and codec.has_kernel:
+        return codec.encode_difference(values, subtrahend)
     return encode_blocks(codec, ((at, values[at] - subtrahend[at]) for at in block_slices(count)), count)
 
 

@@ -17,10 +17,12 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 
 import numpy as np
+from numpy.typing import NDArray
 from torch import Tensor
 
+from gossamer.training import kernels
 from gossamer.training.codecs.streaming import EncodedValues, block_slices
-from gossamer.training.kernels import as_tensor
+from gossamer.training.kernels import Values, as_tensor
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import average_with_agreement
 
@@ -55,11 +57,8 @@ class VarianceCorrection:
         squares = np.zeros((len(spans), len(inputs) + 1))
         for at in block_slices(count):
             parts = [(values.part(at), weight) for values, weight in inputs]
-            vectors = [*(as_tensor(part) for part, _ in parts), average_with_agreement(parts).values]
-            for column, vector in enumerate(vectors):
-                for row, inside in _overlaps(spans, at):
-                    # Unlike sum, cumsum fixes the order of the additions.
-                    squares[row, column] += np.square(vector.numpy()[inside], dtype=np.float64).cumsum()[-1]
+            overlaps = dict(_overlaps(spans, at))
+            squares[list(overlaps)] += ordered_squares(parts, list(overlaps.values()))
         return cls(spans, [_factor(row[:-1], weights, row[-1]) for row in np.sqrt(squares).tolist()])
 
     def apply(self, at: slice, average: Tensor) -> Tensor:
@@ -67,6 +66,18 @@ class VarianceCorrection:
         for row, inside in _overlaps(self.spans, at):
             average[inside].mul_(self.factors[row])
         return average
+
+
+def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice]) -> NDArray[np.float64]:
+    """Return a row for each of the ascending ``ranges``: the sum of squares of every input, then of their average."""
+    if kernels.available():
+        return kernels.ordered_squares(inputs, ranges).numpy()
+    vectors = [*(as_tensor(values) for values, _ in inputs), average_with_agreement(inputs).values]
+    # Unlike sum, cumsum fixes the order of the additions.
+    sums = [
+        np.square(vector.numpy()[at], dtype=np.float64).cumsum()[-1] for at in ranges for vector in vectors
+    ]
+    return np.reshape(sums, (len(ranges), len(vectors)))
 
 
 def _factor(norms: Sequence[float], weights: Sequence[int], average_norm: float) -> float:
