@@ -17,6 +17,9 @@ class Disk(Protocol):
     async def read(self, path: str) -> bytes:
         """Return the content of ``path``. Raises FileNotFoundError."""
 
+    async def view(self, path: str) -> Data:
+        """Like ``read``, but a large file may be memory-mapped. The result outlives the file's deletion."""
+
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         """Return up to ``size`` bytes of ``path`` from offset ``start``. Raises FileNotFoundError."""
 

@@ -22,6 +22,9 @@ Address = Annotated[str, Meta(min_length=1, max_length=256)]
 Count = Annotated[int, Meta(ge=0, le=2**53)]
 Label = Annotated[str, Meta(max_length=64)]
 
+BLOB_BYTES_MAX = 1 << 33
+"""Fits the largest model in fp32. Earlier releases accept 1 GiB, which is enough for the runs that they support."""
+
 
 class GossipMessage(WireMessage, frozen=True):
     """Base of all messages."""
@@ -34,7 +37,7 @@ class BlobRef(GossipMessage, frozen=True, tag="ShardRef"):
     """A blob's content address: the BLAKE3 digest of its canonically encoded manifest, and its size in bytes."""
 
     root: Hash
-    size: Annotated[int, Meta(ge=1, le=1 << 30)]
+    size: Annotated[int, Meta(ge=1, le=BLOB_BYTES_MAX)]
 
 
 class Ack(GossipMessage, frozen=True, tag="Noted"):

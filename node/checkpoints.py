@@ -13,6 +13,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from dataclasses import dataclass
 
 import structlog
+import trio
 from blake3 import blake3
 
 from gossamer.common.buffers import Data
@@ -20,6 +21,7 @@ from gossamer.gossip.disk import Disk
 
 FOLDER = "checkpoints"
 GENERATIONS = 2
+HASHED_AT_ONCE_BYTES = 16 << 20
 
 NAME = re.compile(r"([0-9]{12,})-([0-9]+)-([0-9a-f]{64})(?:-([0-9a-f]+))?\.safetensors")
 
@@ -31,7 +33,8 @@ class Checkpoint:
     """A verified generation: ``state`` is what ``Learner.save`` returned at ``step``."""
 
     step: int
-    state: bytes
+    state: Data
+    """A large state is memory-mapped."""
     serial: int
     is_newest: bool
     based_on: bytes | None
@@ -85,11 +88,11 @@ class Checkpoints:
             if below is not None and serial >= below:
                 continue
             try:
-                state = await self._disk.read(path)
+                state = await self._disk.view(path)
             except OSError as error:
                 log.warning("checkpoint unreadable", path=path, error=str(error))
                 continue
-            if blake3(state).hexdigest() == named_hash:
+            if await _hash_of(state) == named_hash:
                 self.step = step
                 return Checkpoint(
                     step, state, serial, is_newest=path == generations[0], based_on=_merge_in(path)
@@ -100,6 +103,17 @@ class Checkpoints:
     async def _generations(self) -> list[str]:
         paths = [path for path, _ in await self._disk.list(FOLDER) if _is_generation(path)]
         return sorted(paths, reverse=True)
+
+
+async def _hash_of(state: Data) -> str:
+    """Hash a checkpoint. A memory-mapped one may take many seconds, so other tasks run in between."""
+    if isinstance(state, bytes):
+        return blake3(state).hexdigest()
+    hasher = blake3()
+    for start in range(0, len(state), HASHED_AT_ONCE_BYTES):
+        hasher.update(state[start : start + HASHED_AT_ONCE_BYTES])
+        await trio.lowlevel.checkpoint()
+    return hasher.hexdigest()
 
 
 def _is_generation(path: str) -> bool:

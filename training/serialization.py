@@ -8,17 +8,19 @@ untrusted input and cannot execute code.
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from itertools import accumulate, pairwise
-from typing import Literal
+from typing import Annotated, Literal
 
+import msgspec
 import torch
 from safetensors import SafetensorError
-from safetensors.torch import load, save
+from safetensors.torch import load
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.training.codecs.codec import memory_of
+from gossamer.training.codecs.codec import memory_of, tensor_in
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 
@@ -26,11 +28,19 @@ HEADER_BYTES_MAX = 16 << 20
 PART_VALUES = 1 << 22
 
 ExportType = Literal["fp32", "bf16", "fp16"]
-_DTYPES: dict[ExportType, torch.dtype] = {
-    "fp32": torch.float32,
-    "bf16": torch.bfloat16,
-    "fp16": torch.float16,
+_DTYPES: dict[ExportType, tuple[torch.dtype, str]] = {
+    "fp32": (torch.float32, "F32"),
+    "bf16": (torch.bfloat16, "BF16"),
+    "fp16": (torch.float16, "F16"),
 }
+
+
+class _Entry(msgspec.Struct, frozen=True):
+    """A tensor in a header."""
+
+    dtype: str
+    shape: list[Annotated[int, msgspec.Meta(ge=0)]]
+    data_offsets: tuple[int, int]
 
 
 def export_safetensors(
@@ -41,12 +51,22 @@ def export_safetensors(
     metadata: Mapping[str, str],
 ) -> bytes:
     """Serialize named fp32 ``weights`` as ``dtype``. Equal weights give identical bytes."""
-    tensors = {name: weights[name].to("cpu", _DTYPES[dtype]).clone() for name in sorted(weights)}
-    data = save(tensors, metadata={**metadata, "format": "pt", "spec": spec_as_toml(spec)})
-    # Sort the keys of the header, because the library writes metadata in random order.
-    length = int.from_bytes(data[:8], "little")
-    header = json.dumps(json.loads(data[8 : 8 + length]), sort_keys=True, separators=(",", ":"))
-    return _framed(header) + data[8 + length :]
+    return b"".join(export_parts(weights, spec, dtype=dtype, metadata=metadata))
+
+
+def export_parts(
+    weights: Mapping[str, Tensor], spec: RunSpec, *, dtype: ExportType, metadata: Mapping[str, str]
+) -> Iterator[Data]:
+    """Yield the bytes of ``export_safetensors``, converting only a few million values at a time."""
+    (target, code), names = _DTYPES[dtype], sorted(weights)
+    entries: dict[str, object] = {"__metadata__": {**metadata, "format": "pt", "spec": spec_as_toml(spec)}}
+    ends = [0, *accumulate(weights[name].numel() * target.itemsize for name in names)]
+    for name, offsets in zip(names, pairwise(ends), strict=True):
+        entries[name] = {"dtype": code, "shape": weights[name].shape, "data_offsets": offsets}
+    yield _framed(json.dumps(entries, sort_keys=True, separators=(",", ":")))
+    for name in names:
+        for part in torch.split(weights[name].detach().flatten(), PART_VALUES):
+            yield memory_of(part.to("cpu", target))
 
 
 def safetensors_parts(vectors: dict[str, Tensor], metadata: Mapping[str, str]) -> Iterator[Data]:
@@ -73,15 +93,36 @@ def _framed(header: str) -> bytes:
     return len(encoded).to_bytes(8, "little") + encoded
 
 
-def read_safetensors(data: bytes) -> tuple[dict[str, Tensor], dict[str, str]]:
-    """Parse tensors and string metadata. Raises ValueError for malformed input."""
+def read_safetensors(data: Data) -> tuple[dict[str, Tensor], dict[str, str]]:
+    """Parse tensors and string metadata. Raises ValueError for malformed input.
+
+    If ``data`` is a memory-mapped file of fp32 tensors, they are views of it.
+    """
     try:
-        tensors = load(data)
+        tensors = None if isinstance(data, memoryview) else load(data)
         # The library validates the header, but returns metadata only for files on disk.
         length = int.from_bytes(data[:8], "little")
         if length > HEADER_BYTES_MAX:
             raise ValueError(f"a header of {length:,} bytes")
-        metadata = json.loads(data[8 : 8 + length]).get("__metadata__") or {}
-    except (SafetensorError, KeyError, RuntimeError, TypeError, AttributeError) as error:
+        header = msgspec.json.decode(data[8 : 8 + length], type=dict[str, object])
+        metadata = msgspec.convert(header.pop("__metadata__", None) or {}, dict[str, str])
+        if tensors is None:
+            entries = msgspec.convert(header, dict[str, _Entry])
+            is_fp32 = all(entry.dtype == "F32" for entry in entries.values())
+            tensors = _views(data[8 + length :], entries) if is_fp32 else load(bytes(data))
+    except (SafetensorError, msgspec.DecodeError, KeyError, RuntimeError, TypeError, AttributeError) as error:
         raise ValueError(f"not safetensors: {error}") from error
-    return tensors, {str(key): str(value) for key, value in metadata.items()}
+    return tensors, metadata
+
+
+def _views(data: Data, entries: Mapping[str, _Entry]) -> dict[str, Tensor]:
+    """Return fp32 tensors without copying them, which the library can do only for a file that it opens itself."""
+    tensors, end = {}, 0
+    for name, entry in sorted(entries.items(), key=lambda item: item[1].data_offsets):
+        start, end = end, end + 4 * math.prod(entry.shape)
+        if entry.data_offsets != (start, end) or end > len(data):
+            raise ValueError(f"not safetensors: {name} has invalid offsets")
+        tensors[name] = tensor_in(data[start:end], torch.float32).view(entry.shape)
+    if end != len(data):
+        raise ValueError("not safetensors: there are bytes after the last tensor")
+    return tensors

@@ -30,6 +30,8 @@ HAND_OVER_WAIT_S = 120.0
 """How long a hand-over waits for a merge in progress."""
 EXIT_S_MAX = 30.0
 """A stopping node needs up to eight seconds to finish a merge and notify its peers, then writes a checkpoint."""
+CHECKPOINTED_PER_S_MIN = 5_000_000
+"""Trained parameters that a slow disk checkpoints in a second."""
 POLL_S = 0.1
 WEIGHTS_NAMES = {"anchor": "merged weights", "best": "best merge", "live": "live weights"}
 
@@ -275,9 +277,10 @@ def _hand_over(common: CommandContext) -> None:
     answer: dict[str, Any] = common.request(
         "hand_over", HandOver(wait_s=HAND_OVER_WAIT_S), timeout_s=HAND_OVER_WAIT_S + EXIT_S_MAX
     )
-    if not _wait_for_exit(before.pid, EXIT_S_MAX):
+    exit_s_max = EXIT_S_MAX + (before.parameters_trained or before.parameters) // CHECKPOINTED_PER_S_MIN
+    if not _wait_for_exit(before.pid, exit_s_max):
         raise GossamerError(
-            f"the node (process {before.pid}) has not exited within {EXIT_S_MAX:g} s",
+            f"the node (process {before.pid}) has not exited within {exit_s_max:g} s",
             why="a new node cannot start in this home until it exits",
             fix=f"kill it: kill -9 {before.pid}    the next node resumes from the last checkpoint",
         )

@@ -77,8 +77,8 @@ class Limits:
     """Number of neighbours that a node tries to stay connected to."""
 
     # blobs
-    shard_bytes_max: int = 1 << 30
-    """Maximum size of one blob in bytes."""
+    shard_bytes_max: int = 8 << 30
+    """Maximum size of one blob in bytes. Fits the initial weights of the largest model."""
     chunks_in_flight_per_peer: int = 4
     """Number of 1 MiB chunks requested ahead from one provider, or more if the receive window has grown to fit more."""
     chunk_turn_s: float = 300.0
@@ -89,7 +89,7 @@ class Limits:
     both sides, or 280 kB/s for a node that fetches eight blobs at once."""
     chunk_stall_s: float = 8.0
     """Seconds without any data after which the transfer of a chunk counts as stalled."""
-    kept_chunks_bytes_max: int = 1 << 30
+    kept_chunks_bytes_max: int = 8 << 30
     """Maximum bytes of chunks cached from failed fetches, so that a retry can resume. Fits the largest blob."""
     kept_chunks_s: float = 120.0
     """Seconds for which the chunks of a failed fetch are cached. A retry comes within seconds or usually not at all."""
@@ -112,9 +112,11 @@ class Limits:
     merge_records_bytes_max: int = 8 << 20
     """Maximum total bytes of retained merge records, once there are more than ``merge_records_kept``."""
     merge_call_timeout_s: float = 10.0
-    """Maximum seconds that a proposer waits for promises and contributions."""
+    """Maximum seconds that a proposer waits for promises and contributions. Above 268 million trained parameters,
+    it grows in proportion to them."""
     merge_transfer_timeout_s: float = 600.0
-    """Maximum seconds that a proposer waits for partition sums or for acknowledgements, whatever the model size."""
+    """Maximum seconds that a proposer waits for partition sums or for acknowledgements. Above 268 million trained
+    parameters, it grows in proportion to them, up to an hour."""
     merge_bytes_per_s_min: int = 1 << 20
     """Transfer rate in bytes per second that merge timeouts assume until a rate has been measured."""
     merge_turn_s: float = 1.0

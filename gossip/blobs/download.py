@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import deque
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
-from functools import cached_property
 
 import trio
 from blake3 import blake3
@@ -16,6 +15,9 @@ from gossamer.gossip.blobs.manifests import chunk_count, ref_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
+
+COPIED_BYTES_MAX = 64 << 20
+"""A larger interrupted download keeps its whole buffer instead of a copy of its chunks, and resumes in place."""
 
 
 class HolderFailed(Exception):
@@ -43,10 +45,13 @@ class BlobDownload:
         self.active_holders = 0
         self._partial_chunks: dict[int, PartialChunk] = {}
         self._requeued = trio.Event()
+        self._buffer: memoryview | None = None
 
-    @cached_property
+    @property
     def buffer(self) -> memoryview:
-        return allocate_buffer(self.ref.size)
+        if self._buffer is None:
+            self._buffer = allocate_buffer(self.ref.size)
+        return self._buffer
 
     def chunk_buffer(self, index: int, count: int = 1) -> memoryview:
         """Return the buffer for ``count`` chunks from ``index``. Each is valid only after ``accept_chunk``."""
@@ -55,17 +60,23 @@ class BlobDownload:
     def resume_from(self, saved: PartialDownload) -> None:
         """Restore the chunks of an earlier fetch, with the manifest that they were verified against."""
         self.hashes, self._partial_chunks = saved.hashes, dict(saved.partial_chunks)
+        self._buffer = saved.buffer
         for index, chunk in enumerate(saved.chunks):
             if chunk:
                 self.chunks[index] = buffer = self.chunk_buffer(index)
-                buffer[:] = chunk
+                if saved.buffer is None:
+                    buffer[:] = chunk
         self.unrequested = deque(index for index, chunk in enumerate(self.chunks) if not chunk)
         self.missing = len(self.unrequested)
 
     def save_to(self, cache: PartialDownloadCache) -> None:
         """Save an unfinished download for the next fetch, if any of it is usable."""
-        if self.missing and (self._partial_chunks or (self.hashes is not None and self.received)):
-            # Copy the chunks: views would keep the whole buffer alive, which the cache does not count.
+        if not self.missing or not (self._partial_chunks or (self.hashes is not None and self.received)):
+            return
+        if self.received > COPIED_BYTES_MAX:
+            cache.put(self.ref, self.hashes, self.chunks, self._partial_chunks, buffer=self.buffer)
+        else:
+            # Copy the chunks: views would keep the whole buffer alive.
             cache.put(self.ref, self.hashes, list(map(bytes, self.chunks)), self._partial_chunks)
 
     @property
@@ -120,10 +131,16 @@ class PartialChunk:
 @dataclass(frozen=True, slots=True)
 class PartialDownload:
     hashes: list[bytes] | None  # None until the manifest has arrived.
-    chunks: list[bytes]  # Verified, or empty if missing.
+    chunks: list[Data]  # Verified, or empty if missing.
     partial_chunks: Mapping[int, PartialChunk]
     size: int
     saved_s: float
+    buffer: memoryview | None
+    """The download's buffer, if the chunks are views of it."""
+
+    @property
+    def bytes_held(self) -> int:
+        return self.size if self.buffer is None else len(self.buffer)
 
 
 class PartialDownloadCache:
@@ -143,11 +160,13 @@ class PartialDownloadCache:
         self,
         ref: BlobRef,
         hashes: list[bytes] | None,
-        chunks: list[bytes],
+        chunks: list[Data],
         partial_chunks: Mapping[int, PartialChunk],
+        *,
+        buffer: memoryview | None = None,
     ) -> None:
         size = sum(map(len, chunks)) + sum(len(chunk.data) for chunk in partial_chunks.values())
-        download = PartialDownload(hashes, chunks, partial_chunks, size, trio.current_time())
+        download = PartialDownload(hashes, chunks, partial_chunks, size, trio.current_time(), buffer)
         self._downloads.pop(ref, None)
         self._downloads[ref] = download
         self._evict()
@@ -161,8 +180,8 @@ class PartialDownloadCache:
 
     def _evict(self) -> None:
         oldest_s = trio.current_time() - self._limits.kept_chunks_s
-        total_bytes = sum(download.size for download in self._downloads.values())
+        total_bytes = sum(download.bytes_held for download in self._downloads.values())
         for ref, download in list(self._downloads.items()):
             if download.saved_s < oldest_s or total_bytes > self._limits.kept_chunks_bytes_max:
-                total_bytes -= download.size
+                total_bytes -= download.bytes_held
                 del self._downloads[ref]

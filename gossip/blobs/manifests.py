@@ -83,7 +83,7 @@ class ManifestBuilder:
         return Blob(source, manifest, ref_of(manifest))
 
 
-async def manifest_of(data: bytes) -> tuple[BlobRef, Manifest]:
+async def manifest_of(data: Data) -> tuple[BlobRef, Manifest]:
     """Return the address and manifest of ``data``, yielding to other tasks after each chunk (about 0.5 ms)."""
     hashes = []
     view = memoryview(data)

@@ -7,7 +7,7 @@ from typing import Annotated
 import msgspec
 from msgspec import Meta
 
-from gossamer.gossip.messages import BlobRef, Count, GossipMessage, Hash
+from gossamer.gossip.messages import BLOB_BYTES_MAX, BlobRef, Count, GossipMessage, Hash
 from gossamer.p2p.transport import ProtocolName
 
 BLOB_PROTOCOL = ProtocolName("/gossamer/shard/1")
@@ -19,7 +19,8 @@ PUSH_PROTOCOL = ProtocolName("/gossamer/blob-push/1")
 """Small blobs sent without a request. It is served only in runs with the adaptive schedule."""
 
 REQUEST_BYTES_MAX = 1024
-MANIFEST_BYTES_MAX = 64 << 10
+MANIFEST_BYTES_MAX = 320 << 10
+"""Fits the hashes of the largest blob."""
 RANGE_BYTES_MAX = 64 << 10
 
 CHUNK_BYTES = 1 << 20
@@ -43,8 +44,8 @@ class WantManifest(GossipMessage, frozen=True, tag="WantOutline"):
 class Manifest(GossipMessage, frozen=True, tag="Outline"):
     """A blob's size and the BLAKE3 digest of each chunk. The manifest's own digest is the blob's root."""
 
-    size: Annotated[int, Meta(ge=1, le=1 << 30)]
-    chunks: Annotated[list[Hash], Meta(max_length=1024)]
+    size: Annotated[int, Meta(ge=1, le=BLOB_BYTES_MAX)]
+    chunks: Annotated[list[Hash], Meta(max_length=BLOB_BYTES_MAX // CHUNK_BYTES)]
 
 
 class WantChunk(GossipMessage, frozen=True):

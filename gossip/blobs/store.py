@@ -10,13 +10,15 @@ from __future__ import annotations
 import errno
 import math
 from collections import OrderedDict
+from collections.abc import Awaitable
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 import structlog
 import trio
 from blake3 import blake3
 
-from gossamer.common.buffers import Data
+from gossamer.common.buffers import MAPPED_FILE_BYTES_MIN, Data
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.cache import BlobCache
 from gossamer.gossip.blobs.file_backed import FileBackedBlobs
@@ -39,6 +41,8 @@ IN_DEMAND_S = 60.0
 """A blob is in demand for this long after a chunk request, which is twice the timeout for sending a chunk."""
 _WRITING = "being written"
 """The pin owner that protects a stored blob while its file is written."""
+
+T = TypeVar("T")
 
 log = structlog.get_logger()
 
@@ -90,6 +94,9 @@ class BlobStore:
         self._putting: BlobRef | None = None
         """The blob that is being written and is not yet counted against the quota."""
 
+    def raise_quota(self, size: int) -> None:
+        self._quota_bytes = max(self._quota_bytes, size)
+
     def allow_volatile(self, size: int) -> None:
         """Raise the limit for volatile blobs to at least ``size`` bytes, which the caller holds in memory anyway."""
         self._memory.volatile_bytes_max = max(self._memory.volatile_bytes_max, size)
@@ -115,7 +122,7 @@ class BlobStore:
         self._file_backed.rename_file(path, to)
 
     async def put(
-        self, data: bytes | Blob, *, owner: str | None = None, sync: bool = False, volatile: bool = False
+        self, data: Data | Blob, *, owner: str | None = None, sync: bool = False, volatile: bool = False
     ) -> BlobRef:
         """Store ``data`` (at least one byte) and return its address. If ``owner`` is given, pin the blob for it.
 
@@ -175,7 +182,7 @@ class BlobStore:
     async def sync(self, *refs: BlobRef) -> None:
         """Sync stored blobs to disk, concurrently as each sync is slow. Raises BlobMissing, StoreFull or OSError."""
         unsynced = [ref for ref in refs if ref not in self._entries or not self._entries[ref].synced]
-        contents = {ref: self._memory.get(ref) or await self.get(ref) for ref in unsynced}
+        contents = {ref: self._memory.get(ref) or await self.view(ref) for ref in unsynced}
         failures: list[GossamerError | OSError] = []
 
         async def write(ref: BlobRef, data: Data) -> None:
@@ -206,14 +213,17 @@ class BlobStore:
         return bytes(await self.view(ref))
 
     async def view(self, ref: BlobRef) -> Data:
-        """Like ``get``, but without a copy. The caller must not modify the result."""
+        """Like ``get``, but without a copy: a large file is memory-mapped. The caller must not modify the result."""
         if (data := self._memory.get(ref)) is not None:
             await trio.lowlevel.checkpoint_if_cancelled()
             return data
         if ref in self._file_backed:
             return await self._file_backed.read(ref)
         entry = self._entry(ref)
-        data = await self._read(ref, entry, 0, ref.size)
+        if ref.size < MAPPED_FILE_BYTES_MIN:
+            data = await self._read(ref, entry, 0, ref.size)
+        else:
+            data = await self._checked(ref, entry, self._disk.view(path_of(ref)))
         actual_ref, manifest = await manifest_of(data)
         if actual_ref != ref:
             raise await self._damaged_on_disk(ref, entry)
@@ -270,8 +280,12 @@ class BlobStore:
         return self._entries[ref]
 
     async def _read(self, ref: BlobRef, entry: _Entry, start: int, size: int) -> bytes:
+        return await self._checked(ref, entry, self._disk.read_part(path_of(ref), start, size))
+
+    async def _checked(self, ref: BlobRef, entry: _Entry, read: Awaitable[T]) -> T:
+        """Return the result of a ``read`` of the blob's file. Raises BlobMissing if that fails."""
         try:
-            return await self._disk.read_part(path_of(ref), start, size)
+            return await read
         except FileNotFoundError as error:
             await self._discard(ref, entry, "its file is gone")
             raise BlobMissing(f"the file of blob {ref.root.hex()[:12]} is gone") from error

@@ -112,6 +112,12 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """A vote to end the run early. Present only with ``train.patience``, which earlier releases reject too."""
 
 
+def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:
+    """Votes are forwarded to earlier releases, which would penalize the sender for a larger blob."""
+    if any(blob is not None and blob.size > 1 << 30 for blob in blobs):
+        raise ValueError("a blob of a snapshot is larger than 1 GiB")
+
+
 class ProbeSnapshot(GossipMessage, frozen=True, tag="RecordSnapshot"):
     """The state that results from applying a set of probes."""
 
@@ -121,6 +127,9 @@ class ProbeSnapshot(GossipMessage, frozen=True, tag="RecordSnapshot"):
     state: BlobRef
     """All states, sorted by tensor name, int32 little-endian."""
 
+    def __post_init__(self) -> None:
+        _check_snapshot_blobs(self.settlement, self.state)
+
 
 class SnapshotVote(GossipMessage, frozen=True):
     """Body of kind ``snapshot``: the member has computed this snapshot independently."""
@@ -128,6 +137,9 @@ class SnapshotVote(GossipMessage, frozen=True):
     snapshot: ProbeSnapshot
     certificate: BlobRef | None
     """The canonically encoded certificate of the latest snapshot that the member relies on."""
+
+    def __post_init__(self) -> None:
+        _check_snapshot_blobs(self.certificate)
 
 
 PACKED_REGISTER_BYTES_MAX = 16 << 10

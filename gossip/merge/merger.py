@@ -53,7 +53,7 @@ from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
-from gossamer.gossip.merge.timeouts import MergeTimeouts
+from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.gossip.notifier import ChangeNotifier
@@ -98,7 +98,7 @@ class Merger:
         participation: Participation | None = None,
         pusher: BlobPush | None = None,
     ) -> None:
-        limits = swarm.limits
+        limits = limits_for_model(swarm.limits, sum(rules.shape.weights))
         self.participation = participation or FullParticipation()
         self.is_near = is_near
         self._swarm = swarm

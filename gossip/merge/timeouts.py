@@ -6,6 +6,7 @@ Before the first observation, a timeout is its upper bound, or the time that the
 
 from __future__ import annotations
 
+import dataclasses
 from collections import deque
 from collections.abc import Callable
 
@@ -23,6 +24,20 @@ STEPS_WAITED = 2.0
 STEP_S_MAX = 60.0
 """Cap on a member's step time, which is self-reported and may be false."""
 TRANSFER_FLOOR_S = 3.0
+TRANSFER_S_MAX = 3600.0
+"""The longest timeout that a merge message may state."""
+LIMITS_MODEL_BYTES = 1 << 30
+"""The size of the fp32 weights up to which the timeouts in ``Limits`` apply unchanged."""
+
+
+def limits_for_model(limits: Limits, weights_bytes: int) -> Limits:
+    """Return ``limits`` with merge timeouts that leave a larger model as much time per parameter."""
+    scale = max(1.0, weights_bytes / LIMITS_MODEL_BYTES)
+    return dataclasses.replace(
+        limits,
+        merge_call_timeout_s=scale * limits.merge_call_timeout_s,
+        merge_transfer_timeout_s=min(scale * limits.merge_transfer_timeout_s, TRANSFER_S_MAX),
+    )
 
 
 class MergeTimeouts:

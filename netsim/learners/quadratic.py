@@ -21,6 +21,7 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from functools import lru_cache
+from typing import TypeVar
 
 import numpy as np
 import torch
@@ -28,6 +29,7 @@ from blake3 import blake3
 from numpy.typing import NDArray
 from torch import Tensor
 
+from gossamer.common.buffers import Data
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.gossip.merge.chain import sealed, unsealed
@@ -47,6 +49,7 @@ FRAGMENT_SIZE_MIN = 32
 LOSS_MIN = 1.0
 """Added to every loss, to mimic the irreducible loss of real data."""
 
+T = TypeVar("T")
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
 
@@ -165,6 +168,12 @@ class Quadratic:
     def read(self, fragment: int | None = None) -> Tensor:
         return torch.from_numpy(self._slot(fragment).copy())
 
+    def peek(self, at: slice) -> Tensor:
+        return torch.from_numpy(self._live[at])
+
+    def lend(self, use: Callable[[Tensor], T]) -> T:
+        return use(torch.from_numpy(self._live))
+
     def lazy_read(self) -> Callable[[], Tensor]:
         values = self.read()
         return lambda: values
@@ -204,9 +213,9 @@ class Quadratic:
         )
         return sealed(encode(saved))
 
-    def load(self, data: bytes) -> None:
+    def load(self, data: Data) -> None:
         try:
-            saved = decode(unsealed(data), _Checkpoint, bytes_max=len(data))
+            saved = decode(unsealed(bytes(data)), _Checkpoint, bytes_max=len(data))
         except MalformedMessage as error:
             raise _bad_checkpoint(error.what) from error
         if (saved.format, saved.run, saved.layout) != (CHECKPOINT_FORMAT, self._run, self.layout.digest):

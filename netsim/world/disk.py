@@ -136,6 +136,9 @@ class SimDisk:
             await self._run_effect_hook(number, "read", path)
         return data
 
+    async def view(self, path: str) -> bytes:
+        return await self.read(path)
+
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         files = self._folder(path).files
         number = await self._begin("read", path, len(files.get(path, b"")[start : start + size]))

@@ -71,7 +71,7 @@ async def read_best(
     """Return the flat weights of ``best``, which ``run`` decodes and verifies. Raises GossamerError."""
     path = f"{FOLDER}/{_name_of(best)}"
     try:
-        data = await disk.read(path)
+        data = await disk.view(path)
         return await run(lambda: _decode_weights(data, best))
     except (OSError, ValueError) as error:
         reason = error.strerror if isinstance(error, OSError) else error
@@ -82,7 +82,7 @@ async def read_best(
         ) from error
 
 
-def _decode_weights(data: bytes, best: BestMerge) -> Tensor:
+def _decode_weights(data: Data, best: BestMerge) -> Tensor:
     weights = read_safetensors(data)[0].get("weights")
     if weights is None or weights_hash(weights).hex() != best.report.weights_hash:
         raise ValueError("the weights do not match their hash")

@@ -22,7 +22,7 @@ import numpy as np
 import trio
 
 from gossamer.common import fsync
-from gossamer.common.buffers import REUSED_BYTES_MIN, Data, allocate_buffer
+from gossamer.common.buffers import REUSED_BYTES_MIN, Data, allocate_buffer, map_file
 from gossamer.gossip.disk import PartReader
 
 BLOCK_BYTES = 4096
@@ -42,6 +42,9 @@ class LocalDisk:
 
     async def read(self, path: str) -> bytes:
         return await trio.to_thread.run_sync(self._inside(path).read_bytes)
+
+    async def view(self, path: str) -> Data:
+        return await trio.to_thread.run_sync(map_file, self._inside(path))
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         return await trio.to_thread.run_sync(_read_range, self._inside(path), start, size)
@@ -109,14 +112,17 @@ class AtomicFile:
 
     def _write_blocks(self, data: memoryview) -> None:
         """Write whole blocks with direct I/O. Stop early if the file system rejects it."""
-        aligned = allocate_buffer(WRITE_BYTES)
+        is_aligned = np.asarray(data).ctypes.data % BLOCK_BYTES == 0
+        aligned = None if is_aligned else allocate_buffer(WRITE_BYTES)
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, _DIRECT)
             for start in range(0, len(data), WRITE_BYTES):
                 part = data[start : start + WRITE_BYTES]
-                # numpy releases the GIL while it copies.
-                np.copyto(np.asarray(aligned[: len(part)]), np.asarray(part))
-                self._write(aligned[: len(part)])
+                if aligned is not None:
+                    # numpy releases the GIL while it copies.
+                    np.copyto(np.asarray(aligned[: len(part)]), np.asarray(part))
+                    part = aligned[: len(part)]
+                self._write(part)
         except OSError as error:
             if error.errno != errno.EINVAL:
                 raise

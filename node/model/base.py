@@ -42,7 +42,7 @@ from gossamer.training.models.pretrained_config import (
 )
 from gossamer.training.models.pretrained_weights import INDEX, WEIGHTS, checkpoint_files, names_in_index
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
+from gossamer.training.spec.run_spec import RunSpec, check_one_byte_size, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
 
 _PLACEHOLDER_HASH = "0" * 64
@@ -141,7 +141,11 @@ def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggi
     """Inspect the model that the config.json text describes. Raises GossamerError if this run cannot train it."""
     info = huggingface.inspect_config(config, model.context)
     try:
-        msgspec.structs.replace(model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=info.parameters)
+        sized = msgspec.structs.replace(
+            model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=info.parameters
+        )
+        if isinstance(spec.one_byte, OneByteSpec):
+            check_one_byte_size(sized)
     except ValueError as error:
         adapters = "train adapters: add a section [model.lora] to the run spec    or "
         raise PretrainedError(

@@ -13,10 +13,12 @@ from functools import partial
 from pathlib import Path
 
 import structlog
+import torch
 import trio
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
 from gossamer.gossip.blobs.store import BlobStore
@@ -26,7 +28,7 @@ from gossamer.node.model.base import pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, ModelFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
 from gossamer.node.model.providers import BaseProviders
-from gossamer.training.codecs.plain import FP32
+from gossamer.training.codecs.codec import check_finite, tensor_in
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
@@ -62,7 +64,7 @@ class BaseSource:
                 own = partial(_empty_if_incomplete, own)
         # A directory may have the run's weights even if its config or tokenizer files differ.
         strict = self.path == folder and not self.providers.has_peers
-        pretrained = Pretrained.from_bytes(await self._obtain(ref, own, strict=strict))
+        pretrained = Pretrained.from_bytes(bytes(await self._obtain(ref, own, strict=strict)))
         if folder is None or not folder.is_dir() or pretrained.attachments:
             return pretrained
         return await trio.to_thread.run_sync(_with_local_attachments, pretrained, folder)
@@ -70,22 +72,23 @@ class BaseSource:
     async def weights(self, ref: BlobRef, shapes: Shapes, pretrained: Pretrained | None) -> dict[str, Tensor]:
         """Return the weights ``ref`` of a model with ``shapes``. ``pretrained`` is set for a Hugging Face model."""
         own = None if self.path is None else partial(_packed_weights, self.path, shapes, pretrained)
-        return base_from_bytes(await self._obtain(ref, own, strict=True), shapes)
+        return base_from_bytes(bytes(await self._obtain(ref, own, strict=True)), shapes)
 
     async def start(self, ref: BlobRef, layout: ParameterLayout) -> Tensor:
         """Return the initial values of the trained parameters, flattened in ``layout`` order."""
         own = None
         if self.path is not None and self.path.is_file():
             own = partial(_packed_start, self.path, layout)
-        data = await self._obtain(ref, own, strict=True)
+        values = tensor_in(await self._obtain(ref, own, strict=True), torch.float32)
         try:
-            return await trio.to_thread.run_sync(FP32.decode, data, ref.size // 4)
+            await trio.to_thread.run_sync(check_finite, values)
         except ValueError as error:
             raise BaseError(
                 f"the initial weights of this run are invalid: {error}",
                 why="the run's creator specified exactly these weights",
                 fix="ask for an invite to another run",
             ) from error
+        return values
 
     async def folder(self, run_folder: Path, pretrained: Pretrained, spec: RunSpec) -> Path:
         folder = ModelFolder(run_folder, self.store)
@@ -101,11 +104,11 @@ class BaseSource:
 
     async def _obtain(
         self, ref: BlobRef, own: Callable[[], Awaitable[Sequence[bytes]]] | None, *, strict: bool
-    ) -> bytes:
+    ) -> Data:
         """Return the blob ``ref``. ``own`` produces local candidates; with ``strict``, one of them must match."""
         with contextlib.suppress(BlobMissing):
-            return await self.store.get(ref)
-        data = None
+            return await self.store.view(ref)
+        data: Data | None = None
         if own is not None:
             for candidate in await own():
                 if (await manifest_of(candidate))[0] == ref:

@@ -11,7 +11,7 @@ import msgspec
 from gossamer.node.home.folder import Home
 from gossamer.node.model.last_result import last_checkpoint, open_store
 from gossamer.node.model.past_runs import PastRun
-from gossamer.training.codecs.plain import FP32
+from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
 
@@ -23,7 +23,7 @@ async def continue_run(home: Home, run: PastRun, spec: RunSpec, *, learning_rate
     """
     weights, _ = await last_checkpoint(home, run)
     store = await open_store(home, run)
-    start = await store.put(FP32.encode(weights), owner="start", sync=True)
+    start = await store.put(memory_of(weights), owner="start", sync=True)
     optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)
     return msgspec.structs.replace(spec, init="shared", start=start.root.hex(), optimizer=optimizer)
 

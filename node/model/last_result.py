@@ -15,6 +15,7 @@ import trio
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
 from gossamer.gossip.blobs.manifests import BlobMissing
@@ -159,7 +160,7 @@ async def _global_weights(
             fix="export this node's own weights: --which live",
         )
     store = await open_store(home, run)
-    partitions, parts = merge_partitions(layout, run.spec.outer), []
+    partitions, values = merge_partitions(layout, run.spec.outer), torch.empty(layout.total)
     replay = MergeReplay(chain, store, run.spec, partitions)
     for partition in range(len(partitions)):
         part = await replay.state_after(chain.head_record.record, partition)
@@ -169,8 +170,8 @@ async def _global_weights(
                 why="the node was fetching it when it stopped",
                 fix="start it again: gossamer run    or export its own weights: --which live",
             )
-        parts.append(part.global_weights)
-    return torch.cat(parts)
+        partitions.cut(values, partition).copy_(part.global_weights)
+    return values
 
 
 @dataclass(frozen=True, slots=True)
@@ -200,9 +201,9 @@ class MergeReplay:
         stage = stage_after(before.record, self.spec, points=len(Schedule.of(self.spec).merge_points))
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
-    async def _read(self, ref: BlobRef, decode: Callable[[bytes], T | RejectedValues]) -> T | None:
+    async def _read(self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:
         with suppress(BlobMissing):
-            decoded = decode(await self.store.get(ref))
+            decoded = decode(await self.store.view(ref))
             return None if isinstance(decoded, RejectedValues) else decoded
         return None
 

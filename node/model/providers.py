@@ -14,10 +14,12 @@ import structlog
 import trio
 
 from gossamer.common.background import open_service_nursery
+from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError, MalformedMessage, ProtocolUnsupported, TransportError
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
+from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.discovery.join_queries import members_known_to, send_hello
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
@@ -114,13 +116,16 @@ class BaseProviders:
 
     async def fetch_now(self, ref: BlobRef) -> bytes:
         """Fetch a blob from the currently known peers. Raises GossamerError, but keeps partial data for a retry."""
+        return bytes((await self._fetch_blob(ref)).data)
+
+    async def _fetch_blob(self, ref: BlobRef) -> Blob:
         if self._transport.peers().isdisjoint(self._known):
             await self.refresh()
-        return await self._fetcher.fetch(
+        return await self._fetcher.fetch_blob(
             ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter
         )
 
-    async def fetch(self, ref: BlobRef) -> bytes:
+    async def fetch(self, ref: BlobRef) -> Data:
         """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
         why = "no member is known"
         log.info("fetching the base model", bytes=ref.size)
@@ -130,7 +135,7 @@ class BaseProviders:
                 await self.refresh()
                 async with open_service_nursery() as services:
                     services.start_soon(self._log_progress, ref)
-                    return await self.fetch_now(ref)
+                    return (await self._fetch_blob(ref)).data
             except GossamerError as error:
                 why = error.why or error.what
                 log.debug("not fetched", why=why)

@@ -25,7 +25,7 @@ from gossamer.training.publish.model_folder import (
     check_not_overwritten,
     write_model,
 )
-from gossamer.training.serialization import export_safetensors
+from gossamer.training.serialization import export_parts
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 WEIGHTS_SUFFIX = ".safetensors"
@@ -139,6 +139,6 @@ def _write_file(
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
         write_companions(out, model)
-    data = export_safetensors(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
-    out.write_bytes(data)
-    return len(data)
+    parts = export_parts(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
+    with out.open("wb") as file:
+        return sum(map(file.write, parts))

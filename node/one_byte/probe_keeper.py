@@ -144,7 +144,9 @@ class ProbeKeeper:
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
             try:
-                await self.on_training_worker(partial(self.applied.load, checkpoint.state, held, settled))
+                await self.on_training_worker(
+                    partial(self.applied.load, bytes(checkpoint.state), held, settled)
+                )
             except CheckpointError as error:
                 log.warning("checkpoint unusable", reason=error.what)
                 checkpoint = await self._checkpoints.load(below=checkpoint.serial)

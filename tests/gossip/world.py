@@ -36,6 +36,9 @@ class MemoryDisk:
         except KeyError:
             raise FileNotFoundError(errno.ENOENT, "no such file", path) from None
 
+    async def view(self, path: str) -> bytes:
+        return await self.read(path)
+
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         return (await self.read(path))[start : start + size]
 

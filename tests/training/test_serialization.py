@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import random
 import subprocess
 import sys
 from pathlib import Path
@@ -9,6 +10,7 @@ from pathlib import Path
 import pytest
 import torch
 from safetensors import safe_open
+from safetensors.torch import save
 
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.serialization import export_safetensors, read_safetensors
@@ -51,6 +53,40 @@ def test_corrupt_bytes_and_other_models_are_rejected(trainer: Trainer) -> None:
     for bad in (b"", data[:-1], data.replace(b"blocks.0.up", b"blocks.9.up"), trainer.save()):
         with pytest.raises(ValueError, match=r"not safetensors|another model|no run spec"):
             load_exported(bad, trainer.layout)
+
+
+def test_writable_memory_is_read_without_a_copy(trainer: Trainer) -> None:
+    data = bytearray(trainer.save())
+    expected, (tensors, metadata) = read_safetensors(bytes(data)), read_safetensors(memoryview(data))
+    assert metadata == expected[1]
+    assert tensors.keys() == expected[0].keys()
+    assert all(torch.equal(tensors[name], values) for name, values in expected[0].items())
+    tensors["weights"].fill_(7.0)
+    assert (read_safetensors(bytes(data))[0]["weights"] == 7.0).all()
+
+
+def test_memory_with_other_types_is_read_too() -> None:
+    tensors, _ = read_safetensors(memoryview(bytearray(save({"a": torch.arange(3)}))))
+    assert tensors["a"].tolist() == [0, 1, 2]
+
+
+def test_damaged_memory_is_rejected_or_read_like_bytes() -> None:
+    rng, intact = (
+        random.Random(1),
+        save({"a": torch.ones(2, 3), "b": torch.ones(0), "c": torch.ones(5)}, {"k": "v"}),
+    )
+
+    def shapes(data):
+        try:
+            return {name: values.shape for name, values in read_safetensors(data)[0].items()}
+        except ValueError:
+            return None
+
+    for _ in range(2000):
+        data = bytearray(intact[: rng.choice([len(intact)] * 9 + [rng.randrange(len(intact))])])
+        if data:
+            data[rng.randrange(len(data))] = rng.choice(b'0123456789-[]{},:" \xff')
+        assert shapes(memoryview(data)) == shapes(bytes(data)), data
 
 
 @pytest.mark.heavy

@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol
+from typing import Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -21,6 +21,8 @@ from gossamer.training.data.sharing import SharedReader
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 from gossamer.training.spec.run_spec import RunSpec
+
+T = TypeVar("T")
 
 Snapshot = Iterable[Data]
 """A checkpoint as a one-shot stream of parts. Each part is valid only until the next is requested."""
@@ -91,6 +93,15 @@ class Learner(Protocol):
     def read(self, fragment: int | None = None) -> Tensor:
         """Return a copy of the live weights, or of one fragment."""
 
+    def peek(self, at: slice) -> Tensor:
+        """Return part of the live weights on the CPU, from any thread. It may be a view that later steps change."""
+
+    def lend(self, use: Callable[[Tensor], T]) -> T:
+        """Return ``use(weights)``, from any thread, without copying the live weights if possible.
+
+        They are on the CPU, valid only during the call, and may change during it.
+        """
+
     def lazy_read(self) -> Callable[[], Tensor]:
         """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
 
@@ -121,7 +132,7 @@ class Learner(Protocol):
     def snapshot(self) -> Snapshot:
         """Capture a checkpoint now, as a stream that another thread may read while training continues."""
 
-    def load(self, data: bytes) -> None:
+    def load(self, data: Data) -> None:
         """Restore a checkpoint. If any of it is invalid, raise CheckpointError and change nothing."""
 
 

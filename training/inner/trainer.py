@@ -27,6 +27,7 @@ from blake3 import blake3
 from msgspec import UNSET, Meta, UnsetType
 from torch import Tensor
 
+from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.data.sharing import ReadingState, SharedReader
@@ -268,7 +269,15 @@ class Trainer:
             self._gradient.mul_(clip_norm / value)
 
     def read(self, fragment: int | None = None) -> Tensor:
-        return self._slot(fragment).to("cpu", copy=True)
+        slot = self._slot(fragment)
+        return pooled_empty(len(slot)).copy_(slot)
+
+    def peek(self, at: slice) -> Tensor:
+        part = self._live[at]
+        return part if part.is_cpu else pooled_empty(len(part)).copy_(part)
+
+    def lend(self, use: Callable[[Tensor], T]) -> T:
+        return use(self.peek(slice(None)))
 
     def lazy_read(self) -> Callable[[], Tensor]:
         """Start a lazy copy. For a large model, each block includes the steps taken before that block was copied."""
@@ -357,7 +366,7 @@ class Trainer:
 
         return parts()
 
-    def load(self, data: bytes) -> None:
+    def load(self, data: Data) -> None:
         try:
             vectors, metadata = read_safetensors(data)
             header = msgspec.convert(metadata, _CheckpointMetadata, strict=False)

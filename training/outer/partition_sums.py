@@ -59,10 +59,14 @@ class PartitionSum:
 
 
 class ErrorFeedbackResidual:
-    """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum."""
+    """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum.
 
-    def __init__(self, count: int) -> None:
+    With ``spill``, it is kept in a memory-mapped file.
+    """
+
+    def __init__(self, count: int, *, spill: bool = False) -> None:
         self._count = count
+        self._spill = spill
         self._values: Tensor | None = None
         self._committed: deque[PartitionSum] = deque()
 
@@ -75,7 +79,7 @@ class ErrorFeedbackResidual:
         while self._committed:
             result = self._committed.popleft()
             if self._values is None:
-                self._values = pooled_empty(self._count).zero_()
+                self._values = pooled_empty(self._count, spill=self._spill).zero_()
             sent = EncodedValues(result.codec, result.data, self._count)
             for at in block_slices(self._count):
                 parts = [(item.part(at), weight) for item, weight in result.inputs]

@@ -12,7 +12,7 @@ becomes part of the next pseudo-gradient. An owner adds the error of its sum to 
 from __future__ import annotations
 
 import threading
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
@@ -21,17 +21,24 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.training import kernels
-from gossamer.training.codecs.codec import BlockCodec, bytes_of, memory_of
+from gossamer.training.codecs.codec import (
+    BlockCodec,
+    bytes_of,
+    check_finite,
+    check_size,
+    memory_of,
+    tensor_in,
+)
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.codecs.streaming import EncodedValues, block_slices
 from gossamer.training.kernels import OuterStep, Values, as_tensor
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.moments import MomentAccumulator
-from gossamer.training.outer.mixing import RejectedValues, decode_or_reject
+from gossamer.training.outer.mixing import RejectedValues, decode_or_reject, rejection_of
 from gossamer.training.outer.optimizers import nesterov
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.pooled_tensors import pooled_empty
+from gossamer.training.pooled_tensors import pooled_cat, pooled_empty
 from gossamer.training.spec.sections import NesterovSpec, OuterSpec, PairsSpec, PlainOuterSpec
 
 CHUNK = 1 << 15
@@ -65,6 +72,14 @@ class OuterState:
     def empty(cls, count: int) -> OuterState:
         buffer = pooled_empty(2 * count)
         return cls(buffer[:count], buffer[count:], buffer=buffer)
+
+    @classmethod
+    def initial(cls, weights: Tensor) -> OuterState:
+        """Return a state with a copy of ``weights`` and zero momentum."""
+        state = cls.empty(len(weights))
+        state.global_weights.copy_(weights)
+        state.momentum.zero_()
+        return state
 
     def assign(self, step: OuterStep, accumulator: MomentAccumulator | None = None) -> OuterState:
         """Overwrite this state with the result of ``step``, and feed the new weights to ``accumulator``."""
@@ -152,12 +167,8 @@ class ModelOuterState:
     stage: OuterStage = FIRST_STAGE
 
     @classmethod
-    def initial(cls, parts: Sequence[Tensor]) -> ModelOuterState:
-        partitions = tuple(OuterState.empty(len(part)) for part in parts)
-        for partition, part in zip(partitions, parts, strict=True):
-            partition.global_weights.copy_(part)
-            partition.momentum.zero_()
-        return cls(partitions)
+    def initial(cls, parts: Iterable[Tensor]) -> ModelOuterState:
+        return cls(tuple(map(OuterState.initial, parts)))
 
     def partition(self, number: int) -> OuterState:
         """Return one partition's state. May materialize it, so do not call this on the event loop."""
@@ -170,7 +181,7 @@ class ModelOuterState:
     @property
     def global_weights(self) -> Tensor:
         """A flat copy of the whole model's global weights."""
-        return torch.cat(self.weights_by_partition())
+        return pooled_cat(self.weights_by_partition())
 
 
 def outer_optimizer_of(spec: OuterSpec) -> OuterOptimizer | None:
@@ -207,12 +218,17 @@ def encode_state(state: OuterState) -> bytes | memoryview:
 
 
 def decode_state(data: Data, count: int) -> OuterState | RejectedValues:
-    """Decode a state, or return why the bytes are invalid. Weights alone decode to a state with zero momentum."""
+    """Decode a state, or return why the bytes are invalid. Weights alone decode to a state with zero momentum.
+
+    The state may share the memory of ``data``, so neither may be modified.
+    """
     weights_only = len(data) == FP32.size_bytes(count)
-    values = decode_or_reject(FP32, data, count if weights_only else 2 * count)
-    if isinstance(values, RejectedValues):
-        return values
-    return OuterState(values[:count], torch.zeros(count) if weights_only else values[count:])
+    try:
+        check_size(FP32, data, count if weights_only else 2 * count)
+        check_finite(values := tensor_in(data, torch.float32))
+    except ValueError as error:
+        return rejection_of(error)
+    return OuterState(values[:count], pooled_empty(count).zero_() if weights_only else values[count:])
 
 
 @dataclass(frozen=True, slots=True)
@@ -228,7 +244,7 @@ class OuterOptimizer:
     momentum_factor: float
     warmup: float = 0.0
 
-    def decode(self, data: bytes, count: int) -> Tensor | RejectedValues:
+    def decode(self, data: Data, count: int) -> Tensor | RejectedValues:
         return decode_or_reject(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:

@@ -10,8 +10,8 @@ from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.spec.tensor_table import unpack_table
 
-PARAMETERS_MAX = 1 << 28
-"""Limit on trainable parameters: 1 GiB in fp32, so that every fragment fits in one blob."""
+PARAMETERS_MAX = 1 << 31
+"""Limit on trainable parameters: 8 GiB in fp32, so that the model and every fragment fit in one blob."""
 
 BASE_PARAMETERS_MAX = 1 << 40
 """Limit on the frozen base model under adapters. In practice the members' memory is the limit."""
@@ -85,8 +85,8 @@ class MlpSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="mlp"):
 
 class LoraSpec(Section, frozen=True):
     """Low-rank adapters (LoRA; Hu et al., arXiv 2106.09685). The base model stays frozen, and only the
-    adapters are trained, merged and sent. Use them to save memory and traffic, and for models above 268
-    million parameters.
+    adapters are trained, merged and sent. Use them to save memory and traffic, and for models above 2
+    billion parameters.
     """
 
     rank: Annotated[int, Meta(ge=1, le=1024)] = 16

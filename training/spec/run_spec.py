@@ -16,7 +16,6 @@ from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.common import cbor
 from gossamer.common.errors import GossamerError, MalformedMessage
-from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
@@ -186,6 +185,7 @@ class RunSpec(Section, frozen=True):
             )
 
     def _check_one_byte(self, spec: OneByteSpec) -> None:
+        check_one_byte_size(self.model)
         if self.init != "shared":
             raise ValueError(
                 'one-byte mode needs identical initial weights: set init = "shared" at the top of the file'
@@ -221,6 +221,21 @@ class RunSpec(Section, frozen=True):
                 f"one_byte.probes ({spec.probes}) must not exceed one_byte.batch_records ({spec.batch_records}): "
                 "all probes of a step are sent in one batch"
             )
+
+
+PAIR_BYTES_MAX = 1 << 30
+"""Limit on one exchange of ``outer.kind = pairs``, whose vectors are all held in memory."""
+
+ONE_BYTE_PARAMETERS_MAX = 1 << 28
+
+
+def check_one_byte_size(model: ModelSpec) -> None:
+    """Raise ValueError if all weights of ``model`` are trained, and they are too many for one snapshot."""
+    has_adapters = isinstance(model, HuggingFaceSpec) and model.lora is not UNSET
+    if not has_adapters and model.parameters > ONE_BYTE_PARAMETERS_MAX:
+        raise ValueError(
+            f"the model has {model.parameters:,} parameters; the limit in one-byte mode is {ONE_BYTE_PARAMETERS_MAX:,}"
+        )
 
 
 _WIRE_BYTES = {"fp32": 4, "bf16": 2, "int8": 1}
@@ -293,10 +308,10 @@ def check_startable(spec: RunSpec) -> None:
     if not isinstance(spec.outer, PairsSpec) or tuned:
         return
     size = 2 * _WIRE_BYTES[spec.exchange.wire] * spec.model.parameters
-    if size > DEFAULT_LIMITS.shard_bytes_max:
+    if size > PAIR_BYTES_MAX:
         raise SpecError(
             f"the model of {spec.name} is too large for outer.kind = pairs: {spec.model.parameters:,} parameters",
-            why=f"each exchange would send {size:,} bytes, and the limit is {DEFAULT_LIMITS.shard_bytes_max:,}",
+            why=f"each exchange would send {size:,} bytes, and the limit is {PAIR_BYTES_MAX:,}",
             fix='set exchange.wire = "bf16", or remove the [outer] section',
         )
 

@@ -17,7 +17,7 @@ from gossamer.gossip.merge.proposer_rotation import (
     turns_before,
 )
 from gossamer.gossip.merge.record import MergeRound, ranking
-from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, MergeTimeouts
+from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, MergeTimeouts, limits_for_model
 from tests.gossip.merge.world import peer_named
 from tests.gossip.world import RUN
 
@@ -158,6 +158,13 @@ def test_timeouts_follow_observations_and_reset_after_a_miss():
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
     assert timeouts.transfer_s(1 << 50) == LIMITS.merge_transfer_timeout_s
     assert timeouts.transfer_s(10 << 20) == pytest.approx(23.0)
+
+
+def test_timeouts_grow_only_with_models_above_one_gibibyte():
+    assert limits_for_model(LIMITS, 1 << 30) == LIMITS
+    double, largest = (MergeTimeouts(limits_for_model(LIMITS, size)) for size in (2 << 30, 8 << 30))
+    assert (double.call_s(), double.transfer_s(1 << 50)) == (20.0, 1200.0)
+    assert (largest.call_s(), largest.transfer_s(1 << 50)) == (80.0, 3600.0)
 
 
 def test_huge_nack_does_not_lead_to_an_unacceptable_ballot():

@@ -216,7 +216,7 @@ async def test_a_model_that_is_too_large_is_refused(tmp_path: Path, monkeypatch:
     monkeypatch.setattr(
         huggingface,
         "inspect_config",
-        lambda *args: dataclasses.replace(look(*args), parameters=(1 << 28) + 1),
+        lambda *args: dataclasses.replace(look(*args), parameters=(1 << 31) + 1),
     )
-    with pytest.raises(PretrainedError, match="268,435,457 parameters"):
+    with pytest.raises(PretrainedError, match="2,147,483,649 parameters"):
         await spec_based_on(spec_of(), tmp_path)

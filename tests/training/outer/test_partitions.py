@@ -7,7 +7,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.partitions import (
     PARTITION_VALUES_MIN,
@@ -59,7 +58,7 @@ def test_state_of_a_partition_fits_in_a_blob() -> None:
     for size in (1 << 27, (1 << 28) - 5, 3 << 27):
         layout = layout_of([size] * 8, fragments=8)
         partitions = Partitions.of(layout, streaming=False, states=True)
-        assert 8 * max(partitions.sizes) <= DEFAULT_LIMITS.shard_bytes_max
+        assert 8 * max(partitions.sizes) <= 1 << 30, "the limit of earlier versions"
         assert len(Partitions.of(layout, streaming=False)) == 8, (
             "without momentum, partitions match earlier versions"
         )
