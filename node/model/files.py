@@ -28,6 +28,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.node.home.config import format_bytes
 from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
+from gossamer.training.models.weight_files import RESTORE_BASE
 
 FOLDER = "base"
 PART_SUFFIX = ".part"
@@ -64,6 +65,26 @@ async def describe_files(files: Iterable[Path]) -> tuple[WeightsFile, ...]:
         ]
         described.append(WeightsFile(name=file.name, size=size, segments=tuple(roots)))
     return tuple(described)
+
+
+def check_weight_files(folder: Path, pretrained: Pretrained) -> None:
+    """Raise BaseError unless the weight files in ``folder`` match the run's hashes. Blocks while it reads them."""
+    for file in pretrained.weights:
+        path = folder / file.name
+        try:
+            matches = (
+                ref_of(_read_manifest(path, each.start, each.ref.size)) == each.ref
+                for each in segments_of(file)
+            )
+            problem = "" if path.stat().st_size == file.size and all(matches) else "has changed"
+        except OSError as error:
+            problem = f"cannot be read: {error.strerror}"
+        if problem:
+            raise BaseError(
+                f"the base model's file {path.resolve()} {problem}",
+                why="the trained weights are intact, but they apply only to the exact model that the run started from",
+                fix=f"put the original file back    or {RESTORE_BASE}",
+            )
 
 
 class ModelFolder:

@@ -14,6 +14,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.files import check_weight_files
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.tuned_model import TunedModel
@@ -53,6 +54,7 @@ def write_result(
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
+    _check_base(model, request)
     try:
         if request.is_gguf:
             details = _write_gguf(out, spec, model, weights.tensors, request)
@@ -95,6 +97,16 @@ def write_result(
         "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
         **details,
     }
+
+
+def _check_base(model: Task | TunedModel | None, request: Export) -> None:
+    """Verify the base model if the export copies its weights. Training may have ended long ago."""
+    if isinstance(model, TunedModel) and model.folder is not None:
+        copies_base = (
+            request.merged if model.spec.lora is not UNSET else Path(request.path).suffix != WEIGHTS_SUFFIX
+        )
+        if copies_base or request.is_gguf:
+            check_weight_files(model.folder, model.pretrained)
 
 
 def _write_gguf(

@@ -121,8 +121,8 @@ def _config(lora: LoraSpec, targets: Mapping[str, nn.Module]) -> Any:
 
 
 def _merged(layer: Any, a: Tensor, b: Tensor, base: Tensor) -> Tensor:
-    product: Tensor = (b.detach().cpu().float() @ a.detach().cpu().float()) * layer.scaling[ADAPTER]
-    return base + (product.T if _is_transposed(layer.get_base_layer()) else product)
+    product: Tensor = (b.detach().cpu().float() @ a.detach().cpu().float()).mul_(layer.scaling[ADAPTER])
+    return (product.T if _is_transposed(layer.get_base_layer()) else product).add_(base)
 
 
 def _targets(model: Any, requested: str, *, freeze_towers: bool) -> dict[str, Any]:

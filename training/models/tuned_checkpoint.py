@@ -7,6 +7,7 @@ that transformers does not load. Tensors are produced one at a time, so memory d
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Iterator, Mapping
 from functools import partial
 from typing import Any
@@ -16,10 +17,13 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.training.models import huggingface, lora, pretrained_weights, towers
-from gossamer.training.models.checkpoint import WEIGHT_DTYPES, open_checkpoint
+from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
 from gossamer.training.models.checkpoint_keys import Update, sources_of
 from gossamer.training.models.pretrained_config import as_json, unusable, without_quantization
 from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.models.weight_files import StoredTensor
+
+BLOCK_VALUES = 1 << 24
 
 
 def tuned_config(task: TunedModel, dtype: torch.dtype | None = None) -> str:
@@ -31,12 +35,30 @@ def tuned_config(task: TunedModel, dtype: torch.dtype | None = None) -> str:
     return as_json(fields | {"dtype": str(dtype).removeprefix("torch.")})
 
 
-def tuned_tensors(
+def tuned_layout(
     task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None = None
+) -> dict[str, Tensor]:
+    """Return ``tuned_tensors`` on the ``meta`` device, without reading the base's weights. Raises PretrainedError."""
+    if task.folder is None:
+        return {key: tensor.to("meta") for key, tensor in tuned_tensors(task, weights, dtype)}
+    with open_checkpoint(task.pretrained.weights_in(task.folder)) as stored:
+        return {
+            key: torch.empty(tensor.get_shape(), dtype=_exported_dtype(tensor, dtype), device="meta")
+            for key, tensor in stored.items()
+        }
+
+
+def tuned_tensors(
+    task: TunedModel,
+    weights: Mapping[str, Tensor],
+    dtype: torch.dtype | None = None,
+    *,
+    in_blocks: bool = False,
 ) -> Iterator[tuple[str, Tensor]]:
     """Yield the checkpoint's tensors by key, given the trained ``weights``. Raises PretrainedError.
 
-    Weights are converted to ``dtype``; by default each keeps the dtype that it has in the base checkpoint.
+    Weights are converted to ``dtype``; by default each keeps the dtype that it has in the base checkpoint. With
+    ``in_blocks``, large unchanged tensors such as the embeddings are yielded as consecutive blocks of rows.
     """
     skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
     if task.folder is None:
@@ -49,12 +71,27 @@ def tuned_tensors(
             applied.update(own.values())
             tuned = source.updated(stored, own) if own else {}
             for key in source.keys:
-                tensor = tuned[key] if own else stored[key][...]
-                if stored_dtype := WEIGHT_DTYPES.get(stored[key].get_dtype()):
-                    tensor = tensor.to(dtype or stored_dtype)
-                yield key, tensor.contiguous()
+                for block in [tuned.pop(key)] if own else _blocks(stored[key], is_split=in_blocks):
+                    yield key, block.to(_exported_dtype(stored[key], dtype)).contiguous()
     for name in sorted(name for name, update in updates.items() if update not in applied):
         raise unusable("the base model", f"none of its tensors corresponds to the trained {name}")
+
+
+def _exported_dtype(stored: LazyTensor, dtype: torch.dtype | None) -> torch.dtype:
+    if stored.get_dtype() in WEIGHT_DTYPES:
+        return dtype or WEIGHT_DTYPES[stored.get_dtype()]
+    assert isinstance(stored, StoredTensor), "quantized tensors are presented as weights"
+    return stored.dtype
+
+
+def _blocks(stored: LazyTensor, *, is_split: bool) -> Iterator[Tensor]:
+    shape = stored.get_shape()
+    if not is_split or not isinstance(stored, StoredTensor) or math.prod(shape) <= BLOCK_VALUES:
+        yield stored[...]
+        return
+    rows = max(1, BLOCK_VALUES // math.prod(shape[1:]))
+    for start in range(0, shape[0], rows):
+        yield stored[start : start + rows]
 
 
 def decoder_keys(task: TunedModel) -> set[str] | None:

@@ -8,7 +8,7 @@ directory with unrelated files is never touched, and an earlier export is replac
 from __future__ import annotations
 
 import shutil
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -25,12 +25,13 @@ from gossamer.training.models.attachments import is_attachment
 from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG
 from gossamer.training.models.towers import is_multimodal
-from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_tensors
+from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_layout, tuned_tensors
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.companion_files import companion_files
 from gossamer.training.publish.license import License, is_license_file
 from gossamer.training.publish.loss_chart import draw_losses
 from gossamer.training.publish.model_card import CHART, TAG, BaseModel, ModelCard, write_card
+from gossamer.training.publish.shard_writer import write_shards
 from gossamer.training.publish.unfinished import STAGING
 
 CARD = "README.md"
@@ -122,30 +123,18 @@ def _write_full_model(
     folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
 ) -> None:
     (folder / CONFIG).write_text(tuned_config(task, dtype), encoding="utf-8")
-    files: list[Path] = []
-    for shard in _shards(tuned_tensors(task, weights, dtype)):
-        files.append(folder / f"{len(files)}.safetensors")
-        save_file(shard, files[-1], metadata={"format": "pt"})
-        shard.clear()
-    names = [f"model-{number:05}-of-{len(files):05}.safetensors" for number in range(1, len(files) + 1)]
-    if len(files) == 1:
-        names = [pretrained_weights.WEIGHTS]
-    pretrained_weights.write_index(
-        [file.rename(folder / name) for file, name in zip(files, names, strict=True)]
-    )
+    layout = tuned_layout(task, weights, dtype)
+    _check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
+    write_shards(folder, layout, tuned_tensors(task, weights, dtype, in_blocks=True), file_bytes=FILE_BYTES)
 
 
-def _shards(tensors: Iterable[tuple[str, Tensor]]) -> Iterator[dict[str, Tensor]]:
-    """Group ``tensors`` into files of at most ``FILE_BYTES``. A larger tensor gets a file of its own."""
-    shard: dict[str, Tensor] = {}
-    size = 0
-    for name, tensor in tensors:
-        if shard and size + tensor.nbytes > FILE_BYTES:
-            yield shard
-            shard, size = {}, 0
-        shard[name] = tensor
-        size += tensor.nbytes
-    yield shard
+def _check_free_space(folder: Path, needed: int) -> None:
+    if needed > (free := shutil.disk_usage(folder).free):
+        raise ModelFolderError(
+            f"not enough disk space for {folder}: {needed >> 20:,} MiB needed, {free >> 20:,} MiB free",
+            why="it would hold the whole model, and an earlier export is replaced only when the new one is complete",
+            fix="free some space    or choose another disk: gossamer export --out FOLDER",
+        )
 
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:

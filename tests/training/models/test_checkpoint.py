@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import os
 from pathlib import Path
+from types import SimpleNamespace
 from typing import Any
 
 import pytest
@@ -22,7 +23,7 @@ from gossamer.training.models.pretrained_config import canonical_config, model_f
 from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_tensors
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
-from gossamer.training.publish.model_folder import write_model
+from gossamer.training.publish.model_folder import ModelFolderError, write_model
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.training.families import FAMILIES
 from tests.training.tiny_models import TUNED, save_model
@@ -117,11 +118,27 @@ def test_sharded_export_of_a_checkpoint_without_prefix(
     )
     task, weights = tuned(tmp_path / "base", LORA)
     monkeypatch.setattr("gossamer.training.publish.model_folder.FILE_BYTES", 15_000)
+    monkeypatch.setattr("gossamer.training.models.tuned_checkpoint.BLOCK_VALUES", 1000)
+    assert max(block.numel() for _, block in tuned_tensors(task, weights, in_blocks=True)) <= 1024
     card = ModelCard(run="shards", run_id="ab12", data="text", tokens=1)
     folder = write_model(tmp_path / "tuned", task, weights, merged=True, card=card).folder
     assert len(pretrained_weights.checkpoint_files(folder)) > 2
     loaded = transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
     torch.testing.assert_close(loaded(TOKENS).logits, task.model(TOKENS), atol=1e-5, rtol=1e-4)
+
+
+def test_an_export_that_would_not_fit_on_the_disk_leaves_the_earlier_one(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    save_model(tmp_path / "base")
+    task, weights = tuned(tmp_path / "base", LORA)
+    card = ModelCard(run="full-disk", run_id="ab12", data="text", tokens=1)
+    monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=20_000))
+    folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=card).folder
+    before = sorted(folder.iterdir())
+    with pytest.raises(ModelFolderError, match="not enough disk space"):
+        write_model(folder, task, weights, merged=True, card=card)
+    assert sorted(folder.iterdir()) == before
 
 
 @pytest.mark.parametrize("section", ["", LORA, LORA + "freeze_a = true"])

@@ -1,0 +1,47 @@
+"""An export never merges adapters into a base model that has changed since the run started."""
+
+from functools import partial
+
+import pytest
+import trio
+
+from gossamer.node.mode import Provenance, Weights
+from gossamer.node.model.base import pack_model
+from gossamer.node.model.export_request import Export
+from gossamer.node.model.results import write_result
+from gossamer.training.models.base_weights import BaseError
+from gossamer.training.publish.model_card import TrainingRecord
+from tests.training.streamed_runs import KINDS, make_run
+
+
+@pytest.mark.parametrize("problem", ["has changed", "cannot be read"])
+def test_only_the_adapters_can_be_exported_without_the_original_base(tmp_path, problem):
+    run = make_run(tmp_path, KINDS["dense"], "q_proj")
+    trainer = run.trainer("cpu", stream_from="disk")
+    trainer.task.pretrained = trio.run(pack_model, run.base, trainer.task.pretrained)
+    export = partial(
+        write_result,
+        spec=run.spec,
+        model=trainer.task,
+        weights=Weights(trainer.layout.views(trainer.read()), bytes(32)),
+        data="text",
+        provenance=Provenance(1, None),
+        record=TrainingRecord(),
+        base_files=[],
+        plain_completions=False,
+    )
+    assert export(Export(path=str(tmp_path / "before"), merged=True))["kind"] == "model"
+
+    file = run.base / "model.safetensors"
+    if problem == "has changed":
+        file.write_bytes(file.read_bytes()[:-4] + b"\1\2\3\4")
+    else:
+        file.unlink()
+    for request in (
+        Export(path=str(tmp_path / "after"), merged=True),
+        Export(path=str(tmp_path / "after.gguf")),
+    ):
+        with pytest.raises(BaseError, match=problem):
+            export(request)
+    assert not list(tmp_path.glob("after*"))
+    assert export(Export(path=str(tmp_path / "adapters")))["kind"] == "adapter"
