@@ -43,7 +43,6 @@ if TYPE_CHECKING:
     from gossamer.node.model.inspection import ModelInfo
     from gossamer.node.model.past_runs import PastRun
     from gossamer.training.data.documents import Document, Encoder
-    from gossamer.training.inner.memory_plan import Workload
     from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import RunSpec
 
@@ -182,7 +181,7 @@ def _write_new(
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
-    from gossamer.training.inner.memory_plan import workload_of
+    from gossamer.training.inner.workload import workload_of
     from gossamer.training.spec.defaults import for_new_run
 
     common.show_log()
@@ -193,17 +192,18 @@ def _write_new(
     spec = for_new_run(_spec(run_name, model_info, data_info, lora=lora))
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
+    directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
     if model_info is not None:
         work = workload_of(spec, model_info.pretrained.config)
         assert work is not None
         result |= {"model": model_info.name, "revision": model_info.revision}
         parameters = work.parameters + (work.trained if work.frozen else 0)
         result |= {"parameters": parameters, "parameters_trained": work.trained}
-        lines += [f"model    {model}: {parameters_text(parameters, work.trained)}", _memory_line(work)]
+        lines.append(f"model    {model}: {parameters_text(parameters, work.trained)}")
+        lines.append(_memory_line(spec, model_info.pretrained.config, directory))
     if data_info is not None:
         result |= {"source": data_info.source, "data": data_info.description}
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
-    directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
     length = plan_length(
         spec, asked, locate_data(data, columns, common.home.config_file), find_local_model(spec, directory)
     )
@@ -504,13 +504,15 @@ def _warn_of_unused_gpu(common: CommandContext) -> None:
         common.hint(f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}")
 
 
-def _memory_line(work: Workload) -> str:
+def _memory_line(spec: RunSpec, config: str, directory: Path | None) -> str:
     """Report whether the run fits in memory. It need not: the file may be meant for other machines."""
-    from gossamer.training.devices.capabilities import detect_capabilities
-    from gossamer.training.inner.memory_plan import FitError, plan_memory
-    from gossamer.training.inner.trainer import resolve_device
+    from gossamer.node.home.config import NodeConfig
+    from gossamer.node.model.execution_plan import plan_execution
+    from gossamer.training.inner.memory_plan import FitError
 
     try:
-        return f"memory   {plan_memory(detect_capabilities(resolve_device('auto')), work).summary}"
+        plan = plan_execution(NodeConfig(base_path=directory), spec, config)
     except FitError as error:
         return f"memory   {error.what}, {error.why}; {error.fix}"
+    assert plan is not None
+    return f"memory   {plan.summary}"

@@ -7,9 +7,6 @@ time is estimated from the model's size and the speed of a matrix product. Nothi
 from __future__ import annotations
 
 import contextlib
-import statistics
-import time
-from collections.abc import Callable
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -20,26 +17,22 @@ from gossamer.cli.length.epoch import SAMPLE_SPEC, sample_in, save_sample
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.model.execution_plan import plan_execution
-from gossamer.node.time_remaining import sequences_per_step
+from gossamer.node.model.execution_plan import measure_cost, plan_execution
 from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.data.documents import Text
-from gossamer.training.inner.memory_plan import MemoryPlan, Workload, workload_of
-from gossamer.training.inner.precision import HALF_DTYPES
+from gossamer.training.devices.speed import TIMED_CALLS_MIN, median_s
+from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import TaskData, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device
+from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 LOAD_PARAMETERS_PER_S = 100e6
 """A cautious guess at how fast weights are read and converted."""
-STEPS_MIN = 3
-"""One step to warm up, and two to time."""
-PRODUCT_SHARE = 0.6
-"""The share of a large matrix product's speed that a training step is assumed to reach."""
-PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
-PRODUCT_S = 0.05
+STEPS_MIN = 1 + TIMED_CALLS_MIN
+"""The first step warms up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -80,11 +73,13 @@ def step_time(
     """
     config = None if model is None else model.pretrained.config
     device = resolve_device("auto")
-    plan, work = plan_execution(NodeConfig(), spec, config), workload_of(spec, config)
+    base = None if model is None else model.folder
+    plan, work = plan_execution(NodeConfig(base_path=base), spec, config), workload_of(spec, config)
     if plan is None or work is None:
         return _timed(spec, load_data(spec, data), None, None, effort)
-    estimate_s = _operations(spec, work, plan) / (PRODUCT_SHARE * _operations_per_s(device, plan))
-    if work.parameters / LOAD_PARAMETERS_PER_S + STEPS_MIN * estimate_s <= effort.total_s_max:
+    estimate_s = measure_cost(work, plan, device, base)[0].total_s
+    is_quick = work.parameters / LOAD_PARAMETERS_PER_S + STEPS_MIN * estimate_s <= effort.total_s_max
+    if is_quick and not plan.stream_from:
         # The weights may be missing or damaged, which the node reports when it starts.
         with contextlib.suppress(GossamerError, torch.OutOfMemoryError):
             return _timed(*_on_sample(spec, work, folder), model, plan, effort)
@@ -124,30 +119,4 @@ def _timed(
         base_dtype="fp32" if plan is None else plan.base_dtype,
     )
     trainer = Trainer(spec, data, run=b"", peer="", part=None, device="auto", task=task, plan=plan)
-    return StepTime(_median_s(lambda: trainer.run_slice(1), effort.timed_s), device.type, is_timed=True)
-
-
-def _operations(spec: RunSpec, work: Workload, plan: MemoryPlan) -> float:
-    """Return the floating-point operations of a step: two per parameter and token for each pass over the model."""
-    passes = 2 + (not work.frozen) + plan.checkpoint_activations
-    return 2.0 * passes * work.parameters * work.context * sequences_per_step(spec)
-
-
-def _operations_per_s(device: torch.device, plan: MemoryPlan) -> float:
-    size = PRODUCT_SIZE_CPU if device.type == "cpu" else PRODUCT_SIZE_GPU
-    dtype = HALF_DTYPES[plan.autocast] if plan.autocast else torch.float32
-    matrix = torch.ones(size, size, device=device, dtype=dtype)
-    # Reading a value waits for the device.
-    return 2 * size**3 / _median_s(lambda: (matrix @ matrix)[0, 0].item(), PRODUCT_S)
-
-
-def _median_s(call: Callable[[], object], total_s: float) -> float:
-    """Return the median time of ``call``, repeated for at least ``total_s`` after a first call that is not counted."""
-    call()
-    times: list[float] = []
-    began_s = time.perf_counter()
-    while len(times) < STEPS_MIN - 1 or time.perf_counter() - began_s < total_s:
-        before_s = time.perf_counter()
-        call()
-        times.append(time.perf_counter() - before_s)
-    return statistics.median(times)
+    return StepTime(median_s(lambda: trainer.run_slice(1), effort.timed_s), device.type, is_timed=True)

@@ -248,8 +248,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Literal["auto", "fp32", "bf16", "4bit"],
         _about(
             "Precision of the frozen base model in LoRA runs. Lower precision saves memory. auto uses bf16 or"
-            " fp16 if the device is fast in it, and bf16 on any GPU if fp32 does not fit. 4bit needs an NVIDIA GPU"
-            " and bitsandbytes."
+            " fp16 if the device is fast in it, bf16 on any GPU if fp32 does not fit, and 4bit on an NVIDIA GPU if"
+            " that does not fit either. 4bit needs bitsandbytes."
+        ),
+    ] = "auto"
+    base_streaming: Annotated[
+        Literal["auto", "off", "ram", "disk"],
+        _about(
+            "Whether the frozen layers of a LoRA run are streamed through the device, and from where. auto streams"
+            " only if the model does not fit, from RAM if there is enough. ram and disk always stream, and accept"
+            " any cost; off refuses a model that does not fit."
         ),
     ] = "auto"
     memory_bytes_max: Annotated[

@@ -3,30 +3,84 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from pathlib import Path
+
+import structlog
+import torch
+from msgspec import UNSET
 
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.model import hub
+from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import detect_capabilities
-from gossamer.training.inner.memory_plan import MemoryPlan, plan_memory, workload_of
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.planner import Preferences, plan_memory
+from gossamer.training.inner.precision import HALF_DTYPES
+from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, step_cost
 from gossamer.training.inner.trainer import resolve_device
+from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
+log = structlog.get_logger()
 
-def plan_execution(config: NodeConfig, spec: RunSpec, model: str | None = None) -> MemoryPlan | None:
+
+def plan_execution(
+    config: NodeConfig, spec: RunSpec, model: str | None = None, download_folder: Path | None = None
+) -> MemoryPlan | None:
     """Return the execution plan for the model of ``spec``, or None for a model that fits on any machine.
 
-    ``model`` is a Hugging Face model's config text. No weights are needed. Raises FitError if it does not fit.
+    ``model`` is a Hugging Face model's config text. No weights are needed. Any that this machine lacks would go to
+    ``download_folder``, by default the Hugging Face cache. Raises FitError if the model does not fit, or would have
+    to be streamed from a disk that is far too slow.
     """
     work = workload_of(spec, model)
     if work is None:
         return None
-    machine = detect_capabilities(resolve_device(config.device))
+    device = resolve_device(config.device)
+    machine = detect_capabilities(device)
     if 0 < config.memory_bytes_max < machine.memory:
         machine = replace(machine, memory=config.memory_bytes_max, is_limited=True)
-    return plan_memory(
-        machine,
-        work,
+    preferences = Preferences(
         allow_half=spec.train.precision == "auto",
         compile=config.compile,
         base_precision=config.base_precision,
+        base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
     )
+    plan = plan_memory(machine, work, preferences)
+    if not plan.stream_from:
+        return plan
+    folder = config.base_path or _cached_weights(spec) or download_folder or hub.cache_folder()
+    cost, bytes_per_s = measure_cost(work, plan, device, folder)
+    if bytes_per_s is None:
+        return plan
+    if cost.is_hopeless and plan.stream_from == "disk" and config.base_streaming == "auto":
+        raise disk_too_slow(cost, bytes_per_s, folder)
+    return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
+
+
+def measure_cost(
+    work: Workload, plan: MemoryPlan, device: torch.device, folder: Path | None
+) -> tuple[StepCost, float | None]:
+    """Predict a step from brief measurements. Also return the speed at which streamed layers arrive, if it is known."""
+    operations_per_s = speed.operations_per_s(
+        device, HALF_DTYPES[plan.autocast] if plan.autocast else torch.float32
+    )
+    bytes_per_s = None
+    if plan.stream_from == "ram":
+        bytes_per_s = speed.upload_bytes_per_s(device)
+    elif plan.stream_from == "disk" and folder is not None:
+        try:
+            bytes_per_s = speed.read_bytes_per_s(folder)
+        except OSError as error:
+            log.warning("cannot measure the disk, so the cost of streaming is unknown", reason=str(error))
+    return step_cost(work, plan, operations_per_s, bytes_per_s or float("inf")), bytes_per_s
+
+
+def _cached_weights(spec: RunSpec) -> Path | None:
+    model = spec.model
+    if not isinstance(model, HuggingFaceSpec) or model.name is UNSET:
+        return None
+    folder = hub.downloaded(model.name, None if model.revision is UNSET else model.revision)
+    return folder if folder is not None and any(folder.glob("*.safetensors")) else None

@@ -26,6 +26,7 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.home.config import format_bytes
+from gossamer.node.model.disk_space import warn_if_export_would_not_fit
 from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
 from gossamer.training.models.weight_files import RESTORE_BASE
@@ -181,6 +182,8 @@ class ModelFolder:
                 why=f"every member stores a copy, in {self.path}",
                 fix="free some space    or choose another folder: --home PATH",
             )
+        if needed:
+            warn_if_export_would_not_fit(sum(file.size for file in self._files.values()), free - needed)
 
 
 async def _valid_segments(

@@ -8,6 +8,7 @@ a hash check, or because the creator of a run chose them.
 from __future__ import annotations
 
 import contextlib
+import shutil
 from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -20,6 +21,7 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
+from gossamer.node.model.disk_space import warn_if_export_would_not_fit
 from gossamer.training.models.extras import INSTALL
 
 CONFIG = "config.json"
@@ -34,7 +36,7 @@ log = structlog.get_logger()
 
 
 class HubError(GossamerError):
-    """The hub has no such model, or denies access to it."""
+    """The hub has no such model, or denies access to it, or the model does not fit on the disk."""
 
 
 class HubSilent(HubError):
@@ -70,12 +72,18 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
     if not missing:
         return
     size = sum([await _call_hub(model.name, partial(_size, model, file)) for file in missing])
+    await trio.to_thread.run_sync(_check_disk_space, model.name, folder, size)
     log.info(
         "downloading from the Hugging Face hub", model=model.name, files=len(missing), size=format_bytes(size)
     )
     async with open_service_nursery() as services:
         services.start_soon(_log_download_progress, folder.parents[1] / "blobs", size)
         await download(model, missing)
+
+
+def cache_folder() -> Path:
+    """Return the folder that downloads go to, which may not exist yet. Raises HubError."""
+    return Path(_library().constants.HF_HUB_CACHE)
 
 
 def downloaded(name: str, revision: str | None) -> Path | None:
@@ -93,6 +101,17 @@ async def read_part(
 ) -> bytes:
     """Download ``size`` bytes from offset ``start``, passing each chunk's size to ``on_progress``. Raises HubError."""
     return await _call_hub(name, partial(_read_part, name, revision, file, start, size, on_progress))
+
+
+def _check_disk_space(name: str, folder: Path, size: int) -> None:
+    free = shutil.disk_usage(folder).free
+    if size > free:
+        raise HubError(
+            f"not enough disk space for {name}: {format_bytes(size)} needed, {format_bytes(free)} free",
+            why=f"its weights are downloaded to {cache_folder()}",
+            fix="free some space    or set HF_HOME to a folder on another disk    or choose a checkpoint in 4 bits",
+        )
+    warn_if_export_would_not_fit(size, free - size)
 
 
 def _find(name: str, revision: str | None) -> HubModel:

@@ -1,7 +1,8 @@
-"""Detects a device's free memory and number formats. ``training.inner.memory_plan`` acts on the result."""
+"""Detects a device's free memory and number formats. ``training.inner.planner`` acts on the result."""
 
 from __future__ import annotations
 
+import importlib.util
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -36,6 +37,10 @@ class DeviceCapabilities:
     fast_fp16: bool = False
     is_limited: bool = False
     """True if ``memory`` is a limit from the settings, and more is free."""
+    fast_4bit: bool = False
+    """True on an NVIDIA GPU if bitsandbytes is installed. Its kernels for other devices are slow or experimental."""
+    host_memory: int = 0
+    """Free system memory, in bytes."""
 
     @property
     def shares_system_memory(self) -> bool:
@@ -44,16 +49,21 @@ class DeviceCapabilities:
 
 def detect_capabilities(device: torch.device) -> DeviceCapabilities:
     """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
-    if device.type not in ("cpu", "mps"):
-        free, _ = torch.get_device_module(device.type).mem_get_info(device)
-        return DeviceCapabilities(
-            device.type, free, gpu_multiplies_bf16(device), _gpu_multiplies_fp16(device)
-        )
-    free = min([psutil.virtual_memory().available, *free_in_cgroups()])
+    host = min([psutil.virtual_memory().available, *free_in_cgroups()])
+    if device.type == "cpu":
+        return DeviceCapabilities("cpu", host, _cpu_multiplies_bf16(CPUINFO), host_memory=host)
     if device.type == "mps":
-        free = min(free, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
-        return DeviceCapabilities("mps", free, fast_bf16=False)
-    return DeviceCapabilities("cpu", free, _cpu_multiplies_bf16(CPUINFO))
+        free = min(host, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
+        return DeviceCapabilities("mps", free, fast_bf16=False, host_memory=host)
+    is_nvidia = device.type == "cuda" and not torch.version.hip
+    return DeviceCapabilities(
+        device.type,
+        torch.get_device_module(device.type).mem_get_info(device)[0],
+        fast_bf16=gpu_multiplies_bf16(device),
+        fast_fp16=_gpu_multiplies_fp16(device),
+        fast_4bit=is_nvidia and importlib.util.find_spec("bitsandbytes") is not None,
+        host_memory=host,
+    )
 
 
 def is_thread_safe(device: torch.device) -> bool:

@@ -51,29 +51,24 @@ class ModelInfo:
     vocabulary: int
     positions: int | None
     """The maximum context length, or None if there is no limit."""
-    _model: Any = field(repr=False, compare=False)
+    skeleton: Any = field(repr=False, compare=False)
     """The model on the ``meta`` device."""
 
     def trained(self, adapters: LoraSpec | UnsetType, *, freeze_towers: bool = False) -> int:
         """Return the adapters' parameter count, or the model's without any. Raises PretrainedError for bad targets."""
         if adapters is UNSET:
             return self.parameters
-        return lora.count_trained(self._model, adapters, freeze_towers=freeze_towers)
-
-    @property
-    def quantizable(self) -> int:
-        """The parameters that 4-bit loading shrinks. Embeddings, the output head and fused experts stay as they are."""
-        return sum(layer.weight.numel() for _, layer in lora.linear_layers(self._model))
+        return lora.count_trained(self.skeleton, adapters, freeze_towers=freeze_towers)
 
     @property
     def trains_towers_by_default(self) -> bool:
-        return is_multimodal(self._model) and self._model.config.model_type in TRAINED_BY_DEFAULT
+        return is_multimodal(self.skeleton) and self.skeleton.config.model_type in TRAINED_BY_DEFAULT
 
     def check_one_byte(self, *, freeze_towers: bool) -> None:
         """Raise PretrainedError unless one-byte mode can train the model."""
-        if buffers := persistent_buffers(self._model):
+        if buffers := persistent_buffers(self.skeleton):
             reason = f"it has state besides its weights ({min(buffers)})"
-        elif is_multimodal(self._model) and (freeze_towers or not self.trains_towers_by_default):
+        elif is_multimodal(self.skeleton) and (freeze_towers or not self.trains_towers_by_default):
             reason = "it has frozen towers for images or audio"
         else:
             return
@@ -107,7 +102,7 @@ def inspect_config(config: str, context: int) -> ModelInfo:
         width=getattr(fields, "hidden_size", embeddings.embedding_dim),
         vocabulary=embeddings.num_embeddings,
         positions=positions or None,
-        _model=model,
+        skeleton=model,
     )
 
 

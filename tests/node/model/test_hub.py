@@ -9,6 +9,7 @@ import re
 import sys
 from collections.abc import Iterator
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -228,3 +229,16 @@ async def test_byte_ranges_are_read(served: HubMock) -> None:
     served.bytes_left = 100
     with pytest.raises(hub.HubSilent):
         await hub.read_part(NAME, COMMIT, "model.safetensors", 1000, 5000, sizes.append)
+
+
+async def test_disk_space_is_checked_before_the_download(served: HubMock, monkeypatch, log_entries) -> None:
+    size = (served.folder / "model.safetensors").stat().st_size
+    monkeypatch.setattr(hub.shutil, "disk_usage", lambda _: SimpleNamespace(free=size - 1))
+    with pytest.raises(hub.HubError, match="not enough disk space for acme/tiny") as refused:
+        await spec_based_on(spec_of(), None)
+    assert "HF_HOME" in refused.value.fix
+    assert f"GET /{NAME}/resolve/{COMMIT}/model.safetensors" not in served.requests
+
+    monkeypatch.setattr(hub.shutil, "disk_usage", lambda _: SimpleNamespace(free=size + 1))
+    await spec_based_on(spec_of(), None)
+    assert any("not for an export" in entry["event"] for entry in log_entries)

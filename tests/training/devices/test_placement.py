@@ -105,8 +105,8 @@ def test_a_node_plans_within_its_limit(tmp_path, spec):
         settings = {"GOSSAMER_DEVICE": "cpu", "GOSSAMER_MEMORY_BYTES_MAX": limit}
         return plan_execution(load_config(tmp_path / "config.toml", settings).config, spec)
 
-    assert not plan("0").checkpoint_activations
-    assert plan("1 MB").checkpoint_activations
+    assert plan("0").rows == spec.train.batch
+    assert plan("700 kB").rows < spec.train.batch
     with pytest.raises(FitError) as caught:
         plan("1 kB")
     assert "memory_bytes_max" in caught.value.why

@@ -34,7 +34,7 @@ class BaseReader:
     def __init__(self, config: str, files: Sequence[Path]) -> None:
         self.checkpoint = Checkpoint(files)
         self._skeleton = huggingface.build(config, torch.device("meta"))
-        self.layers_path = _decoder_layers_path(self._skeleton)
+        self.layers_path = decoder_layers_path(self._skeleton)
         self._parameters: dict[str, nn.Parameter] = {}
         self._names: dict[nn.Parameter, str] = {}
         self._four_bit: dict[str, Linear4bit] = {}
@@ -128,7 +128,7 @@ def _allocate(parameters: Sequence[nn.Parameter]) -> Weights:
     return {each: torch.empty(each.shape, dtype=each.dtype, device="cpu") for each in parameters}
 
 
-def _decoder_layers_path(model: Any) -> str | None:
+def decoder_layers_path(model: Any) -> str | None:
     """Return the path of the text decoder's largest list of modules."""
     decoder = set((model.get_decoder() if towers.is_multimodal(model) else model).modules())
     sizes = {

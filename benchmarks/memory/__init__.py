@@ -1,0 +1,1 @@
+"""Memory estimates for large models, checked without allocating the memory."""

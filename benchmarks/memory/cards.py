@@ -1,0 +1,65 @@
+"""Plans large models for common graphics cards, and writes the table in docs/GPU.md.
+
+Usage: ``python -m benchmarks.memory.cards``
+"""
+
+from __future__ import annotations
+
+import re
+from pathlib import Path
+
+from benchmarks.memory.models import FOUR_BIT, MODELS, spec_of, workload_for
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.inner.memory_estimate import memory_needed
+from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.planner import plan_memory
+from gossamer.training.inner.workload import Workload
+
+GIB = 1 << 30
+PAGE = Path(__file__).parents[2] / "docs" / "GPU.md"
+SIZES_GB = (8, 12, 16, 24)
+RESERVED_BYTES = 600 << 20
+"""What the driver and the CUDA context occupy."""
+FREE_RAM_BYTES = 28 * GIB
+FULLY_TUNED = ("Qwen3-0.6B",)
+
+
+def card(size_gb: int) -> DeviceCapabilities:
+    free = size_gb * GIB - RESERVED_BYTES
+    return DeviceCapabilities("cuda", free, fast_bf16=True, fast_4bit=True, host_memory=FREE_RAM_BYTES)
+
+
+def table() -> str:
+    rows = {f"{name}, all weights": workload_for(MODELS[name], spec_of(rank=None)) for name in FULLY_TUNED}
+    rows |= {name: workload_for(config, spec_of()) for name, config in MODELS.items()}
+    largest = MODELS["Llama-3.1-70B"] | FOUR_BIT
+    rows["Llama-3.1-70B, 4-bit checkpoint"] = workload_for(largest, spec_of())
+    rows["The same with rank 4"] = workload_for(largest, spec_of(rank=4))
+    cells = [["Model", *(f"{size} GB" for size in SIZES_GB)]]
+    cells += [[name, *(_cell(card(size), work) for size in SIZES_GB)] for name, work in rows.items()]
+    lines = [f"| {' | '.join(row)} |\n" for row in cells]
+    return "".join([lines[0], "|---" * len(cells[0]) + "|\n", *lines[1:]])
+
+
+def _cell(machine: DeviceCapabilities, work: Workload) -> str:
+    try:
+        plan = plan_memory(machine, work)
+    except FitError:
+        return "No"
+    dtype = "4 bits" if plan.base_dtype == "nf4" else plan.base_dtype
+    if not plan.stream_from:
+        return f"{dtype}, {memory_needed(machine, work, plan) / GIB:.1f} GiB"
+    share = 1 - plan.resident_layers / len(work.layers)
+    return f"{dtype}, {share:.0%} from {'RAM' if plan.stream_from == 'ram' else 'disk'}"
+
+
+def updated_page() -> str:
+    page, count = re.subn(
+        r"^\| Model \| 8 GB .*\n(\|.*\n)*", lambda _: table(), PAGE.read_text(), flags=re.MULTILINE
+    )
+    assert count == 1, f"{PAGE} has no table of cards"
+    return page
+
+
+if __name__ == "__main__":
+    PAGE.write_text(updated_page())

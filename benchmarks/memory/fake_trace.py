@@ -1,0 +1,146 @@
+"""Traces the peak memory of the trainer's own step on fake tensors, which have shapes but no values.
+
+Every tensor counts from its creation until it is freed, as it would on a device. What a kernel allocates internally,
+and the rounding of an allocator, are not seen. The kernels and the autocast rules are those of the CPU.
+"""
+
+from __future__ import annotations
+
+import json
+import weakref
+from collections.abc import Callable, Sequence
+from concurrent.futures import Future
+from types import SimpleNamespace
+from typing import Any
+
+import torch
+from msgspec import UNSET
+from torch import Tensor, nn
+from torch._subclasses.fake_tensor import FakeTensorMode
+from torch.utils._python_dispatch import TorchDispatchMode
+from torch.utils._pytree import tree_leaves
+
+from gossamer.training.inner.execution import streaming_of
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models import huggingface, lora
+from gossamer.training.models.four_bit import Linear4bit
+from gossamer.training.models.output_head import OutputHead
+from gossamer.training.models.packed_inputs import PackedInputs, take_packed_inputs
+from gossamer.training.models.streaming.layer_stream import LayerStream, placeholder
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+
+CPU = torch.device("cpu")
+LAYERS_PATH = "model.layers"
+
+
+class _MemoryCounter(TorchDispatchMode):
+    def __init__(self) -> None:
+        super().__init__()  # type: ignore[no-untyped-call]
+        self.current = self.peak = 0
+        self._sizes: dict[int, int] = {}
+
+    def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
+        if operator is torch.ops.aten._local_scalar_dense.default:
+            return True  # No value affects the memory of a step, so any one will do.
+        result = operator(*args, **(kwargs or {}))
+        for tensor in tree_leaves(result):
+            if isinstance(tensor, Tensor) and tensor.device == CPU:
+                self._add(tensor.untyped_storage())
+        return result
+
+    def _add(self, storage: torch.UntypedStorage) -> None:
+        if id(storage) not in self._sizes:
+            self._sizes[id(storage)] = storage.nbytes()
+            self.current += storage.nbytes()
+            self.peak = max(self.peak, self.current)
+            weakref.finalize(storage, self._remove, id(storage))
+
+    def _remove(self, key: int) -> None:
+        self.current -= self._sizes.pop(key)
+
+
+class _FakeReader:
+    """Stands in for the checkpoint of a streamed model."""
+
+    layers_path = LAYERS_PATH
+    checkpoint = SimpleNamespace(files=[])
+
+    def readable_parameters(self, module: nn.Module) -> list[nn.Parameter]:
+        return [each for each in module.parameters() if not each.requires_grad]
+
+    def read(self, parameters: Sequence[nn.Parameter], allocate: object = None) -> dict[nn.Parameter, Tensor]:
+        return {each: torch.empty(each.shape, dtype=each.dtype) for each in parameters}
+
+
+class _ImmediateExecutor:
+    """Prefetches at once, which takes the most memory. Fake tensors cannot be shared between threads."""
+
+    def submit(self, call: Callable[..., Any], *arguments: object) -> Future[Any]:
+        future: Future[Any] = Future()
+        future.set_result(call(*arguments))
+        return future
+
+
+def traced_peak(config: dict[str, Any], spec: RunSpec, plan: MemoryPlan) -> int:
+    """Return the peak bytes on the device in one step, including the weights and the optimizer.
+
+    A streamed plan must stream from disk, because here the host and the device are one.
+    """
+    assert isinstance(spec.model, HuggingFaceSpec)
+    assert plan.stream_from != "ram"
+    model = _meta_model(config, spec.model, plan)
+    with FakeTensorMode(allow_non_fake_inputs=True), _MemoryCounter() as counter:
+        _make_fake(model, plan)
+        tokens = torch.zeros(spec.train.batch, spec.model.context, dtype=torch.int64)
+        task: Any = SimpleNamespace(
+            model=model, batch=lambda _: (PackedInputs(tokens, tokens), tokens), sequences=None
+        )
+        trainer = Trainer(spec, task, run=b"", peer="", part=None, device="cpu", task=task, plan=plan)
+        counter.peak = counter.current
+        trainer.run_slice(1)
+    return counter.peak
+
+
+def _meta_model(config: dict[str, Any], spec: HuggingFaceSpec, plan: MemoryPlan) -> Any:
+    model = huggingface.build(json.dumps(config), torch.device("meta")).eval()
+    for parameter in model.parameters():
+        parameter.data = parameter.data.to(torch.float32 if plan.base_dtype == "fp32" else torch.bfloat16)
+    if plan.base_dtype == "nf4":
+        for path, layer in list(lora.linear_layers(model)):
+            model.set_submodule(path, Linear4bit(layer, None))
+    if spec.lora is not UNSET:
+        lora.add_adapters(model, spec.lora, seed=0)
+    take_packed_inputs(model)
+    return model
+
+
+def _make_fake(model: Any, plan: MemoryPlan) -> None:
+    """Give ``model`` fake tensors, and the results of the probes that need real values."""
+    deferred = set(model.get_submodule(LAYERS_PATH).parameters() if plan.stream_from else ())
+
+    def fake(like: Tensor) -> Tensor:
+        if like in deferred and not like.requires_grad:
+            return placeholder(like, CPU)
+        return torch.empty(like.shape, dtype=like.dtype)
+
+    fakes = {each: nn.Parameter(fake(each), each.requires_grad) for each in model.parameters()}
+    for module in model.modules():
+        module._parameters.update(
+            {name: fakes[each] for name, each in module._parameters.items() if each is not None}
+        )
+        module._buffers.update(
+            {name: fake(each) for name, each in module._buffers.items() if each is not None}
+        )
+    head = model.get_output_embeddings()
+    model.forward.packs = True
+    model.forward.output_head = OutputHead(
+        head.weight, head.bias, cap=getattr(model.config, "final_logit_softcapping", None)
+    )
+    if plan.stream_from:
+        reader: Any = _FakeReader()
+        executor: Any = _ImmediateExecutor()
+        model.layer_stream = LayerStream(model, reader, CPU)
+        model.layer_stream.prefetcher._executor = executor
+        model.layer_stream.load(streaming_of(plan))

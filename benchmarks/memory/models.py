@@ -1,0 +1,88 @@
+"""The dimensions of some published models, as configs from which transformers builds them."""
+
+from __future__ import annotations
+
+import json
+from typing import Any
+
+from msgspec import UNSET
+
+from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import TextDataSpec, TrainSpec
+
+
+def _config(
+    family: tuple[str, str], layers: int, width: int, inner: int, heads: int, **more: Any
+) -> dict[str, Any]:
+    return {
+        "model_type": family[0],
+        "architectures": [family[1]],
+        "num_hidden_layers": layers,
+        "hidden_size": width,
+        "intermediate_size": inner,
+        "num_attention_heads": heads,
+        "num_key_value_heads": 8,
+        "head_dim": 128,
+        "vocab_size": 151_936 if family[0].startswith("qwen") else 128_256,
+        "max_position_embeddings": 32_768,
+        "tie_word_embeddings": False,
+    } | more
+
+
+_LLAMA, _QWEN = ("llama", "LlamaForCausalLM"), ("qwen3", "Qwen3ForCausalLM")
+
+MODELS = {
+    "Qwen3-0.6B": _config(_QWEN, 28, 1024, 3072, 16, tie_word_embeddings=True),
+    "Qwen3-4B": _config(_QWEN, 36, 2560, 9728, 32, tie_word_embeddings=True),
+    "Llama-3.1-8B": _config(_LLAMA, 32, 4096, 14_336, 32),
+    "Qwen3-8B": _config(_QWEN, 36, 4096, 12_288, 32),
+    "Qwen3-14B": _config(_QWEN, 40, 5120, 17_408, 40),
+    "gpt-oss-20b": _config(
+        ("gpt_oss", "GptOssForCausalLM"),
+        *(24, 2880, 2880, 64),
+        head_dim=64,
+        vocab_size=201_088,
+        num_local_experts=32,
+        num_experts_per_tok=4,
+        max_position_embeddings=131_072,
+    ),
+    "Qwen3-30B-A3B": _config(
+        ("qwen3_moe", "Qwen3MoeForCausalLM"),
+        *(48, 2048, 6144, 32),
+        num_key_value_heads=4,
+        num_experts=128,
+        num_experts_per_tok=8,
+        moe_intermediate_size=768,
+    ),
+    "Qwen3-32B": _config(_QWEN, 64, 5120, 25_600, 64),
+    "Llama-3.1-70B": _config(_LLAMA, 80, 8192, 28_672, 64),
+}
+
+FOUR_BIT = {
+    "quantization_config": {
+        "quant_method": "bitsandbytes",
+        "load_in_4bit": True,
+        "bnb_4bit_quant_type": "nf4",
+        "bnb_4bit_use_double_quant": True,
+    }
+}
+"""What the config of a checkpoint in 4 bits adds."""
+
+
+def spec_of(*, context: int = 1024, batch: int = 2, accumulate: int = 1, rank: int | None = 16) -> RunSpec:
+    """Return a run with adapters of ``rank`` on all linear layers, or with full fine-tuning for None."""
+    return RunSpec(
+        name="memory",
+        init="shared",
+        model=HuggingFaceSpec(context=context, lora=UNSET if rank is None else LoraSpec(rank=rank)),
+        data=TextDataSpec(),
+        train=TrainSpec(batch=batch, accumulate=accumulate),
+    )
+
+
+def workload_for(config: dict[str, Any], spec: RunSpec) -> Workload:
+    workload = workload_of(spec, json.dumps(config))
+    assert workload is not None
+    return workload

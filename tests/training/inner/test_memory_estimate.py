@@ -1,0 +1,48 @@
+"""Estimates are never below the traced peak. ``benchmarks.memory.estimates`` traces whole models."""
+
+from __future__ import annotations
+
+import pytest
+
+from benchmarks.memory import cards
+from benchmarks.memory.fake_trace import traced_peak
+from benchmarks.memory.models import MODELS, spec_of, workload_for
+from gossamer.training.inner.memory_estimate import memory_needed
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.workload import workload_of
+from gossamer.training.models.pretrained import Pretrained
+from tests.training.families import FAMILIES
+
+pytestmark = pytest.mark.heavy
+
+BF16 = MemoryPlan("bf16", "bf16", rows=2)
+STREAMED = MemoryPlan("nf4", "bf16", 1, checkpoint_activations=True, stream_from="disk", pass_rows=2)
+
+
+@pytest.mark.parametrize(
+    ("name", "rank", "plan", "ratio_max"),
+    [
+        ("Llama-3.1-8B", 16, STREAMED, 1.15),
+        ("Qwen3-30B-A3B", 16, BF16, 1.15),
+        ("Qwen3-0.6B", None, MemoryPlan("fp32", "bf16", rows=2), 1.15),
+        # On CUDA, autocast computes eager attention's softmax in fp32. The trace has it in bf16.
+        ("gpt-oss-20b", 16, BF16, 1.3),
+    ],
+)
+def test_estimate_is_slightly_above_the_traced_peak(name, rank, plan, ratio_max):
+    config, spec = MODELS[name] | {"num_hidden_layers": 2}, spec_of(rank=rank)
+    estimate = memory_needed(cards.card(24), workload_for(config, spec), plan)
+    assert 1 <= estimate / traced_peak(config, spec, plan) <= ratio_max
+
+
+def test_towers_are_counted_but_not_as_layers(tmp_path):
+    FAMILIES["Gemma 3"].save(tmp_path)
+    work = workload_of(spec_of(context=16), Pretrained.read(tmp_path).config)
+    model = FAMILIES["Gemma 3"].load(tmp_path)
+    assert work.parameters == model.num_parameters()
+    assert len(work.layers) == model.config.text_config.num_hidden_layers
+    assert work.other.total > model.model.vision_tower.num_parameters()
+
+
+def test_the_table_of_cards_is_up_to_date():
+    assert cards.PAGE.read_text() == cards.updated_page(), "run: python -m benchmarks.memory.cards"

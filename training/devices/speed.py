@@ -1,0 +1,89 @@
+"""Brief measurements of how fast a device multiplies, and how fast weights can reach it."""
+
+from __future__ import annotations
+
+import contextlib
+import fcntl
+import os
+import random
+import statistics
+import tempfile
+import time
+from collections.abc import Callable
+from pathlib import Path
+
+import torch
+
+PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
+UPLOAD_BYTES = 32 << 20
+BRIEF_S = 0.05
+TIMED_CALLS_MIN = 2
+
+READ_BYTES_MAX, READ_BLOCK_BYTES, READ_S_MAX = 256 << 20, 8 << 20, 2.0
+SCRATCH_BYTES = 64 << 20
+
+
+def operations_per_s(device: torch.device, dtype: torch.dtype) -> float:
+    size = PRODUCT_SIZE_CPU if device.type == "cpu" else PRODUCT_SIZE_GPU
+    matrix = torch.ones(size, size, device=device, dtype=dtype)
+    # Reading a value waits for the device.
+    return 2 * size**3 / median_s(lambda: (matrix @ matrix)[0, 0].item(), BRIEF_S)
+
+
+def upload_bytes_per_s(device: torch.device) -> float:
+    """Return the speed of a copy from ordinary host memory to ``device``."""
+    source = torch.ones(UPLOAD_BYTES, dtype=torch.uint8)
+    target = torch.empty_like(source, device=device)
+    return UPLOAD_BYTES / median_s(lambda: target.copy_(source)[0].item(), BRIEF_S)
+
+
+def read_bytes_per_s(folder: Path) -> float:
+    """Return the uncached read speed of the disk that holds ``folder``, or would hold it. Raises OSError.
+
+    This reads from a weight file in ``folder`` or, before the download, from a temporary file.
+    """
+    files = [file for file in folder.glob("*.safetensors") if file.is_file()]
+    if files:
+        with max(files, key=lambda file: file.stat().st_size).open("rb", buffering=0) as weights:
+            return _timed_read(weights.fileno())
+    existing = next(each for each in (folder, *folder.absolute().parents) if each.is_dir())
+    with tempfile.TemporaryFile(dir=existing) as scratch:
+        _bypass_cache(scratch.fileno())
+        # Random bytes, because some file systems compress.
+        block = random.Random(0).randbytes(READ_BLOCK_BYTES)
+        scratch.writelines([block] * (SCRATCH_BYTES // READ_BLOCK_BYTES))
+        scratch.flush()
+        os.fsync(scratch.fileno())
+        return _timed_read(scratch.fileno())
+
+
+def _timed_read(descriptor: int) -> float:
+    _bypass_cache(descriptor)
+    buffer, total, start_s = bytearray(READ_BLOCK_BYTES), 0, time.perf_counter()
+    while total < READ_BYTES_MAX and (count := os.preadv(descriptor, [buffer], total)):
+        total += count
+        if time.perf_counter() - start_s > READ_S_MAX:
+            break
+    if not total:
+        raise OSError("the file is empty")
+    return total / (time.perf_counter() - start_s)
+
+
+def _bypass_cache(descriptor: int) -> None:
+    with contextlib.suppress(OSError):
+        if hasattr(os, "posix_fadvise"):
+            os.posix_fadvise(descriptor, 0, READ_BYTES_MAX, os.POSIX_FADV_DONTNEED)
+        elif hasattr(fcntl, "F_NOCACHE"):
+            fcntl.fcntl(descriptor, fcntl.F_NOCACHE, 1)
+
+
+def median_s(call: Callable[[], object], total_s: float) -> float:
+    """Return the median time of ``call``, repeated for at least ``total_s`` after a first call that is not counted."""
+    call()
+    times: list[float] = []
+    began_s = time.perf_counter()
+    while len(times) < TIMED_CALLS_MIN or time.perf_counter() - began_s < total_s:
+        before_s = time.perf_counter()
+        call()
+        times.append(time.perf_counter() - before_s)
+    return statistics.median(times)

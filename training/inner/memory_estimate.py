@@ -1,0 +1,132 @@
+"""Estimates the peak memory of a training step.
+
+The estimates count tensors. They leave out the allocator's fragmentation and the libraries' workspaces, for which the
+planner keeps a margin. ``python -m benchmarks.memory.estimates`` compares them with traces of real steps.
+"""
+
+from __future__ import annotations
+
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.inner.loss import chunk_tokens
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.workload import ParameterCount, Workload
+
+FOUR_BIT_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)
+"""Each block of 64 values has an 8-bit scale, and every 256 of those have an fp32 scale."""
+FOUR_BIT_BYTES_WITH_FP32_SCALES = 0.5 + 4 / 64
+
+TRAINED_BYTES = 16
+"""Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
+
+SWARM_BYTES, SMALL_SWARM_BYTES, SMALL_SWARM_MAX = 12, 24, 1 << 30
+"""Host bytes per trainable parameter for global weights and merges. Small models get more, up to 1 GiB in all."""
+
+LOGIT_BYTES, CAPPED_LOGIT_BYTES = 12, 16
+"""Peak bytes per logit: its log-probability, two gradients and any soft-capped value, all in fp32."""
+
+SAVED_SCORE_BYTES, TEMPORARY_SCORE_BYTES = 6, 8
+"""Bytes per head, query and key under eager attention."""
+
+TEMPORARY_BYTES = 10
+"""Bytes per value of a layer's widest tensor, for the gradients and fp32 copies that exist at one time."""
+
+OUTSIDE_LAYERS_BYTES = 20
+"""Bytes per token and unit of width for the embeddings, the final normalization and their gradients."""
+
+STREAM_BUFFERS = 2
+"""One streamed layer computes while the next one arrives."""
+
+
+def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
+    """Return the estimated peak memory on the device, in bytes."""
+    weights = _resident_bytes(workload, plan) + workload.trained * TRAINED_BYTES
+    step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
+    if machine.shares_system_memory:
+        return weights + step + host_memory_needed(workload, plan)
+    return weights + max(step, 4 * workload.trained)  # Evaluating a merge copies its weights to the device.
+
+
+def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
+    """Return the system memory for the swarm's state, and for any layers that are streamed from there."""
+    swarm = max(SWARM_BYTES * workload.trained, min(SMALL_SWARM_BYTES * workload.trained, SMALL_SWARM_MAX))
+    return swarm + (streamed_bytes(workload, plan) if plan.stream_from == "ram" else 0)
+
+
+def streamed_bytes(workload: Workload, plan: MemoryPlan) -> int:
+    """Return the size of the streamed layers. If layers differ in size, the largest ones are assumed."""
+    return sum(_layer_sizes(workload, plan)[: len(workload.layers) - plan.resident_layers])
+
+
+def _layer_sizes(workload: Workload, plan: MemoryPlan) -> list[int]:
+    return sorted((_frozen_bytes(layer, workload, plan) for layer in workload.layers), reverse=True)
+
+
+def _frozen_bytes(count: ParameterCount, workload: Workload, plan: MemoryPlan) -> int:
+    if plan.base_dtype != "nf4":
+        return count.total * _stored_bytes(plan)
+    quantized = FOUR_BIT_BYTES_WITH_FP32_SCALES if workload.has_fp32_scales else FOUR_BIT_BYTES
+    return int(count.quantizable * quantized) + (count.total - count.quantizable) * _stored_bytes(plan)
+
+
+def _stored_bytes(plan: MemoryPlan) -> int:
+    """Return the size of an unquantized weight, which is also that of a value passed between layers."""
+    return 4 if plan.base_dtype == "fp32" else 2
+
+
+def _resident_bytes(workload: Workload, plan: MemoryPlan) -> int:
+    if not workload.frozen:
+        return 0
+    layers = _layer_sizes(workload, plan)
+    if plan.stream_from:
+        layers = layers[: plan.resident_layers] + layers[:1] * STREAM_BUFFERS
+    return _frozen_bytes(workload.other, workload, plan) + sum(layers)
+
+
+def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
+    """Return the size of the weights that a step converts: under autocast, or from 4 bits."""
+    copies = 2 * workload.trained if plan.autocast else 0
+    if plan.stream_from:
+        copies //= len(workload.layers)  # Each layer has its own autocast region.
+    if plan.base_dtype == "nf4":
+        return copies + workload.largest_matrix * (2 if plan.autocast else 4)
+    if plan.autocast and plan.base_dtype == "fp32" and workload.frozen:
+        one_layer = max((layer.total for layer in workload.layers), default=0)
+        copies += 2 * (workload.other.total + one_layer if plan.checkpoint_activations else workload.frozen)
+    return copies
+
+
+def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
+    tokens, layers = plan.rows * workload.context, len(workload.layers)
+    saved, temporary = (tokens * size for size in _layer_bytes_per_token(machine, workload, plan))
+    loss = tokens * workload.width * OUTSIDE_LAYERS_BYTES + _loss_bytes(workload, tokens)
+    if not plan.checkpoint_activations:
+        return layers * saved + max(temporary, loss)
+    pass_tokens = (plan.pass_rows or workload.step_rows) * workload.context if plan.stream_from else tokens
+    # Each token keeps every layer's input, the last layer's output and its gradient, and its row of the mask.
+    kept = pass_tokens * ((layers + 2) * workload.width * _stored_bytes(plan) + workload.context)
+    return kept + max(saved + temporary, loss)
+
+
+def _layer_bytes_per_token(
+    machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan
+) -> tuple[int, int]:
+    """Return the bytes that a layer saves for its backward pass, and those that it needs only temporarily."""
+    values = workload.activations
+    input_bytes = 2 if plan.autocast else 4  # Adapters are fp32 even if the base model is not.
+    output_bytes = 2 if plan.autocast else _stored_bytes(plan)
+    norm_bytes = 4 if workload.frozen else 8
+    saved = input_bytes * values.inputs + output_bytes * values.outputs + norm_bytes * values.fp32
+    if workload.pretrained:
+        saved += output_bytes * workload.context  # The mask that separates documents.
+    temporary = TEMPORARY_BYTES * values.widest
+    if workload.has_eager_attention or machine.device == "mps":  # Apple GPUs have no fused backward pass.
+        scores = workload.heads * workload.context
+        return saved + SAVED_SCORE_BYTES * scores, temporary + TEMPORARY_SCORE_BYTES * scores
+    return saved, temporary
+
+
+def _loss_bytes(workload: Workload, tokens: int) -> int:
+    chunk = min(tokens, chunk_tokens(workload.vocabulary, is_trained=not workload.frozen))
+    logits = chunk * workload.vocabulary * (CAPPED_LOGIT_BYTES if workload.caps_logits else LOGIT_BYTES)
+    # The gradients of a trained head and of the embeddings are written in full before they are accumulated.
+    return logits if workload.frozen else max(logits, 8 * workload.vocabulary * workload.width)

@@ -1,0 +1,283 @@
+"""Decides whether and how a model fits in a device's memory.
+
+The fastest form that fits is chosen: resident, resident in 4 bits, streamed from RAM, or streamed from disk. Planning
+needs only the model's dimensions, so a model that is too large is rejected before it is downloaded.
+"""
+
+from __future__ import annotations
+
+from bisect import bisect_left
+from collections.abc import Callable, Iterator
+from dataclasses import dataclass, replace
+from typing import Literal
+
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
+from gossamer.training.inner.memory_plan import (
+    BF16_REMEDY,
+    FOUR_BIT_REMEDY,
+    FitError,
+    MemoryPlan,
+    StreamSource,
+)
+from gossamer.training.inner.precision import HalfDtype
+from gossamer.training.inner.workload import Workload
+from gossamer.training.models.tuned_model import BaseDtype
+
+MEMORY_SHARE = 0.9
+"""Fraction of the free memory that a plan may use."""
+
+MICRO_BATCH_TOKENS = 512
+"""Target tokens per micro-batch. More do not speed up a CPU; with fewer, activation checkpointing pays off."""
+
+CONTEXT_MIN = 64
+"""The shortest context that an error message suggests."""
+
+ADAPTERS_SHARE = 200
+"""Typical ratio of base-model parameters to adapter parameters."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Preferences:
+    """``allow_half`` comes from the run spec, and the others are the node's settings of the same names."""
+
+    allow_half: bool = True
+    compile: bool = False
+    base_precision: Literal["auto", "fp32", "bf16", "4bit"] = "auto"
+    base_streaming: Literal["auto", "off", "ram", "disk"] = "auto"
+    checkpoint_activations: Literal["auto", "on", "off"] = "auto"
+
+
+def plan_memory(
+    machine: DeviceCapabilities, workload: Workload, preferences: Preferences | None = None
+) -> MemoryPlan:
+    """Fit ``workload`` into memory, or raise FitError."""
+    preferences = preferences or Preferences()
+    plan = _first_that_fits(machine, workload, preferences)
+    if plan is None:
+        raise _too_large(machine, workload, preferences)
+    plan = replace(plan, compile=preferences.compile and not plan.stream_from)
+    return replace(plan, summary=_summary(machine, workload, plan))
+
+
+def _first_that_fits(
+    machine: DeviceCapabilities, workload: Workload, preferences: Preferences
+) -> MemoryPlan | None:
+    for smallest in _candidates(machine, workload, preferences):
+        if _fits(machine, workload, smallest):
+            if smallest.stream_from:
+                return _fill_streamed(machine, workload, smallest)
+            return _fill_resident(machine, workload, smallest, preferences)
+    return None
+
+
+def _candidates(
+    machine: DeviceCapabilities, workload: Workload, preferences: Preferences
+) -> Iterator[MemoryPlan]:
+    """Yield the permitted forms of the model, best first, each with the least memory that it can run in."""
+    can_checkpoint = preferences.checkpoint_activations != "off"
+    dtypes = _base_dtypes(machine, workload, preferences)
+    drafts = [_draft(machine, workload, dtype, preferences.allow_half) for dtype in dtypes]
+    sources: list[StreamSource] = []
+    if workload.frozen and workload.layers and preferences.base_streaming in ("ram", "disk"):
+        sources = ["ram" if preferences.base_streaming == "ram" else "disk"]
+    else:
+        yield from (replace(draft, checkpoint_activations=can_checkpoint) for draft in drafts)
+        if workload.frozen and workload.layers and preferences.base_streaming == "auto" and can_checkpoint:
+            sources = ["disk"] if machine.shares_system_memory else ["ram", "disk"]
+    if "bf16" in dtypes:  # Converting to fp32 would only double the transfers.
+        drafts = drafts[dtypes.index("bf16") :]
+    for source in sources:
+        for draft in drafts:
+            # From disk, quantizing would be repeated in every pass, and would not shorten the reads.
+            if source == "ram" or draft.base_dtype != "nf4" or len(drafts) == 1:
+                yield replace(draft, checkpoint_activations=True, stream_from=source, pass_rows=1)
+
+
+def _base_dtypes(
+    machine: DeviceCapabilities, workload: Workload, preferences: Preferences
+) -> list[BaseDtype]:
+    """Return the permitted dtypes of the base model, fastest first."""
+    if not workload.frozen:
+        return ["fp32"]
+    if preferences.base_precision != "auto":
+        return ["nf4" if preferences.base_precision == "4bit" else preferences.base_precision]
+    if workload.is_four_bit:
+        return ["nf4"]
+    if not preferences.allow_half:
+        return ["fp32"]
+    dtypes: list[BaseDtype] = [_fast_half_dtype(machine, workload) or "fp32"]
+    if dtypes == ["fp32"] and _can_store_bf16(machine):
+        dtypes.append("bf16")
+    return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
+
+
+def _draft(machine: DeviceCapabilities, workload: Workload, dtype: BaseDtype, allow_half: bool) -> MemoryPlan:
+    half = _fast_half_dtype(machine, workload) if allow_half else None
+    if (dtype, half) == ("bf16", "fp16") or (dtype, machine.device) == ("fp32", "cpu"):
+        half = None
+    return MemoryPlan(base_dtype=dtype, autocast=half, rows=1, has_frozen_base=bool(workload.frozen))
+
+
+def _fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:
+    if machine.fast_bf16:
+        return "bf16"
+    return "fp16" if machine.fast_fp16 and not workload.overflows_in_fp16 else None
+
+
+def _can_store_bf16(machine: DeviceCapabilities) -> bool:
+    """Any GPU can compute in bf16, if only by emulation. A CPU that lacks bf16 instructions is 90 times slower."""
+    return machine.fast_bf16 or machine.device != "cpu"
+
+
+def _fits(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> bool:
+    if memory_needed(machine, workload, plan) > MEMORY_SHARE * machine.memory:
+        return False
+    if plan.stream_from != "ram" or machine.shares_system_memory:
+        return True
+    # Layers that stay on the device need no RAM.
+    most_resident = replace(plan, resident_layers=_resident_layers(machine, workload, plan))
+    return host_memory_needed(workload, most_resident) <= MEMORY_SHARE * machine.host_memory
+
+
+def _largest(limit: int, is_allowed: Callable[[int], bool]) -> int:
+    """Return the largest number up to ``limit`` that is allowed, or 0. Smaller numbers must be allowed too."""
+    return bisect_left(range(1, limit + 1), True, key=lambda number: not is_allowed(number))
+
+
+def _enough_rows(workload: Workload) -> int:
+    return min(workload.batch, -(-MICRO_BATCH_TOKENS // workload.context))
+
+
+def _fill_resident(
+    machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan, preferences: Preferences
+) -> MemoryPlan:
+    """Choose the micro-batch size and whether to checkpoint activations."""
+    enough = _enough_rows(workload)
+    # On a CPU, leave memory for the user's other programs. Built-in models are small, so keep their batches whole.
+    rows_max = enough if machine.device == "cpu" and workload.pretrained else workload.batch
+
+    def with_most_rows(checkpoint_activations: bool) -> MemoryPlan:
+        plan = replace(smallest, checkpoint_activations=checkpoint_activations)
+        return replace(
+            plan, rows=_largest(rows_max, lambda n: _fits(machine, workload, replace(plan, rows=n)))
+        )
+
+    options = {"auto": (False, True), "on": (True,), "off": (False,)}[preferences.checkpoint_activations]
+    plans = [with_most_rows(option) for option in options]
+    return next((plan for plan in plans if plan.rows >= enough), max(plans, key=lambda plan: plan.rows))
+
+
+def _fill_streamed(machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan) -> MemoryPlan:
+    """Spend memory on the micro-batch, then on the pass, and last on resident layers.
+
+    Every further pass transfers all streamed layers twice more, which costs more than a few resident layers save.
+    """
+
+    def fits(rows: int, pass_rows: int) -> bool:
+        return _fits(machine, workload, replace(smallest, rows=rows, pass_rows=pass_rows))
+
+    rows = _largest(_enough_rows(workload), lambda rows: fits(rows, rows))
+    in_step = _micro_batches(workload, rows)
+    in_pass = _largest(in_step, lambda count: fits(rows, min(count * rows, workload.step_rows)))
+    passes = -(-in_step // in_pass)
+    plan = replace(smallest, rows=rows, pass_rows=min(-(-in_step // passes) * rows, workload.step_rows))
+    return replace(plan, resident_layers=_resident_layers(machine, workload, plan))
+
+
+def _micro_batches(workload: Workload, rows: int) -> int:
+    return workload.accumulate * -(-workload.batch // rows)
+
+
+def _resident_layers(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
+    def fits(changed: MemoryPlan) -> bool:
+        return memory_needed(machine, workload, changed) <= MEMORY_SHARE * machine.memory
+
+    if fits(replace(plan, resident_layers=len(workload.layers))):
+        return 0  # Only a setting streams a model that fits, and its purpose is to free the device.
+    return _largest(len(workload.layers), lambda count: fits(replace(plan, resident_layers=count)))
+
+
+def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> str:
+    parts = [f"{_count(workload.parameters)} parameters on {machine.device}"]
+    if workload.frozen:
+        parts.append(f"{_count(workload.trained)} trained in adapters, the rest frozen in {plan.base_dtype}")
+    if plan.autocast:
+        parts.append(f"computed in {plan.autocast}")
+    if plan.stream_from:
+        layers, source = len(workload.layers), "RAM" if plan.stream_from == "ram" else "disk"
+        parts.append(f"{layers - plan.resident_layers} of {layers} layers streamed from {source}")
+        parts.append(f"{plan.pass_rows * workload.context:,} tokens per pass")
+    elif plan.rows < workload.batch:
+        parts.append(f"micro-batches of {plan.rows} out of {workload.batch} sequences")
+    if plan.checkpoint_activations and not plan.stream_from:
+        parts.append("activation checkpointing")
+    if plan.compile:
+        parts.append("compiled")
+    needed = _gib(memory_needed(machine, workload, plan))
+    return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} {'allowed' if machine.is_limited else 'free'}"
+
+
+def _too_large(machine: DeviceCapabilities, workload: Workload, preferences: Preferences) -> FitError:
+    smallest = min(
+        _candidates(machine, workload, preferences), key=lambda plan: memory_needed(machine, workload, plan)
+    )
+    needed = memory_needed(machine, workload, smallest)
+    why = f"{_gib(machine.memory)} is free on the device {machine.device}"
+    if machine.is_limited:
+        why = f"memory_bytes_max limits this node to {_gib(machine.memory)} of the device {machine.device}"
+    if needed <= MEMORY_SHARE * machine.memory:
+        needed, why = host_memory_needed(workload, smallest), f"{_gib(machine.host_memory)} of RAM is free"
+    streamed = " with its layers streamed" if smallest.stream_from else ""
+    return FitError(
+        f"this model does not fit: training it needs about {_gib(needed)} of memory{streamed}",
+        why=f"{why}, and a plan may use {MEMORY_SHARE:.0%} of that",
+        fix=next(
+            _remedies(machine, workload, preferences), "choose a smaller model, or a machine with more memory"
+        ),
+    )
+
+
+def _remedies(machine: DeviceCapabilities, workload: Workload, preferences: Preferences) -> Iterator[str]:
+    """Yield the changes that would make the model fit, least disruptive first."""
+
+    def fits(changed: Workload, settings: Preferences) -> bool:
+        return any(_fits(machine, changed, plan) for plan in _candidates(machine, changed, settings))
+
+    settings = {
+        "set checkpoint_activations = auto in config.toml": replace(
+            preferences, checkpoint_activations="auto"
+        ),
+        "set base_streaming = auto in config.toml": replace(preferences, base_streaming="auto"),
+    }
+    if _can_store_bf16(machine):
+        settings[BF16_REMEDY] = replace(preferences, base_precision="bf16")
+    yield from (remedy for remedy, changed in settings.items() if fits(workload, changed))
+    if in_4_bits := _first_that_fits(machine, workload, replace(preferences, base_precision="4bit")):
+        is_quantized_in_every_pass = in_4_bits.stream_from == "disk" and not workload.is_four_bit
+        yield (
+            "choose a checkpoint that is in 4 bits (bitsandbytes)"
+            if is_quantized_in_every_pass
+            else FOUR_BIT_REMEDY
+        )
+    adapted = replace(workload, trained=workload.parameters // ADAPTERS_SHARE)
+    if workload.pretrained and not workload.frozen and fits(adapted, preferences):
+        yield "train adapters (LoRA) instead of the whole model: add the section [model.lora] to the run spec"
+    context = workload.context // 2
+    while context >= CONTEXT_MIN:
+        if fits(replace(workload, context=context), preferences):
+            yield f"start a run with a shorter context: model.context = {context} in the run spec"
+        context //= 2
+    if workload.frozen and fits(replace(workload, trained=workload.trained // 4), preferences):
+        yield "start a run with smaller adapters: divide model.lora.rank and alpha by 4 in the run spec"
+
+
+def _count(number: int) -> str:
+    for unit, name in ((10**9, "billion"), (10**6, "million")):
+        if number >= unit:
+            return f"{number / unit:.3g} {name}"
+    return f"{number:,}"
+
+
+def _gib(size: int) -> str:
+    return f"{size / (1 << 30):.1f} GiB"

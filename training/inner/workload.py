@@ -1,0 +1,211 @@
+"""Describes what a run asks of a device, from the model's config alone, so that no weights need to be downloaded."""
+
+from __future__ import annotations
+
+import json
+from collections.abc import Collection, Iterable
+from dataclasses import dataclass
+from typing import Any
+
+from msgspec import UNSET
+from torch import nn
+
+from gossamer.training.models import huggingface, lora
+from gossamer.training.models.pretrained_config import is_four_bit
+from gossamer.training.models.streaming.base_reader import decoder_layers_path
+from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+
+OVERFLOW_IN_FP16 = ("gemma", "recurrent_gemma", "gpt_oss")
+"""Prefixes of model types whose activations can exceed the range of fp16. The trainer detects any others."""
+
+SAVED_PER_OUTPUT = 1.5
+"""Values saved for backward per output of a linear layer. Activation functions and repeated keys add the half."""
+SAVED_BY_PYTHON_GELU = 4
+"""Further values per unit if GELU is written as a formula, as in GPT-2, and is not one kernel."""
+SAVED_BY_RECURRENCE = 20
+"""The fp32 values per channel of a Mamba or DeltaNet layer, when it runs without its optional kernels."""
+_PYTHON_GELUS = ("NewGELUActivation", "FastGELUActivation", "BloomGelu")
+
+
+@dataclass(frozen=True, slots=True)
+class ParameterCount:
+    total: int
+    quantizable: int = 0
+    """Those that shrink in 4 bits. Embeddings, the output head and fused experts stay in 16 bits."""
+
+
+@dataclass(frozen=True, slots=True)
+class LayerActivations:
+    """The values per token that one decoder layer saves for the backward pass, apart from attention scores."""
+
+    inputs: int
+    """The inputs of linear layers. Each adapter keeps a copy."""
+    outputs: int
+    fp32: int
+    """Values that are always kept in fp32: the inputs of normalizations, and the states of recurrent layers."""
+    widest: int
+    """The size of the largest tensor, which bounds the temporary ones."""
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class Workload:
+    layers: tuple[ParameterCount, ...]
+    """The decoder layers, which can be streamed."""
+    other: ParameterCount
+    """The embeddings, the output head, and towers for images or audio."""
+    trained: int
+    """Trainable parameters: all of them, or only the adapters'."""
+    active: int
+    """The parameters that a token is multiplied with. A mixture of experts uses few of its own."""
+    largest_matrix: int
+    activations: LayerActivations
+    width: int
+    heads: int
+    vocabulary: int
+    context: int
+    batch: int
+    """Sequences per batch."""
+    accumulate: int = 1
+    pretrained: bool = False
+    """True for a Hugging Face model, which could use adapters."""
+    has_eager_attention: bool = False
+    """True if the model stores its attention scores, whose number is quadratic in the context."""
+    caps_logits: bool = False
+    overflows_in_fp16: bool = False
+    is_four_bit: bool = False
+    """True if the checkpoint is already quantized."""
+    has_fp32_scales: bool = False
+    """True if it is quantized without double quantization."""
+
+    @property
+    def parameters(self) -> int:
+        return self.other.total + sum(layer.total for layer in self.layers)
+
+    @property
+    def frozen(self) -> int:
+        return self.parameters if self.trained < self.parameters else 0
+
+    @property
+    def step_rows(self) -> int:
+        return self.batch * self.accumulate
+
+
+def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
+    """Return the workload, or None for an MLP, which always fits. Raises PretrainedError for a bad ``config``."""
+    model = spec.model
+    assert not isinstance(model, CustomSpec)
+    if isinstance(model, MlpSpec):
+        return None
+    accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
+    if isinstance(model, GptSpec):
+        return _gpt_workload(model, spec.train.batch, accumulate)
+    assert config is not None, "a Hugging Face model needs its config"
+    info = huggingface.inspect_config(config, model.context)
+    fields, skeleton = json.loads(config), info.skeleton
+    text_config, layers = skeleton.config.get_text_config(), _decoder_layers(skeleton)
+    four_bit = fields["quantization_config"] if is_four_bit(config) else {}
+    quantized = _quantized_weights(skeleton, four_bit.get("llm_int8_skip_modules"))
+    in_layers = {parameter for layer in layers for parameter in layer.parameters()}
+    heads = _largest(getattr(text_config, "num_attention_heads", None))
+    routed = _largest(
+        getattr(text_config, "num_experts_per_tok", getattr(text_config, "top_k_experts", None))
+    )
+    return Workload(
+        layers=tuple(_count(layer.parameters(), quantized) for layer in layers),
+        other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
+        trained=info.trained(model.lora, freeze_towers=model.freeze_towers),
+        active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
+        largest_matrix=max((weight.numel() for weight in quantized), default=0),
+        activations=max(
+            (_activations(layer, info.width, heads, routed) for layer in layers or [skeleton]),
+            key=lambda each: each.inputs + each.outputs,
+        ),
+        width=info.width,
+        heads=heads,
+        vocabulary=info.vocabulary,
+        context=model.context,
+        batch=spec.train.batch,
+        accumulate=accumulate,
+        pretrained=True,
+        has_eager_attention=text_config._attn_implementation == "eager",
+        caps_logits=bool(getattr(text_config, "final_logit_softcapping", None)),
+        overflows_in_fp16=str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
+        is_four_bit=bool(four_bit),
+        has_fp32_scales=bool(four_bit) and not four_bit.get("bnb_4bit_use_double_quant"),
+    )
+
+
+def _gpt_workload(model: GptSpec, batch: int, accumulate: int) -> Workload:
+    width = model.width
+    layer = ParameterCount(12 * width**2)
+    return Workload(
+        layers=(layer,) * model.layers,
+        other=ParameterCount(model.parameters - model.layers * layer.total),
+        trained=model.parameters,
+        active=model.parameters,
+        largest_matrix=4 * width**2,
+        activations=LayerActivations(inputs=7 * width, outputs=9 * width, fp32=2 * width, widest=4 * width),
+        width=width,
+        heads=model.heads,
+        vocabulary=model.vocab,
+        context=model.context,
+        batch=batch,
+        accumulate=accumulate,
+    )
+
+
+def _decoder_layers(model: Any) -> list[nn.Module]:
+    path = decoder_layers_path(model)
+    return [] if path is None else list(model.get_submodule(path).children())
+
+
+def _quantized_weights(model: Any, skipped: object) -> set[nn.Parameter]:
+    """Return the weights of the linear layers, except those under a name in the list ``skipped``."""
+    names = [f".{name}." for name in skipped] if isinstance(skipped, list) else []
+    layers = lora.linear_layers(model)
+    return {layer.weight for path, layer in layers if not any(name in f".{path}." for name in names)}
+
+
+def _count(parameters: Iterable[nn.Parameter], quantized: Collection[nn.Parameter]) -> ParameterCount:
+    sizes = [(each.numel(), each in quantized) for each in parameters]
+    return ParameterCount(sum(size for size, _ in sizes), sum(size for size, shrinks in sizes if shrinks))
+
+
+def _active_parameters(layer: nn.Module, routed: int) -> int:
+    return sum(
+        routed * weight[0].numel() if _is_experts(name, weight) else weight.numel()
+        for name, weight in layer.named_parameters()
+    )
+
+
+def _activations(layer: nn.Module, width: int, heads: int, routed: int) -> LayerActivations:
+    """Derive a layer's activations from the shapes of its weights. Each token goes to ``routed`` experts."""
+    inputs, outputs, fp32, widest = 0, 0, 0, width
+    for module in layer.modules():
+        weight = getattr(module, "weight", None)
+        if type(module).__name__.endswith("Norm"):
+            size = width if weight is None else weight.numel()
+            fp32 += size if size * heads > 4 * width else size * heads  # Small ones apply to each head.
+        elif isinstance(module, nn.Conv1d):
+            fp32 += SAVED_BY_RECURRENCE * module.out_channels
+        elif weight is not None and weight.dim() == 2:
+            fan_out, fan_in = weight.shape[::-1] if type(module).__name__ == "Conv1D" else weight.shape
+            inputs, outputs, widest = inputs + fan_in, outputs + fan_out, max(widest, fan_in, fan_out)
+    for name, weight in layer.named_parameters():
+        if _is_experts(name, weight):
+            size = routed * (width if "down" in name else weight[0].numel() // width)
+            outputs, widest = outputs + size, max(widest, size)
+    gelus = sum(type(module).__name__ in _PYTHON_GELUS for module in layer.modules())
+    outputs = int(SAVED_PER_OUTPUT * outputs) + gelus * SAVED_BY_PYTHON_GELU * widest
+    return LayerActivations(inputs, outputs, fp32, widest)
+
+
+def _is_experts(name: str, weight: nn.Parameter) -> bool:
+    return "experts" in name and weight.dim() == 3
+
+
+def _largest(value: object) -> int:
+    """Read a count from a config, which may leave it out or give one for each layer."""
+    counts = value if isinstance(value, list | tuple) else [value]
+    return max([1, *(count for count in counts if isinstance(count, int))])
