@@ -36,12 +36,19 @@ OUTSIDE_LAYERS_BYTES = 20
 STREAM_BUFFERS = 2
 """One streamed layer computes while the next one arrives."""
 
+FUSING_EXPERTS_LAYERS = 1.5
+"""The temporary memory for stacking experts that a checkpoint stores one by one, in layers."""
+
 
 def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
     """Return the estimated peak memory on the device, in bytes."""
     weights = _resident_bytes(workload, plan) + workload.trained * TRAINED_BYTES
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
     if machine.shares_system_memory:
+        if (
+            plan.stream_from
+        ):  # The self-test holds a third layer. A GPU would refuse that, but a system swaps.
+            step = max(step, _layer_sizes(workload, plan)[0]) + _staging_bytes(machine, workload, plan)
         return weights + step + host_memory_needed(workload, plan)
     return weights + max(step, 4 * workload.trained)  # Evaluating a merge copies its weights to the device.
 
@@ -55,6 +62,12 @@ def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
 def streamed_bytes(workload: Workload, plan: MemoryPlan) -> int:
     """Return the size of the streamed layers. If layers differ in size, the largest ones are assumed."""
     return sum(_layer_sizes(workload, plan)[: len(workload.layers) - plan.resident_layers])
+
+
+def _staging_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
+    """Return the host memory in which a streamed layer is prepared, beyond the buffers on the device."""
+    layers = (machine.device != "cpu") + (FUSING_EXPERTS_LAYERS if workload.has_experts else 0)
+    return int(layers * _layer_sizes(workload, plan)[0])
 
 
 def _layer_sizes(workload: Workload, plan: MemoryPlan) -> list[int]:

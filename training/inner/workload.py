@@ -71,6 +71,7 @@ class Workload:
     """True for a Hugging Face model, which could use adapters."""
     has_eager_attention: bool = False
     """True if the model stores its attention scores, whose number is quadratic in the context."""
+    has_experts: bool = False
     caps_logits: bool = False
     overflows_in_fp16: bool = False
     is_four_bit: bool = False
@@ -107,10 +108,8 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     four_bit = fields["quantization_config"] if is_four_bit(config) else {}
     quantized = _quantized_weights(skeleton, four_bit.get("llm_int8_skip_modules"))
     in_layers = {parameter for layer in layers for parameter in layer.parameters()}
-    heads = _largest(getattr(text_config, "num_attention_heads", None))
-    routed = _largest(
-        getattr(text_config, "num_experts_per_tok", getattr(text_config, "top_k_experts", None))
-    )
+    heads = _largest(text_config, "num_attention_heads")
+    routed = _largest(text_config, "num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k")
     return Workload(
         layers=tuple(_count(layer.parameters(), quantized) for layer in layers),
         other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
@@ -129,6 +128,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         accumulate=accumulate,
         pretrained=True,
         has_eager_attention=text_config._attn_implementation == "eager",
+        has_experts=lora.has_fused_experts(skeleton),
         caps_logits=bool(getattr(text_config, "final_logit_softcapping", None)),
         overflows_in_fp16=str(fields.get("model_type")).startswith(OVERFLOW_IN_FP16),
         is_four_bit=bool(four_bit),
@@ -205,7 +205,9 @@ def _is_experts(name: str, weight: nn.Parameter) -> bool:
     return "experts" in name and weight.dim() == 3
 
 
-def _largest(value: object) -> int:
-    """Read a count from a config, which may leave it out or give one for each layer."""
-    counts = value if isinstance(value, list | tuple) else [value]
+def _largest(config: Any, *keys: str) -> int:
+    """Return the largest count under ``keys``, or 1. A config may leave it out, or give one for each layer."""
+    configs = config.per_layer_config if config.is_heterogeneous else [config]
+    values = [getattr(each, key, None) for each in configs for key in keys]
+    counts = [count for value in values for count in (value if isinstance(value, list) else [value])]
     return max([1, *(count for count in counts if isinstance(count, int))])

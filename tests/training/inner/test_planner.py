@@ -260,3 +260,18 @@ def test_4_bits_shrink_neither_fused_experts_nor_embeddings() -> None:
 def test_built_in_gpt_fits_at_the_longest_context(spec: RunSpec) -> None:
     model = msgspec.structs.replace(spec.model, context=65536)
     assert plan(LAPTOP, workload_of(msgspec.structs.replace(spec, model=model))).rows >= 1
+
+
+def test_counts_that_differ_between_layers_are_read() -> None:
+    config = transformers.CONFIG_MAPPING["dots3_note_text"](architectures=["Dots3NoteForCausalLM"])
+    heads = {layer.num_attention_heads for layer in config.per_layer_config}
+    assert len(heads) > 1
+    assert workload_of(spec_of(), config.to_json_string()).heads == max(heads)
+
+
+def test_streaming_experts_through_shared_memory_needs_room_to_fuse_them() -> None:
+    work, streamed = adapted("MoE"), MemoryPlan("bf16", "bf16", 1, True, stream_from="disk")
+    extra = memory_needed(SERVER, work, streamed) - memory_needed(
+        SERVER, replace(work, has_experts=False), streamed
+    )
+    assert extra > 2 * work.layers[0].total
