@@ -13,8 +13,8 @@ from torch import Tensor
 from gossamer.training.models import huggingface
 from gossamer.training.models.checkpoint import LazyTensor
 
-Update: TypeAlias = Callable[[Tensor], Tensor]
-"""Maps a parameter's base value to its tuned value."""
+Update: TypeAlias = Callable[..., Tensor]
+"""Maps a parameter's fp32 base value to its tuned value. A slice as second argument selects some of its rows."""
 
 
 class Renamed:
@@ -25,9 +25,6 @@ class Renamed:
 
     def loaded(self, stored: Mapping[str, LazyTensor]) -> Mapping[str, LazyTensor | Tensor]:
         return {self.names[0]: stored[self.keys[0]]}
-
-    def updated(self, stored: Mapping[str, LazyTensor], updates: Mapping[str, Update]) -> dict[str, Tensor]:
-        return {self.keys[0]: updates[self.names[0]](stored[self.keys[0]][...].float())}
 
 
 class Converted:

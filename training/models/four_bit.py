@@ -167,8 +167,12 @@ class StoredFourBit:
         return list(self.format.shape)
 
     def __getitem__(self, index: Any, /) -> Tensor:
-        parts = {name: part[...] for name, part in self.parts.items()}
-        return self.format.dequantize(parts, getattr(torch, self.format.dtype))[index]
+        rows, columns = self.format.shape
+        if isinstance(index, slice) and index == slice(index.stop) and 1 < (index.stop or 0) < rows:
+            rows = index.stop  # The first rows of a matrix are at the start of each part.
+        needed = msgspec.structs.replace(self.format, shape=(rows, columns))
+        parts = {name: self.parts[name][: len(part)] for name, part in needed.parts().items()}
+        return needed.dequantize(parts, getattr(torch, needed.dtype))[index]
 
 
 def _take_part(tensors: dict[str, Any], key: str, expected: Tensor) -> Any:

@@ -23,11 +23,12 @@ from msgspec import UNSET, UnsetType
 from torch import nn
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.models import lora
+from gossamer.training.models import four_bit, lora
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.pretrained_config import (
     PretrainedError,
     canonical_config,
+    is_four_bit,
     model_fields,
     unusable,
 )
@@ -86,6 +87,8 @@ def inspect_config(config: str, context: int) -> ModelInfo:
     architecture or quantization, or does not support that context length.
     """
     model = build(canonical_config(config, "the config of this model"), torch.device("meta"))
+    if is_four_bit(config):
+        _check_four_bit(model)
     fields = model.config.get_text_config()
     positions = getattr(fields, "max_position_embeddings", None)
     if positions and context > positions:
@@ -104,6 +107,17 @@ def inspect_config(config: str, context: int) -> ModelInfo:
         positions=positions or None,
         skeleton=model,
     )
+
+
+def _check_four_bit(model: Any) -> None:
+    """Raise PretrainedError unless a 4-bit checkpoint of ``model`` can be read here."""
+    four_bit.library()
+    if not all(isinstance(layer, nn.Linear) for _, layer in lora.linear_layers(model)):
+        raise PretrainedError(
+            f"4-bit checkpoints of {type(model).__name__} are not supported",
+            why="bitsandbytes stores the weights of its Conv1D layers transposed",
+            fix="choose the unquantized model, and set base_precision = 4bit in config.toml",
+        )
 
 
 def build(config: str, device: torch.device) -> Any:

@@ -72,7 +72,7 @@ def count_trained(model: Any, lora: LoraSpec, *, freeze_towers: bool = False) ->
     return lora.rank * sides
 
 
-def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Callable[[Tensor], Tensor]]]:
+def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Callable[..., Tensor]]]:
     """Yield each adapted weight's name, and a function that adds its adapter in ``trained`` to an fp32 base value."""
     for name, layer in _adapted(model):
         a, b = (
@@ -120,9 +120,12 @@ def _config(lora: LoraSpec, targets: Mapping[str, nn.Module]) -> Any:
     )
 
 
-def _merged(layer: Any, a: Tensor, b: Tensor, base: Tensor) -> Tensor:
+def _merged(layer: Any, a: Tensor, b: Tensor, base: Tensor, rows: slice = slice(None)) -> Tensor:
+    """``base`` holds these ``rows`` of the weight."""
+    is_transposed = _is_transposed(layer.get_base_layer())
+    a, b = (a[:, rows], b) if is_transposed else (a, b[rows])
     product: Tensor = (b.detach().cpu().float() @ a.detach().cpu().float()).mul_(layer.scaling[ADAPTER])
-    return (product.T if _is_transposed(layer.get_base_layer()) else product).add_(base)
+    return (product.T if is_transposed else product).add_(base)
 
 
 def _targets(model: Any, requested: str, *, freeze_towers: bool) -> dict[str, Any]:

@@ -8,8 +8,9 @@ from __future__ import annotations
 
 import json
 import math
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from functools import partial
+from types import EllipsisType
 from typing import Any
 
 import torch
@@ -18,12 +19,12 @@ from torch import Tensor
 
 from gossamer.training.models import huggingface, lora, pretrained_weights, towers
 from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
-from gossamer.training.models.checkpoint_keys import Update, sources_of
+from gossamer.training.models.checkpoint_keys import Converted, Update, sources_of
 from gossamer.training.models.pretrained_config import as_json, unusable, without_quantization
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.models.weight_files import StoredTensor
 
-BLOCK_VALUES = 1 << 24
+BLOCK_VALUES = 1 << 22
 
 
 def tuned_config(task: TunedModel, dtype: torch.dtype | None = None) -> str:
@@ -58,7 +59,7 @@ def tuned_tensors(
     """Yield the checkpoint's tensors by key, given the trained ``weights``. Raises PretrainedError.
 
     Weights are converted to ``dtype``; by default each keeps the dtype that it has in the base checkpoint. With
-    ``in_blocks``, large unchanged tensors such as the embeddings are yielded as consecutive blocks of rows.
+    ``in_blocks``, large tensors are yielded as consecutive blocks of rows.
     """
     skeleton = huggingface.build(task.pretrained.config, torch.device("meta"))
     if task.folder is None:
@@ -69,10 +70,15 @@ def tuned_tensors(
         for source in sources_of(skeleton, stored):
             own = {name: updates[name] for name in source.names if name in updates}
             applied.update(own.values())
-            tuned = source.updated(stored, own) if own else {}
-            for key in source.keys:
-                for block in [tuned.pop(key)] if own else _blocks(stored[key], is_split=in_blocks):
-                    yield key, block.to(_exported_dtype(stored[key], dtype)).contiguous()
+            if isinstance(source, Converted) and own:
+                blocks: Iterable[tuple[str, Tensor]] = source.updated(stored, own).items()
+            else:
+                update = own.get(source.names[0])
+                blocks = (
+                    (key, block) for key in source.keys for block in _blocks(stored[key], update, in_blocks)
+                )
+            for key, block in blocks:
+                yield key, block.to(_exported_dtype(stored[key], dtype)).contiguous()
     for name in sorted(name for name, update in updates.items() if update not in applied):
         raise unusable("the base model", f"none of its tensors corresponds to the trained {name}")
 
@@ -84,14 +90,16 @@ def _exported_dtype(stored: LazyTensor, dtype: torch.dtype | None) -> torch.dtyp
     return stored.dtype
 
 
-def _blocks(stored: LazyTensor, *, is_split: bool) -> Iterator[Tensor]:
+def _blocks(stored: LazyTensor, update: Update | None, may_split: bool) -> Iterator[Tensor]:
     shape = stored.get_shape()
-    if not is_split or not isinstance(stored, StoredTensor) or math.prod(shape) <= BLOCK_VALUES:
-        yield stored[...]
+    if not may_split or math.prod(shape) <= BLOCK_VALUES:
+        yield stored[...] if update is None else update(stored[...].float())
         return
-    rows = max(1, BLOCK_VALUES // math.prod(shape[1:]))
-    for start in range(0, shape[0], rows):
-        yield stored[start : start + rows]
+    values = stored if isinstance(stored, StoredTensor) else stored[...]  # Quantized tensors are read whole.
+    count = max(1, BLOCK_VALUES // math.prod(shape[1:]))
+    for start in range(0, shape[0], count):
+        rows = slice(start, start + count)
+        yield values[rows] if update is None else update(values[rows].float(), rows)
 
 
 def decoder_keys(task: TunedModel) -> set[str] | None:
@@ -128,5 +136,5 @@ def _updates(task: TunedModel, weights: Mapping[str, Tensor]) -> dict[str, Updat
     return {name: updates[parameter] for name, parameter in parameters.items() if parameter in updates}
 
 
-def _replaced(value: Tensor, _base: Tensor) -> Tensor:
-    return value.detach().to("cpu", torch.float32, copy=True)
+def _replaced(value: Tensor, _base: Tensor, rows: slice | EllipsisType = ...) -> Tensor:
+    return value.detach()[rows].to("cpu", torch.float32, copy=True)

@@ -118,13 +118,24 @@ def test_sharded_export_of_a_checkpoint_without_prefix(
     )
     task, weights = tuned(tmp_path / "base", LORA)
     monkeypatch.setattr("gossamer.training.publish.model_folder.FILE_BYTES", 15_000)
-    monkeypatch.setattr("gossamer.training.models.tuned_checkpoint.BLOCK_VALUES", 1000)
-    assert max(block.numel() for _, block in tuned_tensors(task, weights, in_blocks=True)) <= 1024
     card = ModelCard(run="shards", run_id="ab12", data="text", tokens=1)
     folder = write_model(tmp_path / "tuned", task, weights, merged=True, card=card).folder
     assert len(pretrained_weights.checkpoint_files(folder)) > 2
     loaded = transformers.AutoModelForCausalLM.from_pretrained(folder, local_files_only=True)
     torch.testing.assert_close(loaded(TOKENS).logits, task.model(TOKENS), atol=1e-5, rtol=1e-4)
+
+
+@pytest.mark.parametrize(("kind", "section"), [("gpt2", LORA), ("llama", LORA), ("llama", "")])
+def test_large_tensors_are_exported_in_blocks(
+    tmp_path: Path, monkeypatch: pytest.MonkeyPatch, kind: str, section: str
+) -> None:
+    save_model(tmp_path / "base", kind)
+    task, weights = tuned(tmp_path / "base", section)
+    monkeypatch.setattr("gossamer.training.models.tuned_checkpoint.BLOCK_VALUES", 100)
+    assert max(block.numel() for _, block in tuned_tensors(task, weights, in_blocks=True)) <= 100
+    card = ModelCard(run="blocks", run_id="ab12", data="text", tokens=1)
+    folder = write_model(tmp_path / "tuned", task, weights, merged=True, card=card).folder
+    torch.testing.assert_close(load_file(folder / "model.safetensors"), dict(tuned_tensors(task, weights)))
 
 
 def test_an_export_that_would_not_fit_on_the_disk_leaves_the_earlier_one(

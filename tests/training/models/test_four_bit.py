@@ -2,6 +2,7 @@
 
 import json
 import random
+import sys
 
 import pytest
 import torch
@@ -10,6 +11,7 @@ from safetensors.torch import load_file, save_file
 
 from gossamer.training.models.checkpoint import Checkpoint
 from gossamer.training.models.four_bit import Linear4bit
+from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError, canonical_config, is_four_bit
 from gossamer.training.models.streaming.loading import FrozenBase, load_frozen
@@ -75,6 +77,12 @@ def test_quantizing_while_loading_gives_the_same_model(base, quantized):
     torch.testing.assert_close(load(base).state_dict(), load(quantized).state_dict(), rtol=0, atol=0)
 
 
+def test_the_first_rows_can_be_read_alone(quantized):
+    tensor = Checkpoint([quantized / "model.safetensors"]).tensors[KEY]
+    for rows in (1, 3, 32, 40):
+        assert torch.equal(tensor[:rows], tensor[...][:rows])
+
+
 def test_conv1d_layers_are_quantized_while_loading_but_refused_in_a_checkpoint(tmp_path):
     save_model(tmp_path / "base")
     theirs, ours = quantize(tmp_path / "base", tmp_path / "quantized", **QLORA), load(tmp_path / "base")
@@ -82,8 +90,14 @@ def test_conv1d_layers_are_quantized_while_loading_but_refused_in_a_checkpoint(t
     assert torch.equal(
         ours.transformer.h[0].mlp.c_fc.weight, theirs.transformer.h[0].mlp.c_fc.weight.flatten()
     )
-    with pytest.raises(PretrainedError, match="Conv1D"):
-        load(tmp_path / "quantized")
+    with pytest.raises(PretrainedError, match="4-bit checkpoints of GPT2LMHeadModel"):
+        inspect_config((tmp_path / "quantized" / "config.json").read_text(), 16)
+
+
+def test_a_missing_bitsandbytes_is_reported_from_the_config_alone(quantized, monkeypatch):
+    monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
+    with pytest.raises(PretrainedError, match="needs bitsandbytes"):
+        inspect_config((quantized / "config.json").read_text(), 16)
 
 
 @pytest.mark.heavy

@@ -87,6 +87,14 @@ def test_gradients_flow_through_keys_and_values_that_layers_share(tmp_path, log_
     assert NOT_SHARED not in [entry["event"] for entry in log_entries]
 
 
+def test_the_self_test_allows_for_layers_that_text_skips(tmp_path):
+    family = FAMILIES["Llama 3.2 Vision"]
+    text = family.config["text_config"] | {"cross_attention_layers": [2]}
+    assert_streams_like_resident(
+        make_run(tmp_path, replace(family, config=family.config | {"text_config": text}))
+    )
+
+
 @pytest.mark.parametrize("link", ["scaled", "modified in place", "skip connection"])
 def test_layers_that_are_not_a_chain_get_a_pass_for_each_micro_batch(run, monkeypatch, log_entries, link):
     initialize = transformers.LlamaModel.post_init

@@ -15,7 +15,6 @@ from gossamer.training.models import four_bit, huggingface, lora, towers
 from gossamer.training.models.checkpoint import Checkpoint, LazyTensor
 from gossamer.training.models.checkpoint_keys import Renamed, Source, sources_of
 from gossamer.training.models.four_bit import FourBitFormat, Linear4bit, StoredFourBit
-from gossamer.training.models.pretrained_config import unusable
 from gossamer.training.models.weight_files import StoredTensor
 
 Weights: TypeAlias = dict[nn.Parameter, Tensor]
@@ -75,11 +74,6 @@ class BaseReader:
             if not is_quantized:
                 formats[path] = None
             elif isinstance(source, Renamed) and isinstance(tensor := stored[source.keys[0]], StoredFourBit):
-                if not isinstance(layer, nn.Linear):
-                    fix = "choose the unquantized model, and set base_precision = 4bit in config.toml"
-                    raise unusable(
-                        "the weights", "4-bit checkpoints of Conv1D layers are not supported", fix=fix
-                    )
                 formats[path] = tensor.format
         return formats
 

@@ -57,7 +57,7 @@ def _compare(model: Any, passes: SharedPasses, autocast: Autocast, count: int) -
             resident.enter_context(using_weights(stream.layers[index], stream.fresh_weights(index)))
         with stream.intercepting(stream.run_layer):
             for each in inputs:
-                _backward_from(layers[-1], model, each, autocast)
+                _backward_from(stream, len(layers), model, each, autocast)
     expected = _take_gradients(model, layers)
 
     tolerance = TOLERANCE_ON_CPU if stream.device.type == "cpu" else TOLERANCE_ON_GPU
@@ -73,7 +73,7 @@ def _streamed_backward(
     batches = passes.record(inputs, autocast)
     if batches is None:
         for each in inputs:
-            _backward_from(passes.stream.layers[layers - 1], model, each, autocast)
+            _backward_from(passes.stream, layers, model, each, autocast)
         return
     for (chain,) in batches:
         chain.calls = [call for call in chain.calls if call.index < layers]
@@ -87,17 +87,23 @@ class _Reached(Exception):
     """Ends a forward pass early."""
 
 
-def _backward_from(last: nn.Module, model: Any, inputs: Tensor, autocast: Autocast) -> None:
-    """Run ``model`` up to the layer ``last``, and differentiate that layer's output."""
+def _backward_from(stream: LayerStream, layers: int, model: Any, inputs: Tensor, autocast: Autocast) -> None:
+    """Run ``model`` through its first ``layers`` layers, of which it may skip some, and differentiate their output."""
     outputs = []
 
-    def stop(_layer: nn.Module, _args: object, output: Any) -> None:
+    def keep(_layer: nn.Module, _args: object, output: Any) -> None:
         outputs.append(output if isinstance(output, Tensor) else output[0])
+
+    def stop(_layer: nn.Module, _args: object) -> None:
         raise _Reached
 
-    with last.register_forward_hook(stop), contextlib.suppress(_Reached), autocast():
+    with contextlib.ExitStack() as hooks, contextlib.suppress(_Reached), autocast():
+        for index, layer in enumerate(stream.layers):
+            hooks.enter_context(
+                layer.register_forward_hook(keep) if index < layers else layer.register_forward_pre_hook(stop)
+            )
         model(inputs)
-    _backward(outputs.pop())
+    _backward(outputs[-1])
 
 
 def _backward(hidden: Tensor) -> None:
