@@ -50,6 +50,7 @@ nav:
       - Data: DATA.md
       - Chatting: CHAT.md
       - GPUs: GPU.md
+      - Large models: LARGE-MODELS.md
       - Operating a node: OPERATING.md
       - Privacy and security: PRIVACY.md
       - One-byte mode: ONE-BYTE.md

@@ -21,6 +21,7 @@ import torch
 import transformers
 
 from benchmarks.harness import ratios
+from benchmarks.throughput import streaming
 from benchmarks.throughput.on_device import GPT2, compare
 from gossamer.common.errors import GossamerError
 from gossamer.training.devices.capabilities import detect_capabilities
@@ -44,6 +45,7 @@ def main(test_paths: Sequence[str]) -> int:
     print("Testing the GPU takes a few minutes. Please send us the following lines, even if all is well.\n")
     _describe_machine(device)
     results = [_run_tests(test_paths), *(_measure_speed(device, adapters) for adapters in (True, False))]
+    results.append(_measure_streaming(device))
     return int(not all(results))
 
 
@@ -121,6 +123,21 @@ def _measure_speed(device: torch.device, adapters: bool) -> bool:
         f"{statistics.median(result.trainer):,.0f} tokens/s against {statistics.median(result.plain_loop):,.0f} in a "
         f"plain loop: {statistics.median(relative):.2f} times ({min(relative):.2f} to {max(relative):.2f})",
     )
+    return True
+
+
+def _measure_streaming(device: torch.device) -> bool:
+    try:
+        result = streaming.compare(str(device), streaming.SHAPE, rounds=ROUNDS)
+    except (GossamerError, RuntimeError) as error:
+        _line("streaming", f"FAILED: {first_line(error)}")
+        return False
+    _line("streaming", f"passed its self-test; {result.tokens_per_pass:,} tokens per pass")
+    for figure in result.figures():
+        _line(
+            "",
+            f"{figure.name}: {figure.median:.2f} times ({min(figure.values):.2f} to {max(figure.values):.2f})",
+        )
     return True
 
 

@@ -6,8 +6,9 @@ import pytest
 import torch
 
 from benchmarks.quality.untrained_model import Shape
-from benchmarks.throughput import gpu_report, on_device
+from benchmarks.throughput import gpu_report, on_device, random_llama, streaming
 from gossamer.training.devices.unused_gpu import UnusedGpu
+from gossamer.training.spec import defaults
 from tests.devices.stand_in import NAME
 
 
@@ -33,6 +34,9 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
     for module, name, value in [
         (gpu_report, "ROUNDS", 1),
         (gpu_report, "STEPS", 1),
+        (streaming, "SHAPE", random_llama.TINY_LLAMA._replace(layers=2)),
+        (random_llama, "TEXT_LINES", 2000),
+        (defaults, "TOKENS_PER_STEP", 256),
         (on_device, "WARM_UP_STEPS", 0),
         (on_device, "TEXT_BYTES", 1 << 16),
     ]:
@@ -42,3 +46,5 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
     assert "1 failed, 1 passed" in shown
     assert "test_bad" in shown
     assert len(re.findall(r"[\d,]+ tokens/s against [\d,]+ in a plain loop", shown)) == 2, shown
+    assert "streaming   passed its self-test" in shown
+    assert "streamed from RAM, relative to resident" in shown
