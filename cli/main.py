@@ -42,7 +42,7 @@ from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import is_out_of_memory
-from gossamer.node.daemon.process.heap import use_large_pages
+from gossamer.node.heap import use_large_pages
 from gossamer.node.home.folder import Home
 
 _PANELS: dict[str, dict[str, Any]] = {

@@ -1,1 +1,29 @@
-"""Trains neural networks over a peer-to-peer network with no central server."""
+"""Trains neural networks over a peer-to-peer network with no central server.
+
+``gossamer.Swarm`` makes any PyTorch training loop a member of a swarm. Importing this package does not import torch.
+"""
+
+from __future__ import annotations
+
+TYPE_CHECKING = False  # Importing typing would take longer than everything else here.
+if TYPE_CHECKING:
+    from gossamer.loop.errors import SwarmError
+    from gossamer.loop.swarm import Swarm
+
+__all__ = ["Swarm", "SwarmError"]
+
+
+def __getattr__(name: str) -> object:
+    if name == "Swarm":
+        from gossamer.loop.swarm import Swarm
+
+        return Swarm
+    if name == "SwarmError":
+        from gossamer.loop.errors import SwarmError
+
+        return SwarmError
+    raise AttributeError(f"module 'gossamer' has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})

@@ -17,5 +17,5 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
     return not isinstance(body, Heartbeat) or (
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
-        and (body.wants_stop is UNSET or spec.train.patience is not UNSET)
+        and (body.wants_stop is UNSET or spec.train.patience is not UNSET or spec.is_custom)
     )

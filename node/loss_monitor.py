@@ -43,15 +43,15 @@ class LossMonitor:
         self._worse_steps_max = min(WORSE_STEPS, spec.train.steps // 2)
         self._initial_loss_sum = self._initial_steps = 0.0
         """The sum of the run's first losses and their number: the baseline for a pretrained model."""
-        self._worse_steps = self._non_finite_steps = 0
+        self._worse_steps = self.non_finite_steps = 0
 
     def update(self, step: int, steps: int, loss: float) -> None:
         """Record that the last ``steps`` steps, ending at ``step``, had the mean ``loss``."""
         if not math.isfinite(loss):
             # Steps that overflow do not change the weights, and their loss would poison the average forever.
-            self._non_finite_steps += steps
+            self.non_finite_steps += steps
             return
-        self._non_finite_steps = 0
+        self.non_finite_steps = 0
         keep = math.exp(-steps / min(SMOOTHING_STEPS, SMOOTHING_SHARE * max(1, step)))
         self._weight = keep * self._weight + (1 - keep)
         self.loss = loss if self.loss is None else self.loss + (1 - keep) / self._weight * (loss - self.loss)
@@ -69,9 +69,9 @@ class LossMonitor:
 
     def problem(self, *, finished: bool = False) -> str:
         """Return a warning with advice if the run is not learning, or an empty string."""
-        if self._non_finite_steps >= NON_FINITE_STEPS:
+        if self.non_finite_steps >= NON_FINITE_STEPS:
             return (
-                f"the last {self._non_finite_steps:,} steps were skipped: their loss is not a number."
+                f"the last {self.non_finite_steps:,} steps were skipped: their loss is not a number."
                 f" {advice(self._spec, 'lower')}"
             )
         if self.loss is None:

@@ -56,7 +56,7 @@ LATE_S_MAX = 0.25
 STALL_S, STALL_STEPS = 600.0, 20.0
 """Training counts as stalled after both STALL_S and STALL_STEPS times the usual step time without a step."""
 HEARTBEAT_LOSS_MAX = 1e9
-"""The highest loss that a heartbeat can carry. Peers treat a higher value as hostile."""
+"""The highest loss that a heartbeat can carry. Peers treat a higher or negative value as hostile."""
 
 M = TypeVar("M", bound=Mode, covariant=True)
 
@@ -214,7 +214,7 @@ class Node(Generic[M]):
             steps_total=self.spec.train.steps,
             steps_per_s=self.steps_per_s,
             tokens=self.tokens,
-            loss=min(self.loss or 0.0, HEARTBEAT_LOSS_MAX),
+            loss=min(max(self.loss or 0.0, 0.0), HEARTBEAT_LOSS_MAX),
             # A stopping or paused node still sends heartbeats while it finishes merges and checkpoints. They must
             # not undo its goodbye.
             leaving=self._withdrawn or bool(self.contact.reputation.pause_reason),
@@ -270,14 +270,15 @@ class Node(Generic[M]):
         others = self.contact.members.latest_heartbeats(now_s)
         return self._speeds.forecasts(self.step, self.stepped_s, others, now_s)
 
-    def record_steps(self, steps: int, tokens: int, loss: float, elapsed_s: float) -> None:
+    def record_steps(self, steps: int, tokens: int, loss: float | None, elapsed_s: float) -> None:
         """Update the smoothed loss and speed after ``steps`` steps.
 
         ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
         """
         self.stepped_s = trio.current_time()
         self._speeds.own.record(self.step, self.stepped_s)
-        self.losses.update(self.step, steps, loss)
+        if loss is not None:
+            self.losses.update(self.step, steps, loss)
         keep = math.exp(-steps / SMOOTHING_STEPS)
         speed = steps / elapsed_s
         self.steps_per_s = speed if self.steps_per_s == 0.0 else keep * self.steps_per_s + (1 - keep) * speed

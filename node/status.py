@@ -9,8 +9,20 @@ import msgspec
 
 from gossamer.node.version import VERSION
 
-PHASES = ("starting", "joining", "training", "waiting", "merging", "finished", "stopping", "rendezvous")
-"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in gossip mode."""
+PHASES = (
+    "starting",
+    "joining",
+    "training",
+    "waiting",
+    "merging",
+    "finished",
+    "stopping",
+    "rendezvous",
+    "idle",
+)
+"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in gossip mode,
+and ``idle`` only in a run of users' programs, while none is training on this node.
+"""
 
 MEMBER_STATES = ("alive", "suspect", "gone", "left", "banned")
 """Values of ``PeerStatus.state``."""
@@ -314,12 +326,15 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     step: int
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     steps_total: int
+    """0 if the run has no fixed length, because the members' own programs train it."""
     remaining_s: float | None = None
     """Estimated seconds until the run is finished, including the wait for slower members; None if unknown."""
     loss: float | None
     """Training loss in nats per ``unit``, averaged over the latest steps."""
+    logged: dict[str, float] = {}
+    """The latest values that a user's program has passed to ``Swarm.log``."""
     unit: str = "byte"
-    """The unit of losses and token counts: byte, token or example."""
+    """The unit of losses and token counts: byte, token or example. In a run of users' programs, it is step."""
     tokens_per_s: float
     """Smoothed over about 20 steps; 0 while the node is not training."""
     tokens: int
@@ -429,6 +444,8 @@ def phase_text(status: NodeStatus) -> str:
 
 def steps_text(step: int, total: int, *, finished: bool = False) -> str:
     """Format the step count for users. Steps beyond the planned total are shown separately."""
+    if not total:
+        return f"step {step:,}"
     text = f"step {min(step, total):,} of {total:,}"
     if finished and step < total:
         return f"{text} (the final merge came first)"

@@ -9,7 +9,7 @@ import networkx as nx
 import pytest
 
 ROOT = Path(__file__).parents[1]
-PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common")
+PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common", "gossamer/loop")
 PARAMETERS_MAX = 8
 
 

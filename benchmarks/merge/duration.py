@@ -36,7 +36,7 @@ from benchmarks.merge import stub_node
 from benchmarks.merge.averaging_rivals import PACKAGES, averaging_s
 from benchmarks.merge.stub_node import StubEvent
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
-from gossamer.node.daemon.process.heap import use_large_pages
+from gossamer.node.heap import use_large_pages
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml

@@ -28,7 +28,7 @@ from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.daemon.process.heap import keep_freed_memory
+from gossamer.node.heap import keep_freed_memory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p

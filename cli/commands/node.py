@@ -32,12 +32,16 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
+    from gossamer.node.daemon.node_daemon import StartedBy
     from gossamer.p2p.identity.invite import Invite
     from gossamer.training.spec.run_spec import RunSpec
 
 
 NAME = "[a-z0-9][a-z0-9._-]{0,47}"
 """A run's name. It cannot be mistaken for an invite, which has a colon, or a run id, which is longer."""
+
+ForProgram = Annotated[bool, typer.Option("--for-program", hidden=True)]
+"""Passed by ``gossamer.Swarm``. The node waits for the program to attach, and stops after it has left."""
 
 
 def init(common: CommandContext) -> None:
@@ -82,6 +86,7 @@ def run(
     ] = False,
     flags: NodeFlags,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
+    for_program: ForProgram = False,
 ) -> None:
     """Start a node for a new run, or resume the last run.
 
@@ -99,6 +104,8 @@ def run(
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
     known, public_peers = split_bootstrap(common, config, flags.bootstrap)
     run_spec, run_id = _parse_run(spec)
+    if for_program:
+        prepare_home(home)
     # Fail early: importing torch takes seconds.
     peer = Identity.load(home.identity_file).peer
     if run_spec is None and run_id is None:
@@ -109,7 +116,9 @@ def run(
             why="the id of such a run depends on the model, which a rendezvous does not load",
             fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
-    with StartupReporter(common, config, trains=trains, supervised=parent is not None) as startup:
+    with StartupReporter(
+        common, config, trains=trains, supervised=parent is not None or for_program
+    ) as startup:
         startup.begin(peer, "" if run_spec is None else run_spec.name)
         if run_spec is not None:
             run_spec = resolve_base_model(run_spec, config, explicit=flags.base is not None, home=home)
@@ -117,7 +126,16 @@ def run(
             _check_past_runs(common, run_spec)
         if private:
             _make_private(common, run_spec, run_id)
-        _serve(home, config, flags, spec=run_spec, run=run_id, bootstrap=known, public_peers=public_peers)
+        _serve(
+            home,
+            config,
+            flags,
+            spec=run_spec,
+            run=run_id,
+            bootstrap=known,
+            public_peers=public_peers,
+            started_by="program" if for_program else "run",
+        )
 
 
 def join(
@@ -132,6 +150,7 @@ def join(
     ],
     flags: NodeFlags,
     source: From = None,
+    for_program: ForProgram = False,
 ) -> None:
     """Join a swarm by invite, run id or name.
 
@@ -142,7 +161,7 @@ def join(
     known, public_peers = split_bootstrap(common, config, flags.bootstrap)
     # Read the invite before showing any progress: the user may have to paste it.
     parsed = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
-    with StartupReporter(common, config, trains=not flags.bootstrap_only) as startup:
+    with StartupReporter(common, config, trains=not flags.bootstrap_only, supervised=for_program) as startup:
         startup.note("looking for the swarm")
         with common.activity("looking for the swarm"):
             invited = None
@@ -172,7 +191,16 @@ def join(
             if key_note is not None:
                 err.print(f"private   {key_note}", soft_wrap=True)
         startup.begin(peer)
-        _serve(home, config, flags, spec=None, run=run_id, bootstrap=addresses, public_peers=public_peers)
+        _serve(
+            home,
+            config,
+            flags,
+            spec=None,
+            run=run_id,
+            bootstrap=addresses,
+            public_peers=public_peers,
+            started_by="program" if for_program else "join",
+        )
 
 
 def prepare_home(home: Home) -> tuple[str, bool, bool]:
@@ -228,9 +256,9 @@ def resolve_base_model(
         return spec
     # Imported late, because a rendezvous must not load torch.
     from gossamer.node.daemon.context import run_with_status
-    from gossamer.node.daemon.training_setup import check_data
     from gossamer.node.model.base import spec_based_on
     from gossamer.node.model.inspection import check_fits
+    from gossamer.node.trainer.building import check_data
 
     def has_run(run: bytes) -> bool:
         return home is not None and home.run_folder(run).exists()
@@ -242,7 +270,7 @@ def resolve_base_model(
 
     if home is None:
         return trio.run(find)
-    check_data(home, config, spec)
+    check_data(home.data_folder, config, spec)
     resolved: RunSpec | None = trio.run(run_with_status, home, config.name, spec, find)
     if resolved is None:
         raise typer.Exit
@@ -315,6 +343,7 @@ def _serve(
     run: bytes | None,
     bootstrap: Sequence[str],
     public_peers: Sequence[str],
+    started_by: StartedBy,
 ) -> None:
     if flags.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
@@ -333,6 +362,7 @@ def _serve(
             bootstrap=bootstrap,
             public_bootstrap=public_peers,
             linger=flags.linger,
+            started_by=started_by,
         )
     if handed_over:
         raise typer.Exit(ExitCode.HANDED_OVER)

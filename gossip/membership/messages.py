@@ -109,7 +109,10 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     pace: MergePace | UnsetType = UNSET
     """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
     wants_stop: bool | UnsetType = UNSET
-    """A vote to end the run early. Present only with ``train.patience``, which earlier releases reject too."""
+    """A vote to end the run early. Present only with ``train.patience``, which earlier releases reject too.
+
+    In a run of users' programs, it says that the member has no program that is training.
+    """
 
 
 def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:

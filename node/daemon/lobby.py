@@ -169,7 +169,7 @@ class Lobby:
 
     def _is_prepared(self) -> bool:
         """Return whether the node has loaded its checkpoint and measured the initial loss, so that it can train."""
-        return self._node is not None and self._node.phase != "starting"
+        return self._node is not None and self._node.phase not in ("starting", "idle")
 
     def _on_presence(self, peer: PeerId, presence: Presence) -> None:
         if presence.started:

@@ -7,9 +7,12 @@ import random
 from collections.abc import Sequence
 from dataclasses import replace
 from functools import partial
+from typing import Literal
 
 import structlog
+import torch
 import trio
+from msgspec import UNSET
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
@@ -25,9 +28,10 @@ from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
-from gossamer.node.daemon.process.heap import keep_freed_memory, trim_heap
-from gossamer.node.daemon.training_setup import build_learner
+from gossamer.node.daemon.program_gateway import ProgramGateway
+from gossamer.node.daemon.training_setup import Training, open_training
 from gossamer.node.factory import build_node
+from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.history.run_history import read_history
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
@@ -37,13 +41,18 @@ from gossamer.node.model.past_runs import past_run
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.training.spec.run_spec import RunSpec, run_id
+from gossamer.node.weights.mode import WeightsMode
+from gossamer.node.weights.program_mode import ProgramMode
+from gossamer.training.spec.run_spec import RunSpec, check_custom, needs_program, run_id
 
 log = structlog.get_logger()
 
 PROGRESS_EVERY_S = 30.0
 ARRIVAL_EVERY_S = 3.0
 ACTIVITY_EVERY_S = 1.0
+
+StartedBy = Literal["run", "join", "program"]
+"""The command that started the node, or ``program`` if ``gossamer.Swarm`` did."""
 
 
 def run_node(
@@ -55,10 +64,11 @@ def run_node(
     bootstrap: Sequence[str] = (),
     public_bootstrap: Sequence[str] = (),
     linger: bool = True,
+    started_by: StartedBy = "run",
 ) -> bool:
     """Run a node until it is stopped or, without ``linger``, until its run finishes. See ``start_daemon``."""
     keep_freed_memory()
-    node_main = partial(serve_node, linger=linger)
+    node_main = partial(serve_node, linger=linger, started_by=started_by)
     main = partial(
         start_daemon,
         home,
@@ -72,14 +82,22 @@ def run_node(
     return run_daemon(home, main)
 
 
-async def serve_node(context: DaemonContext, *, linger: bool) -> bool:
+async def serve_node(context: DaemonContext, *, linger: bool, started_by: StartedBy = "run") -> bool:
+    if context.spec.is_custom and started_by == "join":
+        raise needs_program(context.spec, "needs its training program")
+    if started_by == "program":
+        check_custom(context.spec)
     remove_startup_marker(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")
     lobby = await _open_lobby(context)
     async with open_service_nursery() as services:
         services.start_soon(lobby.run)
-        return await _load_and_run(context, lobby, linger=linger)
+        gateway = ProgramGateway(
+            context.spec, context.identity.peer, services, owns_node=started_by == "program"
+        )
+        context.startup.handlers["attach"] = gateway.attach
+        return await _load_and_run(context, lobby, gateway, linger=linger)
 
 
 async def _open_lobby(context: DaemonContext) -> Lobby:
@@ -106,8 +124,12 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
     return lobby
 
 
-async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -> bool:
+async def _load_and_run(
+    context: DaemonContext, lobby: Lobby, gateway: ProgramGateway, *, linger: bool
+) -> bool:
     config = context.config
+    if context.spec.one_byte is UNSET:
+        torch.set_num_threads(1)  # The other cores are the trainer's.
     state = await begin_incarnation(context.disk, wall_time_s=wall_time_s())
     runtime = Runtime(
         transport=context.transport,
@@ -139,17 +161,34 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
     blobs = open_blobs(context.transport, context.disk, options)
     await blobs.store.load()
     blobs.serve()
-    learner = await build_learner(context, blobs.store, lobby.downloading)
-    if lobby.gate.waiting:
-        options = replace(options, measures=config.measure)
-    node = build_node(runtime, options, spec=context.spec, state=state, learner=learner, blobs=blobs)
+    async with open_training(context, blobs.store, runtime.compute, lobby.downloading) as training:
+        if context.spec.is_custom:
+            options = replace(options, measures=(), keep_initial_weights=False)
+        elif lobby.gate.waiting:
+            options = replace(options, measures=config.measure)
+        node = build_node(
+            runtime, options, spec=context.spec, state=state, learner=training.learner, blobs=blobs
+        )
+        return await _run(context, node, training, lobby, gateway, linger=linger)
+
+
+async def _run(
+    context: DaemonContext,
+    node: Node[Mode],
+    training: Training,
+    lobby: Lobby,
+    gateway: ProgramGateway,
+    *,
+    linger: bool,
+) -> bool:
+    config = context.config
     # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
     gc.collect()
     gc.freeze()
     trim_heap()
     lobby.attach(node)
     recorder = await _open_recorder(context, node)
-    commands = NodeHandlers(node, learner.task, lobby, recorder, config.name)
+    commands = NodeHandlers(node, training.model, lobby, recorder, config.name, gateway.attach)
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     background = [
         partial(_log_progress, node, commands),
@@ -158,6 +197,10 @@ async def _load_and_run(context: DaemonContext, lobby: Lobby, *, linger: bool) -
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
+    if training.supervisor is not None and isinstance(node.mode, WeightsMode):
+        background.append(partial(training.supervisor.run, node.mode))
+    if isinstance(node.mode, ProgramMode):
+        await gateway.open(node.mode.programs, commands.snapshot)
     handed_over = await serve_daemon(
         node,
         context,
@@ -230,7 +273,9 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
         await trio.sleep(PROGRESS_EVERY_S)
         if node.phase != "training":
             continue
-        facts: dict[str, float] = {"step": min(node.step, total), "of": total}
+        facts: dict[str, float] = {"step": min(node.step, total)}
+        if not node.spec.is_custom:
+            facts["of"] = total
         if node.step > total:
             facts["extra_steps"] = node.step - total
         if node.loss is not None:

@@ -94,7 +94,7 @@ class Startup:
             problem=problem,
             problems=[problem] if problem else [],
             parameters=0 if spec is None else spec.model.parameters,
-            steps_total=0 if spec is None else spec.train.steps,
+            steps_total=0 if spec is None or spec.is_custom else spec.train.steps,
             bytes_sent=0 if traffic is None else traffic.bytes_sent,
             bytes_received=0 if traffic is None else traffic.bytes_received,
             refusals={} if traffic is None else dict(traffic.connections_refused),

@@ -15,7 +15,7 @@ from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.spec.models import GptSpec, MlpSpec
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import RunSpec, needs_program
 
 T = TypeVar("T")
 
@@ -27,7 +27,9 @@ _ALTERNATIVES = (
 
 
 def check_model_kind(spec: RunSpec) -> None:
-    """Raise ChatError if the run trains one of the built-in models."""
+    """Raise ChatError if the run trains a built-in model, and SpecError if it trains a user's."""
+    if spec.is_custom:
+        raise needs_program(spec, "has a model that Gossamer cannot chat with")
     if isinstance(spec.model, MlpSpec):
         raise ChatError(
             "this run's model cannot chat", why="it is a classifier", fix="evaluate it instead: gossamer eval"

@@ -3,13 +3,10 @@
 from __future__ import annotations
 
 import structlog
-from msgspec import UNSET
 
 from gossamer.gossip.disk import Disk
 from gossamer.node import checkpoints
-from gossamer.training.models import lora, towers
-from gossamer.training.models.packed_inputs import packs_documents
-from gossamer.training.models.tuned_model import TunedModel
+from gossamer.node.model.requests import ModelFacts
 
 SEPARATE_DOCUMENTS = "separate-documents"
 """This empty file marks a run that has started with its documents in separate sequences."""
@@ -17,13 +14,13 @@ SEPARATE_DOCUMENTS = "separate-documents"
 log = structlog.get_logger()
 
 
-async def log_model_notes(task: TunedModel, disk: Disk) -> None:
+async def log_model_notes(facts: ModelFacts, disk: Disk) -> None:
     """``disk`` is the run's folder."""
-    if towers.is_multimodal(task.model):
+    if facts.is_multimodal:
         log.info("only the text decoder of this multimodal model learns")
-    if task.spec.lora is not UNSET and lora.has_fused_experts(task.model):
+    if facts.has_frozen_experts:
         log.info("the routed experts of this model have no adapters, and stay frozen")
-    if packs_documents(task.model):
+    if facts.packs_documents:
         return
     log.info("each document gets its own sequence, because this model does not keep packed documents apart")
     try:

@@ -42,6 +42,15 @@ def past_run(home: Home, run: bytes | None) -> PastRun | None:
     return PastRun(run, spec, _newest_step(folder)) if blake3(data).digest() == run else None
 
 
+def past_runs(home: Home) -> list[PastRun]:
+    """Return every stored run that this release can read."""
+    found = []
+    for file in sorted(home.runs_folder.glob(f"*/{SPEC_FILE}")):
+        with contextlib.suppress(OSError):
+            found.append(past_run(home, blake3(file.read_bytes()).digest()))
+    return [past for past in found if past is not None]
+
+
 def _newest_step(folder: Path) -> int:
     names = [path.name for path in (folder / FOLDER).glob("*") if checkpoint_step_of(path.name) is not None]
     return checkpoint_step_of(max(names, default="")) or 0

@@ -27,7 +27,9 @@ from gossamer.training.publish.model_folder import (
     write_model,
 )
 from gossamer.training.serialization import export_parts
+from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
+from gossamer.training.spec.tensor_table import unpack_table
 
 WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"
@@ -151,6 +153,9 @@ def _write_file(
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
         write_companions(out, model)
+    if isinstance(spec.model, CustomSpec):
+        entries = unpack_table(spec.model.tensors)
+        tensors = {name: tensors[entry.name] for entry in entries for name in (entry.name, *entry.aliases)}
     parts = export_parts(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
     with out.open("wb") as file:
         return sum(map(file.write, parts))

@@ -16,6 +16,7 @@ from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.recovery import LARGE_BYTES
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.state import state_bytes
 
@@ -101,6 +102,9 @@ class Checkpointer:
             release_unused()
             try:
                 based_on = await self._write_freeing_space()
+            except WeightsUnavailable as error:
+                log.debug("no checkpoint", reason=error.what)
+                return
             except OSError as error:
                 self.problem = (
                     f"checkpoint failed: {error.strerror}; {runtime_fix_for(error)}; training continues"
@@ -121,8 +125,8 @@ class Checkpointer:
 
     async def _write(self) -> bytes:
         """Write a checkpoint and return the merge that it is based on."""
-        based_on, step, state = await self._live.between_steps(
-            lambda: (self._based_on(), self._trainer.step, self._trainer.snapshot())
+        based_on, (step, state) = await self._live.between_steps(
+            lambda: (self._based_on(), self._live.checkpoint())
         )
         # The wait for the running step does not count toward the cost of the checkpoint.
         self._begun_s = trio.current_time()

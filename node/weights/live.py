@@ -14,7 +14,8 @@ from gossamer.node.compute import Compute, Worker
 from gossamer.node.costs import Costs
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.training.devices.capabilities import is_thread_safe
-from gossamer.training.inner.learner import Learner, SliceReport
+from gossamer.training.inner.learner import Learner, SliceReport, Snapshot
+from gossamer.training.outer.rebasing import RebaseBlock
 
 T = TypeVar("T")
 
@@ -26,6 +27,9 @@ SLICE_S_MAX = 2.0
 
 class LiveWeights:
     """The model that this node trains. ``measures`` selects the models whose held-out loss is computed."""
+
+    rebases_at_once = False
+    """True if training goes on during a rebase, so that there is no need to divide it into turns."""
 
     def __init__(
         self, trainer: Learner, compute: Compute, costs: Costs, measures: Collection[MeasuredLoss] = ()
@@ -48,8 +52,24 @@ class LiveWeights:
         while report.steps < steps_max and compute.is_loop_busy():
             if compute.has_waiters("train") or compute.busy_s("train") > SLICE_S_MAX:
                 break
-            report = _combine(report, self.trainer.run_slice(1))
+            report = report.followed_by(self.trainer.run_slice(1))
         return report
+
+    async def pause(self) -> None:
+        """Return once no step is taken before the next call to ``train``."""
+
+    def copy(self) -> Tensor:
+        """Return the weights. Call this and the next two methods on the training worker."""
+        return self.trainer.read()
+
+    def checkpoint(self) -> tuple[int, Snapshot]:
+        """Return the current step and a checkpoint of it."""
+        return self.trainer.step, self.trainer.snapshot()
+
+    def rebase(self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool) -> None:
+        """Rebase ``blocks``. With ``discards``, none has an origin. With ``is_whole``, they cover the model."""
+        for block in blocks:
+            self.trainer.rebase(*block)
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)
@@ -78,9 +98,3 @@ class LiveWeights:
         """Return the held-out loss of ``values`` or the live weights, on all the data or about ``bytes_max`` of it."""
         evaluate = partial(self.trainer.evaluate, values, bytes_max=bytes_max)
         return await self._compute.run(evaluate, worker="train", cost_s=self.costs.evaluate_s)
-
-
-def _combine(first: SliceReport, second: SliceReport) -> SliceReport:
-    tokens = first.tokens + second.tokens
-    loss_sum = first.loss * first.tokens + second.loss * second.tokens
-    return SliceReport(first.steps + second.steps, tokens, loss_sum / max(1, tokens))

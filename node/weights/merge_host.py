@@ -227,6 +227,8 @@ class NodeMergeHost:
 
     async def check_result(self, parent: bytes, partition: int, ref: BlobRef) -> None:
         """Raise ResultRefused unless this stored result is finite and of a scale similar to this node's weights."""
+        if self._trainer.spec.is_custom and self.state is None and parent not in self.pending:
+            return  # A newcomer knows nothing about the scale of a user's model. Adoption checks finiteness.
         own = self._reference_weights(parent, partition)
         await self.values.check(partition, ref, own, warming_up=self._is_warming_up())
 
@@ -324,15 +326,9 @@ class NodeMergeHost:
             elif any(contribution.peer == self.local for contribution in record.contributors):
                 # An earlier incarnation contributed, and how much of the progress it covered is unknown.
                 base = None
-            parts = [
-                (partition, at)
-                for partition in moved
-                for at in block_slices(self.values.partitions.size(partition))
-            ]
-            works = (
-                [[part] for part in parts] if self._trainer.layout.total > REBASE_AT_ONCE_VALUES else [parts]
-            )
-            await self._live.in_turns(partial(self.rebase, state, base, work) for work in works)
+            # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
+            if not (self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1):
+                await self._rebase_partitions(state, base, moved)
             self.based_on = record_hash
             if pending is None:
                 log.info("caught up", height=record.height)
@@ -346,6 +342,25 @@ class NodeMergeHost:
         await self._results.retain(record_hash, record)
         self.adopted(Adoption(record_hash, record, state, pending.values if pending else None, duration_s))
 
+    async def discard_progress(self) -> None:
+        """Set the live weights to the global weights, if there are any."""
+        async with self._taking:
+            if self.state is not None:
+                await self._rebase_partitions(self.state, None, range(len(self.values.partitions)))
+                self.based_on = self._head
+
+    async def _rebase_partitions(
+        self, state: ModelOuterState, base: OriginReader | None, partitions: Sequence[int]
+    ) -> None:
+        parts = [
+            (partition, at)
+            for partition in partitions
+            for at in block_slices(self.values.partitions.size(partition))
+        ]
+        at_once = self._live.rebases_at_once or self._trainer.layout.total <= REBASE_AT_ONCE_VALUES
+        works = [parts] if at_once else [[part] for part in parts]
+        await self._live.in_turns(partial(self.rebase, state, base, work) for work in works)
+
     def rebase(
         self, state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]
     ) -> None:
@@ -355,12 +370,17 @@ class NodeMergeHost:
         """
         if base is None:
             self.tokens_at_last_merge = self._trainer.tokens
-        for partition, at in parts:
-            start, before = (
-                self.values.partitions.bounds[partition] + at.start,
+        partitions = self.values.partitions
+        blocks = (
+            (
+                partitions.bounds[partition] + at.start,
+                state.partitions[partition].global_weights_at(at),
                 None if base is None else base(partition, at),
             )
-            self._trainer.rebase(start, state.partitions[partition].global_weights_at(at), before)
+            for partition, at in parts
+        )
+        is_whole = sum(at.stop - at.start for _, at in parts) == self._trainer.layout.total
+        self._live.rebase(blocks, discards=base is None, is_whole=is_whole)
         self._cancel_mixes()
 
     def _base_of(self, parent: bytes) -> ModelOuterState | None:
@@ -376,6 +396,8 @@ class NodeMergeHost:
         partitions, pending = self.values.partitions, self.pending.get(parent)
         if pending is not None:
             return lambda: partitions.cut(pending.values, partition)
+        if self._trainer.spec.is_custom and (state := self.state) is not None:
+            return lambda: state.partition(partition).global_weights
         # These are only a reference, so the read need not wait for the current slice of inner steps.
         fragment, at = partitions.locate(partition)
         return lambda: self._trainer.read(fragment)[at]

@@ -20,7 +20,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
@@ -40,12 +40,12 @@ from gossamer.node.status import (
     NodeStatus,
     PeerStatus,
 )
+from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.data_sharing import DataSharing
 from gossamer.node.weights.early_stopping import EarlyStopping
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.held_out_curve import AdoptedMerge, CurveRecorder
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import MergeValues
@@ -101,12 +101,14 @@ class WeightsMode:
         self._contact = node.contact
         self._eligible = eligible
         self._problem = ""
+        self.trainer_problem = ""
+        """Set while the trainer's process is being restarted."""
         self._initial_weights: Tensor | None = None
         self._swarm_gain = SwarmGain()
         runtime, spec = node.runtime, node.spec
         self.trainer = trainer
         trainer.should_yield = partial(runtime.compute.has_waiters, "train")
-        self.live = LiveWeights(trainer, runtime.compute, runtime.costs, node.options.measures)
+        self.live = live_weights_of(trainer, runtime.compute, runtime.costs, node.options.measures)
         self.recorder = CurveRecorder(self.live, runtime)
         self._sharing = DataSharing(self._contact, trainer.reader, spec.train) if trainer.reader else None
         self._download_limiter = rate_limiter_for(node.options.download_bytes_per_s_max)
@@ -163,11 +165,7 @@ class WeightsMode:
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
         is_adaptive = spec.schedule.preset == "adaptive"
-        self.pace: Pace = (
-            AdaptivePace(self._node, self.trainer, self.schedule, values.shape)
-            if is_adaptive
-            else FixedPace(self.trainer, self.schedule, self.progress, self._node.changed)
-        )
+        self.pace = self._build_pace(values.shape)
         self.merger = Merger(
             self._contact.swarm,
             host=self.merge_host,
@@ -194,6 +192,11 @@ class WeightsMode:
             progress=self._node.changed,
             settled=self._merge_settled,
         )
+
+    def _build_pace(self, shape: MergeShape) -> Pace:
+        if self._node.spec.schedule.preset == "adaptive":
+            return AdaptivePace(self._node, self.trainer, self.schedule, shape)
+        return FixedPace(self.trainer, self.schedule, self.progress, self._node.changed)
 
     def _build_exchanger(self, spec: RunSpec) -> Exchanger | PairExchanger:
         partners = Partners(
@@ -238,7 +241,7 @@ class WeightsMode:
 
     async def weights(self, which: WeightsKind) -> Weights:
         if which == "live":
-            values = await self.live.between_steps(self.trainer.read)
+            values = await self.live.between_steps(self.live.copy)
         elif which == "best":
             _, values = await self.recorder.best_weights()
         else:
@@ -344,6 +347,7 @@ class WeightsMode:
             return self._contact.problems()
         return [
             *self._contact.problems(),
+            self.trainer_problem,
             self._learning_problem(),
             self._node.stall_problem(),
             self._left_out_problem(),
@@ -420,6 +424,7 @@ class WeightsMode:
         # The running step cannot be interrupted.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
+            await self.live.pause()
             await self.checkpointer.take()
 
     async def _merge_settled(self) -> None:
@@ -491,10 +496,12 @@ class WeightsMode:
                     slice_steps = await self._train_slice(slice_steps, slice_steps)
                 case Train() | AwaitFinalMerge():
                     self._node.phase = "merging"
+                    await self.live.pause()
                     with trio.move_on_after(IDLE_WAIT_S):
                         await self._node.changed.wait()
                 case Finished():
                     self._node.phase = "finished"
+                    await self.live.pause()
                     await self._node.changed.wait()
 
     async def _train_slice(self, steps: int, steps_max: int) -> int:
@@ -502,10 +509,14 @@ class WeightsMode:
         await self.pace.before_slice(self.merger)
         if self._has_final_merge():
             return steps
+        if self.pace.pauses_between_steps:
+            steps_max = 1
         began_s, is_first = trio.current_time(), not self._node.steps_per_s
         is_extra = not isinstance(self.schedule.plan(), Train)
         self.trainer.swarm_gain = self._swarm_gain.at(self.trainer.step)
         taken = await self._take_steps(min(steps, steps_max), steps_max)
+        if not taken:
+            return steps  # The trainer's process was paused, or has ended.
         elapsed_s = max(trio.current_time() - began_s, 1e-6)
         due = self.schedule.trained(self.trainer.step)
         if due is not None:
@@ -532,9 +543,10 @@ class WeightsMode:
             if self._sharing.step_share < 1:
                 steps = steps_max = 1
         report = await self.live.train(steps, steps_max)
-        elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
-        self.recorder.trained(elapsed_s)
+        if report.steps:
+            elapsed_s = report.seconds or max(trio.current_time() - began_s, 1e-6)
+            node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+            self.recorder.trained(elapsed_s)
         return report.steps
 
     async def _exchange(self) -> None:

@@ -109,6 +109,12 @@ def test_a_swarm_with_a_crash_exports_the_cpus_model(accelerator, lora_run, tmp_
 # --- real daemons, with their threads and sockets ---------------------------------------------------------------------
 
 
+@pytest.fixture(autouse=True)
+def _stand_in_trainer(monkeypatch, request):
+    if request.config.getoption("--stand-in"):
+        monkeypatch.setattr("gossamer.node.daemon.trainer_process.MODULE", "tests.devices.stand_in_trainer")
+
+
 class Daemon:
     def __init__(self, folder, run, device, **settings):
         self.home = Home.at(folder)
@@ -155,7 +161,6 @@ class Daemon:
 async def test_daemons_merge_restart_and_export_from_their_training_threads(
     accelerator, frozen_a_run, tmp_path
 ):
-    """The other member is on the CPU, because two nodes in one process must not share an Apple GPU."""
     spec = frozen_a_run.spec
     run = Run(
         replace(spec, train=replace(spec.train, precision="fp32")), frozen_a_run.base, frozen_a_run.data
@@ -164,7 +169,6 @@ async def test_daemons_merge_restart_and_export_from_their_training_threads(
     on_cpu = Daemon(tmp_path / "cpu", run, "cpu", wait_for=2)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(on_cpu.run)
-        # Loading a model patches torch for the whole process, so the two nodes take turns.
         await on_cpu.until(lambda status: status.device)
         async with trio.open_nursery() as until_stopped:
             until_stopped.start_soon(on_gpu.run, on_cpu.address)
@@ -209,8 +213,8 @@ async def test_a_daemon_that_runs_out_of_memory_while_loading_gives_advice(
     stand_in, lora_run, tmp_path, monkeypatch
 ):
     """Another program takes the memory after the plan was made."""
-    monkeypatch.setattr(stand_in, "mem_get_info", lambda device: (1 << 30, 1 << 30))
-    with stand_in.with_free_memory(10_000), pytest.raises((OutOfMemory, ExceptionGroup)) as caught:
+    monkeypatch.setenv("FREE_BYTES", "10000")
+    with pytest.raises((OutOfMemory, ExceptionGroup)) as caught:
         await Daemon(tmp_path, lora_run, NAME).run()
     error = caught.value
     while isinstance(error, ExceptionGroup):

@@ -5,6 +5,7 @@ import trio
 
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.status import rough_duration
 from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -22,7 +23,7 @@ outer.kind = "nesterov"
 
 
 def status_of(node):
-    return describe(node, device="cpu", parameters=1, unit="byte", name="")
+    return describe(node, ModelFacts(device="cpu", parameters=1, unit="byte"), name="")
 
 
 async def worst_error(node):

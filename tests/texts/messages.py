@@ -9,7 +9,7 @@ from pathlib import Path
 from typing import Literal
 
 ROOT = Path(__file__).resolve().parents[2]
-PACKAGES = ("cli", "node", "training", "gossip", "p2p", "netsim", "gossamer/common")
+PACKAGES = ("cli", "node", "training", "gossip", "p2p", "netsim", "gossamer/common", "gossamer/loop")
 
 
 Role = Literal["fix", "explanation", "other"]

@@ -1,9 +1,10 @@
 """The interface between a node and the model that it trains.
 
-The production implementation is ``training.inner.trainer.Trainer``; simulations may substitute anything whose
-weights are a flat vector. A learner never blocks on I/O, reads a clock or deals with peers. It is not
-thread-safe: the node calls one method at a time. The exceptions are ``read`` and the objects returned by
-``lazy_read`` and ``snapshot``, which may be used concurrently with training.
+``training.inner.trainer.Trainer`` implements it. A real node reaches that class, or a user's program, in another
+process through ``node.trainer``. Simulations call it directly, or substitute anything whose weights are a flat
+vector. A learner does not deal with peers. It is not thread-safe: the node calls one method at a time. The
+exceptions are ``read`` and the objects returned by ``lazy_read`` and ``snapshot``, which may be used
+concurrently with training.
 """
 
 from __future__ import annotations
@@ -16,6 +17,7 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
+from gossamer.common.errors import GossamerError
 from gossamer.training.codecs.codec import all_finite
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.layout import ParameterLayout
@@ -32,7 +34,23 @@ Snapshot = Iterable[Data]
 class SliceReport:
     steps: int
     tokens: int
-    loss: float
+    loss: float | None
+    """None if there were no steps, or if a user's program has logged no loss."""
+    seconds: float = 0.0
+    """How long the steps took, if they ran in another process."""
+
+    def followed_by(self, later: SliceReport) -> SliceReport:
+        tokens, loss = self.tokens + later.tokens, later.loss if self.loss is None else self.loss
+        if self.loss is not None and later.loss is not None:
+            loss = (self.loss * self.tokens + later.loss * later.tokens) / max(1, tokens)
+        return SliceReport(self.steps + later.steps, tokens, loss, self.seconds + later.seconds)
+
+
+NO_STEPS = SliceReport(0, 0, None)
+
+
+class WeightsUnavailable(GossamerError):
+    """The live weights cannot be read now, because the process that holds them is busy or gone."""
 
 
 @dataclass(frozen=True, slots=True)

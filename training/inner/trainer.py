@@ -37,7 +37,7 @@ from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
-from gossamer.training.inner.lazy_copy import PendingCopies
+from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
 from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy
@@ -278,6 +278,17 @@ class Trainer:
 
     def lend(self, use: Callable[[Tensor], T]) -> T:
         return use(self.peek(slice(None)))
+
+    def read_into(self, out: Tensor) -> None:
+        out.copy_(self._live)
+
+    def add_change(self, change: Tensor) -> None:
+        """Add a change to all weights that is known to be finite, in blocks to spare the device's memory."""
+        self._pending_copies.finish()
+        for live, part in zip(
+            torch.split(self._live, COPY_BLOCK), torch.split(change, COPY_BLOCK), strict=True
+        ):
+            live.add_(part.to(self.device))
 
     def lazy_read(self) -> Callable[[], Tensor]:
         """Start a lazy copy. For a large model, each block includes the steps taken before that block was copied."""

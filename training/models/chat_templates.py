@@ -8,19 +8,17 @@ from __future__ import annotations
 
 import contextlib
 import json
-import os
 import shlex
 import subprocess
 import sys
 import threading
 from collections.abc import Iterator, Mapping, Sequence
 from dataclasses import dataclass
-from pathlib import Path
 from typing import Any
 
 import msgspec
 
-import gossamer
+from gossamer.common.processes import module_command, module_environment
 from gossamer.training.data.documents import Conversation, DataError, RefusedDocument
 from gossamer.training.data.read_report import SkipReason, printable_name
 from gossamer.training.models import template_process
@@ -212,11 +210,9 @@ def _messages_for(conversation: Conversation) -> int:
 
 
 def _start_process() -> subprocess.Popen[bytes]:
-    # Import this same package, whatever the current directory contains.
-    packages = str(Path(gossamer.__file__).parents[1])
     process = subprocess.Popen(  # noqa: S603 - runs our own module
-        [sys.executable, "-P", "-m", template_process.__name__],
-        env=os.environ | {"PYTHONPATH": packages, "OPENBLAS_NUM_THREADS": "1"},
+        module_command(template_process.__name__),
+        env=module_environment() | {"OPENBLAS_NUM_THREADS": "1"},
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,

@@ -24,6 +24,8 @@ class Difference:
 LazyGlobalWeights = Tensor | OuterStep
 RebaseOrigin = Tensor | Difference
 """The weights that local progress is measured from."""
+RebaseBlock = tuple[int, LazyGlobalWeights, RebaseOrigin | None]
+"""The start of a block in the flat weights, its new global weights, and its origin."""
 
 
 def materialize(weights: LazyGlobalWeights | RebaseOrigin) -> Tensor:

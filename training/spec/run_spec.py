@@ -47,6 +47,8 @@ SPEC_BYTES_MAX = 64 << 10
 FILE_BYTES_MAX = 4 * SPEC_BYTES_MAX + 4
 """Size limit of a spec file, allowing for any text encoding."""
 
+NAME_PATTERN = "[a-z0-9][a-z0-9._-]{0,47}"
+
 TOKENS_PER_STEP_MAX = 1 << 22
 
 OPEN_ENDED = TrainSpec(steps=100_000_000)
@@ -65,7 +67,7 @@ class RunSpec(Section, frozen=True):
     changing any value starts a different run, and nodes with different specs never train together.
     """
 
-    name: Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,47}\Z")]
+    name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
     """The name of the run, shown in status output and swarm listings. Up to 48 lowercase letters, digits, dots,
     dashes and underscores, starting with a letter or digit."""
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
@@ -267,6 +269,17 @@ def load_run_spec(path: Path) -> RunSpec:
     if spec.is_custom:
         raise needs_program(spec, "cannot be used from a spec file")
     return spec
+
+
+def check_custom(spec: RunSpec) -> CustomSpec:
+    """Return the model of a run that users' programs train. Raises SpecError for any other run."""
+    if not isinstance(spec.model, CustomSpec):
+        raise SpecError(
+            f"the run {spec.name} is not trained by its members' own programs",
+            why="its spec names the model, which gossamer's built-in trainer trains",
+            fix="join it from a terminal: gossamer join 'INVITE'",
+        )
+    return spec.model
 
 
 def needs_program(spec: RunSpec, what: str) -> SpecError:

@@ -7,22 +7,12 @@ from msgspec.structs import replace
 
 from gossamer.node.daemon.control.replies import describe_contact, describe_member
 from gossamer.node.mode import Mode
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.node import Node
 from gossamer.node.status import NodeStatus
 
 
-def describe(
-    node: Node[Mode],
-    *,
-    device: str,
-    parameters: int,
-    unit: str,
-    name: str,
-    parameters_trained: int | None = None,
-    data: str = "",
-    held_out_bytes: int | None = None,
-    held_out_digest: str | None = None,
-) -> NodeStatus:
+def describe(node: Node[Mode], facts: ModelFacts, name: str) -> NodeStatus:
     contact, problems = node.contact, node.problems()
     members = contact.members.members(trio.current_time())
     pulled = node.fetcher.bytes_fetched
@@ -31,15 +21,15 @@ def describe(
         phase=node.phase,
         problem=next(iter(problems), ""),
         problems=problems,
-        device=device,
-        parameters=parameters,
-        parameters_trained=parameters_trained,
-        data=data,
-        held_out_bytes=held_out_bytes,
-        held_out_digest=held_out_digest,
+        device=facts.device,
+        parameters=facts.parameters,
+        parameters_trained=facts.parameters_trained,
+        data=facts.data,
+        held_out_bytes=facts.held_out_bytes,
+        held_out_digest=facts.held_out_digest,
         step=node.step,
         loss=node.loss,
-        unit=unit,
+        unit=facts.unit,
         tokens_per_s=node.tokens_per_s if node.phase == "training" else 0.0,
         tokens=node.tokens,
         mixing=False,

@@ -148,6 +148,21 @@ class VerifyLogs(Params, frozen=True):
     """``verify_logs`` -> LogVerification: verify all stored probe logs again (one-byte mode)."""
 
 
+class Attach(Params, frozen=True):
+    """``attach`` -> {port, token, peer}: let a program connect as this node's trainer. ``gossamer.Swarm`` calls it."""
+
+    version: int
+    """The version of ``node.trainer.protocol``."""
+    run_id: str
+    pid: int
+    device: Annotated[str, Meta(max_length=64)]
+    may_found: bool
+    """Whether the program's weights become the first merge if this node has none."""
+    step: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
+    based_on: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
+    """After a lost connection, the merge that the program's weights at ``step`` are based on."""
+
+
 METHODS: Mapping[str, type[Params]] = {
     "status": GetStatus,
     "start": Start,
@@ -166,6 +181,7 @@ METHODS: Mapping[str, type[Params]] = {
     "spec": GetSpec,
     "logs": GetLogs,
     "verify_logs": VerifyLogs,
+    "attach": Attach,
 }
 
 Handler = Callable[[Any], Awaitable[object]]

@@ -66,6 +66,7 @@ class AdaptivePace:
         self._merge_s = 0.0
         """The duration of the last merge that this node shared with others."""
         self._is_between_steps = False
+        self.pauses_between_steps = False
         self.alone_until_s: float | None = None
 
     # --- the members ------------------------------------------------------------------------------------------
@@ -236,7 +237,9 @@ class AdaptivePace:
         return _eta_s(self.swarm().progress, 1.0) > IDLE_WAIT_S
 
     async def before_slice(self, merger: Merger) -> None:
-        if self._has_long_steps(swarm := self.swarm()):
+        has_long_steps = self._has_long_steps(swarm := self.swarm())
+        self.pauses_between_steps = has_long_steps
+        if has_long_steps:
             await self._meet_swarm(merger)
             swarm = self.swarm()
         step = int(swarm.progress.step)

@@ -21,6 +21,8 @@ POLL_MEMBERS_MAX = 64
 class FixedPace(FullParticipation):
     """Implements ``Pace``."""
 
+    pauses_between_steps = False
+
     def __init__(
         self, trainer: Learner, schedule: NodeSchedule, swarm: SwarmProgress, changed: ChangeNotifier
     ) -> None:

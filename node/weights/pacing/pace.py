@@ -29,6 +29,10 @@ class Pace(Participation, Protocol):
     def alone_until_s(self) -> float | None:
         """When this node stops waiting for members that it knows of but cannot see; None if it is not waiting."""
 
+    @property
+    def pauses_between_steps(self) -> bool:
+        """True if ``before_slice`` may wait before every step, so that a trainer must not run ahead."""
+
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
         """Request each merge when it is due, until cancelled."""
 

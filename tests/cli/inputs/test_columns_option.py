@@ -10,10 +10,9 @@ from gossamer.cli.length import plan, step_time
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _spec
 from gossamer.cli.testnet.folder import LaunchPlan, prepare_nodes, with_legacy_defaults
-from gossamer.node.daemon.training_setup import data_location
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
-from gossamer.node.home.folder import Home
+from gossamer.node.trainer.building import data_location
 from gossamer.training.data.columns import Columns
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.spec.run_spec import load_run_spec, spec_as_toml
@@ -52,9 +51,7 @@ def test_node_learns_the_mapped_columns(tmp_path, sheet, origin):
     environ = {"GOSSAMER_COLUMNS": MAPPING} if origin == "environment" else {}
     flags = {"data_path": str(sheet), "columns": MAPPING if origin == "flag" else None}
     spec = _spec(None, None, None, None, 1, sheet, COLUMNS)
-    corpus = load_data(
-        spec, data_location(Home.at(tmp_path / "home"), load_config(file, environ, flags).config, spec)
-    )
+    corpus = load_data(spec, data_location(tmp_path / "home", load_config(file, environ, flags).config, spec))
     assert b"?\nassistant: Oben.\n" in corpus.train.tobytes()
     assert corpus.summary.endswith("ignored fields: nr (50 records)")
 

@@ -19,6 +19,7 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.one_byte.mode import FINISH_S, OneByteMode, OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import LogEntries, deterministic_run
@@ -98,7 +99,7 @@ async def run_with_attacker(seed: int, name: str, log_entries: LogEntries, refus
                 assert node.mode.applied.probes_of(other.contact.local) == STEPS, "all probes are applied"
             assert (await node.mode.keeper.verify()).comes_back
             assert node.mode.diverged is None
-            status = describe(node, device="cpu", parameters=1, unit="byte", name="")
+            status = describe(node, ModelFacts(device="cpu", parameters=1, unit="byte"), name="")
             assert status.refusals == dict(node.contact.reputation.refusals)
             assert status.records is not None
             assert status.records.duplicates == node.mode.broadcast.duplicates

@@ -8,6 +8,7 @@ from gossamer.gossip.discovery.connection_manager import PAUSED_HELLO_WAIT_S
 from gossamer.netsim.world.world import World
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.network.daily_budget import DAY_S, BudgetKeeper
+from gossamer.node.model.requests import ModelFacts
 from tests.netsim.checked_world import simulate
 from tests.netsim.world.test_world import until
 
@@ -49,7 +50,7 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
             assert traffic.bytes_received - before.bytes_received < 1000
             assert limited.step - step > 9 * paused_s
             assert limited.mode.merger.head_height >= 1
-            status = describe(limited, device="cpu", parameters=1, unit="byte", name="sparing")
+            status = describe(limited, ModelFacts(device="cpu", parameters=1, unit="byte"), name="sparing")
             assert status.problem == limited.contact.reputation.pause_reason
             assert status.problem.startswith("today's data budget is spent: ")
             assert status.bytes_sent_today == traffic.bytes_sent

@@ -14,6 +14,7 @@ from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.replies import make_advert, make_invite
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.node import Node
 from gossamer.node.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
@@ -28,7 +29,7 @@ KEY = SwarmKey(b"k" * 32)
 
 
 def status_of(node: Node) -> NodeStatus:
-    return describe(node, device="cpu", parameters=1, unit="byte", name="node")
+    return describe(node, ModelFacts(device="cpu", parameters=1, unit="byte"), name="node")
 
 
 def give_swarm_key(world: World, *numbers: int) -> None:

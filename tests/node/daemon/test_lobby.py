@@ -21,6 +21,7 @@ from gossamer.node.daemon.control.socket import Start
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.weights.merges import MergeTracker
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.streams.rpc import call
@@ -92,7 +93,7 @@ class Friends:
     def status(self, number):
         node = self.world.machines[number].node
         return self.lobbies[number].annotate(
-            describe(node, device="cpu", parameters=1, unit="byte", name="host")
+            describe(node, ModelFacts(device="cpu", parameters=1, unit="byte"), name="host")
         )
 
 

@@ -3,29 +3,30 @@
 from __future__ import annotations
 
 import contextlib
-import threading
+import sys
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+import psutil
 import pytest
 import torch
 import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.node.compute import ThreadCompute
 from gossamer.node.daemon.context import open_daemon_context
-from gossamer.node.daemon.training_setup import build_learner
+from gossamer.node.daemon.training_setup import open_training
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import build_builtin_model, files_ref, spec_based_on, start_ref
 from gossamer.node.model.files import segments_of
 from gossamer.node.node import open_blobs
 from gossamer.node.runtime import NodeOptions
+from gossamer.node.trainer.builtin_learner import BuiltinLearner
 from gossamer.p2p.identity.keys import Identity
-from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory_plan import FitError
-from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
@@ -63,12 +64,12 @@ class Setup:
     home: Home
     address: str
     store: BlobStore
-    trainer: Trainer
+    trainer: BuiltinLearner
 
 
 @contextlib.asynccontextmanager
 async def open_setup(
-    folder: Path, spec: RunSpec, *, base: Path | None = None, bootstrap: Sequence[str] = ()
+    folder: Path, spec: RunSpec, *, base: Path | None = None, bootstrap: Sequence[str] = (), **settings
 ) -> AsyncIterator[Setup]:
     home = Home.at(folder)
     home.create()
@@ -81,6 +82,7 @@ async def open_setup(
         device="cpu",
         base_path=base,
         data_path=folder.parent / "data",
+        **settings,
     )
     async with open_daemon_context(home, config, spec=spec, run=None, bootstrap=bootstrap) as context:
         blobs = open_blobs(
@@ -90,10 +92,9 @@ async def open_setup(
         )
         await blobs.store.load()
         blobs.serve()
-        learner = await build_learner(context, blobs.store)
-        assert isinstance(learner, Trainer)
         address = f"{context.transport.local.addresses[0]}/p2p/{context.identity.peer}"
-        yield Setup(home, address, blobs.store, learner)
+        async with open_training(context, blobs.store, ThreadCompute()) as training:
+            yield Setup(home, address, blobs.store, training.learner)
 
 
 @pytest.fixture(autouse=True)
@@ -117,38 +118,35 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
         pretrained = Pretrained.from_bytes(await newcomer.store.get(files))
         segments = [segment for file in pretrained.weights for segment in segments_of(file)]
         assert all(newcomer.store.holds(segment.ref) for segment in segments)
-        assert torch.equal(newcomer.trainer.read(), founder.trainer.read())
+        weights = founder.trainer.read()
+        assert torch.equal(newcomer.trainer.read(), weights)
         assert newcomer.trainer.evaluate() == founder.trainer.evaluate()
         assert newcomer.trainer.layout.total < spec.model.parameters
     # After a restart, no peer is needed.
     async with open_setup(tmp_path / "newcomer", spec) as again:
-        assert torch.equal(again.trainer.read(), founder.trainer.read())
+        assert torch.equal(again.trainer.read(), weights)
 
 
-async def test_a_model_that_does_not_fit_is_not_fetched(
-    tmp_path: Path, monkeypatch: pytest.MonkeyPatch
-) -> None:
+async def test_a_model_that_does_not_fit_is_not_fetched(tmp_path: Path) -> None:
     model = tmp_path / "model"
     save_model(model)
     spec = await spec_based_on(parse_run_spec(TUNING), model)
     async with open_setup(tmp_path / "founder", spec, base=model) as founder:
-        small = DeviceCapabilities("cpu", memory=1000, fast_bf16=False)
-        monkeypatch.setattr("gossamer.node.model.execution_plan.detect_capabilities", lambda _: small)
-        with trio.fail_after(30), pytest.raises(FitError, match="does not fit"):
-            async with open_setup(tmp_path / "newcomer", spec, bootstrap=[founder.address]):
+        with trio.fail_after(120), pytest.raises(FitError, match="does not fit"):
+            async with open_setup(
+                tmp_path / "newcomer", spec, bootstrap=[founder.address], memory_bytes_max=1000
+            ):
                 pass
 
 
-async def test_stop_does_not_wait_for_data_loading(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    read = threading.Event()
-    monkeypatch.setattr("gossamer.node.daemon.training_setup.check_data", lambda *_: read.wait(60))
-    try:
-        with trio.fail_after(30), trio.move_on_after(0.5) as stopped:
-            async with open_setup(tmp_path / "founder", parse_run_spec(GPT)):
-                pass
-    finally:
-        read.set()
+async def test_stop_does_not_wait_for_the_trainer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    hanging = [sys.executable, "-c", "import time; time.sleep(600)"]
+    monkeypatch.setattr("gossamer.node.daemon.trainer_process.module_command", lambda _: hanging)
+    with trio.fail_after(30), trio.move_on_after(0.5) as stopped:
+        async with open_setup(tmp_path / "founder", parse_run_spec(GPT)):
+            pass
     assert stopped.cancelled_caught
+    assert hanging not in [child.cmdline() for child in psutil.Process().children()]
 
 
 async def test_run_continues_from_exported_weights(tmp_path: Path) -> None:

@@ -8,6 +8,7 @@ from typing import Any
 import pytest
 
 from gossamer.node.model.notes import log_model_notes
+from gossamer.node.model.service import facts_of
 from tests.gossip.world import MemoryDisk
 from tests.training.families import FAMILIES
 from tests.training.models.test_checkpoint import LORA, tuned
@@ -22,11 +23,12 @@ async def test_corrected_packing_is_announced_once(
 ) -> None:
     FAMILIES[family].save(tmp_path)
     (task, _), disk, counts = tuned(tmp_path, LORA), MemoryDisk(), []
+    vars(task).update(unit="token", summary="", held_out_bytes=0, held_out_digest=b"")
     for start in range(2):
         if is_existing or start:
             await disk.write_atomic("checkpoints/first.safetensors", b"")
         log_entries.clear()
-        await log_model_notes(task, disk)
+        await log_model_notes(facts_of(task), disk)
         counts.append(sum(entry["event"].startswith("corrected result") for entry in log_entries))
         assert any("routed experts" in entry["event"] for entry in log_entries)
     assert counts == corrections

@@ -70,7 +70,9 @@ class OneWeight:
         self.layout = LAYOUT
         self.device = torch.device("cpu")
         self.tokens, self.step, self.idle_steps = 100, 50, 0
-        self.spec = SimpleNamespace(train=SimpleNamespace(steps=100, sampling=UNSET), outer=None)
+        self.spec = SimpleNamespace(
+            train=SimpleNamespace(steps=100, sampling=UNSET), outer=None, is_custom=False
+        )
 
     def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()

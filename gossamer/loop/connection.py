@@ -1,0 +1,307 @@
+"""A program's side of the trainer protocol. Only rank 0 has one, and only the training thread calls it."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import signal
+import statistics
+import threading
+import time
+import weakref
+from collections import deque
+from collections.abc import Callable, Iterator
+
+from torch import Tensor
+
+from gossamer.common.errors import GossamerError
+from gossamer.loop.errors import describe, log
+from gossamer.loop.launcher import NodeLauncher
+from gossamer.loop.logged import LoggedValues
+from gossamer.loop.ranks import Order
+from gossamer.node.daemon.control.socket import Attach
+from gossamer.node.trainer import protocol
+from gossamer.node.trainer.channel import Channel
+from gossamer.node.trainer.endpoint import Endpoint, Job
+from gossamer.training.spec.run_spec import OPEN_ENDED
+
+RESTARTS_MAX, RESTARTS_S = 5, 600.0
+"""The program goes on alone if its node dies this often within this time."""
+HELD_S, HELD_STEPS = 10.0, 3
+"""The longest that the node may hold a slow program between two steps, so that it can contribute to a merge."""
+INTERRUPTED_S = 10.0
+"""How long an interrupted program waits for the node to take its weights."""
+SILENT_S = 120.0
+"""A node sends news several times a second, so a wait ends if it has been silent for this long."""
+TELL_AFTER_S, TELL_EVERY_S = 2.0, 15.0
+TIMED_STEPS = 5
+_ORDERS: dict[type, Order] = {protocol.Read: Order.READ, protocol.Write: Order.WRITE, protocol.Add: Order.ADD}
+
+_channels: weakref.WeakSet[Channel] = weakref.WeakSet()
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=lambda: [channel.forget() for channel in _channels])  # type: ignore[func-returns-value]
+
+
+class NodeGone(GossamerError):
+    """The connection to the node has ended."""
+
+
+class NodeConnection:
+    """``execute`` reads or changes the model. The methods raise its errors, and other GossamerErrors where noted."""
+
+    _endpoint: Endpoint
+
+    def __init__(
+        self,
+        launcher: NodeLauncher,
+        execute: Callable[[Order, Tensor], None],
+        device: str,
+        logged: LoggedValues,
+    ) -> None:
+        self._launcher = launcher
+        self._execute = execute
+        self._device = device
+        self._logged = logged
+        self.peer = ""
+        self.news = protocol.News()
+        self.is_alone = False
+        """True once the node is gone for good."""
+        self._based_on = b""
+        self._was_dismissed = False
+        self._restarts_s: deque[float] = deque(maxlen=RESTARTS_MAX)
+        self._durations_s: deque[float] = deque(maxlen=TIMED_STEPS)
+        self._stepped_s = self._heard_s = 0.0
+        self._unreported = 0
+        self._problems: set[str] = set()
+
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    def open(self, step: int = 0, on_attached: Callable[[], None] = lambda: None) -> int:
+        """Return the swarm's step, once the model has the swarm's weights. Raises GossamerError."""
+        launcher = self._launcher
+        request = Attach(
+            version=protocol.VERSION,
+            run_id=launcher.run.hex(),
+            pid=os.getpid(),
+            device=self._device,
+            may_found=launcher.is_named,
+            step=step,
+            based_on=self._based_on.hex(),
+        )
+        for attempts_left in reversed(range(RESTARTS_MAX)):
+            try:
+                self._connect(launcher.ask_when_up("attach", request))
+                on_attached()
+                resume = self._serve_until_resumed()
+                break
+            except NodeGone:
+                if self._was_dismissed or not attempts_left:
+                    raise
+        if resume.failure is not None:
+            raise resume.failure.as_error()
+        return resume.step
+
+    def _connect(self, answer: dict[str, str]) -> None:
+        try:
+            channel = Channel.connect(int(answer["port"]), bytes.fromhex(answer["token"]))
+        except OSError as error:
+            raise NodeGone(
+                f"cannot connect to the node: {error.strerror}",
+                why="the program and its node must share a machine and its loopback interface",
+                fix="stop the node, so that the program starts its own: gossamer stop",
+            ) from error
+        _channels.add(channel)
+        self.peer, self._heard_s, self._unreported = answer["peer"], time.perf_counter(), 0
+        self._endpoint = Endpoint(channel, on_command=self._on_command, progress=self._progress)
+        self._endpoint.limit = OPEN_ENDED.steps
+        self._endpoint.start()
+
+    def _recover(self) -> None:
+        """Start a new node after the old one has died, or else go on alone."""
+        now_s = time.perf_counter()
+        try:
+            if self._was_dismissed:
+                raise GossamerError("the node was stopped")
+            if len(self._restarts_s) == RESTARTS_MAX and now_s - self._restarts_s[0] < RESTARTS_S:
+                raise GossamerError("the node keeps dying", fix=f"read its log: {self._launcher.log_file}")
+            self._restarts_s.append(now_s)
+            log.warning("lost the connection to the node; training continues when it is back")
+            self.open(self._endpoint.step)
+            log.info("the node is back")
+        except GossamerError as error:
+            self.close()
+            self._warn(f"training continues alone, and nothing is merged any more: {describe(error)}")
+
+    # --- training -----------------------------------------------------------------------------------------------------
+
+    def after_step(self) -> None:
+        if self.is_alone:
+            return
+        endpoint = self._endpoint
+        self._logged.collect()
+        with endpoint.changed:
+            self._durations_s.append(time.perf_counter() - self._stepped_s)
+            endpoint.step += 1
+            endpoint.tokens += 1
+            self._unreported += 1
+            if endpoint.is_report_due():
+                endpoint.report()
+        if endpoint.jobs or endpoint.step >= endpoint.limit:
+            self._serve_between_steps()
+        if endpoint.is_closed:
+            self._recover()
+        self._stepped_s = time.perf_counter()
+
+    def _serve_between_steps(self) -> None:
+        endpoint = self._endpoint
+        deadline_s = time.perf_counter() + HELD_S + HELD_STEPS * self._step_s()
+        while not endpoint.is_closed:
+            if endpoint.jobs:
+                self._serve_next()
+            elif endpoint.step < endpoint.limit:
+                return
+            elif not self._wait(lambda: endpoint.step < endpoint.limit, deadline_s - time.perf_counter()):
+                endpoint.limit = OPEN_ENDED.steps
+
+    def _step_s(self) -> float:
+        """Return the median duration of a step, which ignores compilation and pauses for validation."""
+        return statistics.median_low(self._durations_s) if self._durations_s else 0.0
+
+    def _progress(self) -> protocol.Progress:
+        if len(self._durations_s) < 2:
+            return protocol.Progress(self._endpoint.step)
+        steps, self._unreported, logged = self._unreported, 0, self._logged.take()
+        return protocol.Progress(
+            self._endpoint.step,
+            steps=steps,
+            tokens=steps,
+            seconds=steps * self._step_s(),
+            loss=logged.pop("loss", None),
+            logged=logged,
+        )
+
+    # --- waiting for the node -----------------------------------------------------------------------------------------
+
+    def merge(self) -> None:
+        """Return once all steps are merged. Raises GossamerError if they cannot be."""
+        resume = self._request(lambda step, tokens: protocol.WantMerge(step, tokens))
+        if resume is None:
+            raise NodeGone(
+                "the steps cannot be merged", why="the node is gone", fix="start the program again"
+            )
+        if resume.failure is not None:
+            raise resume.failure.as_error()
+
+    def leave(self, wait_s: float) -> None:
+        """Merge the last steps, and wait at most ``wait_s`` for the other members to finish."""
+        try:
+            resume = self._request(lambda step, tokens: protocol.Leave(step, tokens, False, wait_s))
+        except KeyboardInterrupt:
+            log.warning("not waiting any longer: the model may lack the other members' latest steps")
+            self.abandon()
+            return
+        self.close()
+        if resume is not None and resume.failure is not None:
+            self._warn(describe(resume.failure.as_error()))
+        if resume is not None and resume.is_node_stopping:
+            self._launcher.wait_stopped()
+
+    def abandon(self) -> None:
+        """Hand the weights to the node, which merges them, and leave at once."""
+        if not self.is_alone and hasattr(self, "_endpoint"):
+            endpoint = self._endpoint
+            endpoint.send(protocol.Leave(endpoint.step, endpoint.tokens, interrupted=True))
+            with contextlib.suppress(GossamerError), contextlib.closing(self):
+                self._serve_until_resumed(INTERRUPTED_S)
+
+    def close(self) -> None:
+        self.is_alone = True
+        if hasattr(self, "_endpoint"):
+            self._endpoint.channel.close()
+
+    def _request(self, event: Callable[[int, int], protocol.Event]) -> protocol.Resume | None:
+        while not self.is_alone:
+            self._endpoint.send(event(self._endpoint.step, self._endpoint.tokens))
+            try:
+                return self._serve_until_resumed()
+            except NodeGone:
+                self._recover()
+        return None
+
+    def _serve_until_resumed(self, timeout_s: float = float("inf")) -> protocol.Resume:
+        endpoint, now_s = self._endpoint, time.perf_counter()
+        deadline_s, tell_s, self._heard_s = now_s + timeout_s, now_s + TELL_AFTER_S, now_s
+        while True:
+            if endpoint.jobs and (resume := self._serve_next()):
+                self._stepped_s = time.perf_counter()
+                return resume
+            now_s = time.perf_counter()
+            if (endpoint.is_closed and not endpoint.jobs) or now_s > min(
+                deadline_s, self._heard_s + SILENT_S
+            ):
+                endpoint.channel.close()
+                raise NodeGone("the node has stopped", fix=f"read its log: {self._launcher.log_file}")
+            if now_s > tell_s and self.news.waiting:
+                log.info("%s", self.news.waiting)
+                tell_s = now_s + TELL_EVERY_S
+            self._wait(lambda: False, 0.5)
+
+    def _wait(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        endpoint = self._endpoint
+        with endpoint.changed:
+            return endpoint.changed.wait_for(
+                lambda: bool(endpoint.jobs) or endpoint.is_closed or condition(), timeout_s
+            )
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def _serve_next(self) -> protocol.Resume | None:
+        endpoint = self._endpoint
+        with _uninterrupted():
+            if (job := endpoint.next_job()) is None:
+                return None
+            if isinstance(job.command, protocol.Resume):
+                with endpoint.changed:
+                    endpoint.step, endpoint.tokens = job.command.step, job.command.tokens
+                endpoint.reply(job)
+                return job.command
+            order = _ORDERS[type(job.command)]
+            try:
+                self._execute(order, endpoint.buffer)
+            except BaseException:
+                self.close()  # The node continues from the last merge.
+                raise
+            self._based_on = self._based_on if order == Order.READ else b""
+            endpoint.reply(job)
+        return None
+
+    def _on_command(self, job: Job | None) -> None:
+        """Handle an immediate command, on the endpoint's thread."""
+        if job is not None and isinstance(job.command, protocol.Goodbye):
+            self._was_dismissed = True
+        elif job is not None and isinstance(news := job.command, protocol.News):
+            self.news, self._heard_s = news, time.perf_counter()
+            self._based_on = news.based_on or self._based_on
+            kinds = {"".join(filter(str.isalpha, problem)): problem for problem in news.problems}
+            for kind in kinds.keys() - self._problems:  # A countdown in the text makes no new problem.
+                self._warn(kinds[kind])
+            self._problems = set(kinds)
+
+    def _warn(self, text: str) -> None:
+        log.warning("%s", self._launcher.adapt_commands(text))
+
+
+@contextlib.contextmanager
+def _uninterrupted() -> Iterator[None]:
+    """Delay Ctrl-C until the block ends, so that weights are never half written."""
+    if threading.current_thread() is not threading.main_thread() or signal.getsignal(signal.SIGINT) is None:
+        yield
+        return
+    received: list[int] = []
+    previous = signal.signal(signal.SIGINT, lambda number, _: received.append(number))
+    try:
+        yield
+    finally:
+        signal.signal(signal.SIGINT, previous)
+        if received:
+            signal.raise_signal(signal.SIGINT)

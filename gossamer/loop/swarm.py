@@ -1,0 +1,305 @@
+"""``gossamer.Swarm``. Its docstrings are the API reference."""
+
+from __future__ import annotations
+
+import atexit
+import os
+import time
+import warnings
+from collections.abc import Sequence, Sized
+from pathlib import Path
+from typing import Any, Self
+
+from blake3 import blake3
+from torch import Tensor, nn
+from torch.optim import Optimizer
+from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.utils.data import Sampler
+
+from gossamer.common.errors import GossamerError
+from gossamer.loop.errors import SwarmError, as_swarm_error, log
+from gossamer.loop.launcher import NodeLauncher
+from gossamer.loop.member import Member
+from gossamer.loop.ranks import Ranks
+from gossamer.loop.sampler import SwarmSampler
+from gossamer.loop.steps import StepWatcher, check_optimizers, unwrap_optimizer
+from gossamer.loop.weights import ModelWeights
+from gossamer.node.status import pluralize
+
+INVITE_S, INVITE_POLL_S = 30.0, 0.5
+"""How long ``invite`` waits for a router or a relay to provide an address."""
+MERGE_EVERY_MAX = 1_000_000
+
+_open: dict[Path, Swarm] = {}
+"""This process's open swarms, by home."""
+
+
+class Swarm:
+    """Makes a PyTorch training loop a member of a swarm.
+
+    ```python
+    import gossamer
+
+    with gossamer.Swarm("my-run", model, optimizer) as swarm:  # or an invite, to join others
+        for batch in loader:
+            loss = model(**batch).loss
+            loss.backward()
+            optimizer.step()  # what the other members have learned arrives here
+            optimizer.zero_grad()
+    ```
+
+    Entering the block starts a node, unless one is running in the home, and returns once `model` has the swarm's
+    weights. In a new run, those are the weights that `model` already has. The loop then trains at its own speed,
+    while the node merges in the background and changes the weights in place, between two steps. Leaving the block
+    merges the last steps and waits for the other members, so that all end with the same weights. If the block
+    raises an exception, the node keeps the weights and the program leaves at once.
+
+    Trainable parameters are merged. Floating-point buffers, such as BatchNorm's statistics, are averaged. Frozen
+    parameters are compared with the run's once. The optimizer's state is yours: it is never sent, changed or
+    saved. Members should train on different data: see `sampler` and `seed`.
+
+    Under `torchrun`, with DistributedDataParallel or FSDP2, all ranks create a `Swarm` and form one member. They must
+    all call `merge` and `close` together.
+
+    Args:
+        where: An invite or a run id, to join a run. Or a name, such as `"my-run"`, to start a run, or to resume
+            this home's run of that name.
+        model: Any module, also a compiled or distributed one. To merge several, pass an `nn.ModuleDict`.
+        optimizer: The optimizer, or a list of them. A step is complete when the last one has stepped.
+        scheduler: A learning-rate scheduler that steps once per optimizer step, or a list of them. On entry, it is
+            advanced to the swarm's step.
+        home: The folder for the node's identity, weights and log. By default, the one that the `gossamer` command
+            uses. Each member needs its own.
+        private: In a new run, admit only peers that have the key in its invite.
+        merge_every: In a new run, the fewest steps between two merges. Merges are further apart if the members'
+            connections require it.
+        local: Shell patterns for the names of tensors that stay this member's own, such as `"teacher.*"`. They are
+            neither merged nor compared.
+        **settings: Settings for a node that this call starts, named as in config.toml. For example, `wait_for=2`
+            delays a new run until two members are ready, and `relays=True` makes a node behind a router reachable.
+
+    Attributes:
+        exit_wait_s: How long leaving waits for the other members to finish, in seconds.
+
+    Raises:
+        SwarmError: On entry, if the model is not the run's or the swarm cannot be reached. From `optimizer.step()`,
+            if a parameter was replaced.
+    """
+
+    def __init__(
+        self,
+        where: str,
+        model: nn.Module,
+        optimizer: Optimizer | Sequence[Optimizer],
+        *,
+        scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        home: str | os.PathLike[str] | None = None,
+        private: bool = False,
+        merge_every: int = 2,
+        local: str | Sequence[str] = (),
+        **settings: object,
+    ) -> None:
+        if not isinstance(where, str) or not isinstance(model, nn.Module) or not _listed(optimizer):
+            raise TypeError(
+                "Swarm takes an invite or a name, a torch.nn.Module and an optimizer, in this order"
+            )
+        if not (isinstance(merge_every, int) and 1 <= merge_every <= MERGE_EVERY_MAX):
+            raise ValueError(f"merge_every must be an integer from 1 to {MERGE_EVERY_MAX:,}")
+        with as_swarm_error():
+            self._launcher = NodeLauncher(where, home, settings, private=private)
+            self._optimizers = list(map(unwrap_optimizer, _listed(optimizer)))
+        self._model = model
+        self._schedulers = _listed(scheduler)
+        self._merge_every = merge_every
+        self._local = _listed(local)
+        self.exit_wait_s = 600.0
+        self._joined: Member | None = None
+        self._watcher: StepWatcher | None = None
+        self._step = 0
+        self._pid = os.getpid()
+
+    def __enter__(self) -> Self:
+        return self.start()
+
+    def __exit__(self, kind: type[BaseException] | None, error: BaseException | None, _: object) -> None:
+        self.close(wait=kind is None or (isinstance(error, SystemExit) and not error.code))
+
+    def start(self) -> Self:
+        """Join the swarm, as entering the `with` block does, and return it. Call `close` after the last step.
+
+        Any other `Swarm` that this process has open in the same home is closed first, as when a notebook cell runs
+        again.
+        """
+        home = self._launcher.home.state_folder
+        if home in _open:
+            _open[home].close(wait=False)
+        with as_swarm_error(self._launcher.adapt_commands):
+            ranks = Ranks()
+            weights = ModelWeights(self._model, self._local, ranks)
+            check_optimizers(self._optimizers, self._model)
+            member = Member(self._launcher, weights, ranks)
+            try:
+                member.join(merge_every=self._merge_every, on_attached=self._announce_wait)
+            except BaseException:
+                member.abandon()
+                raise
+        self._joined, self._step, _open[home] = member, member.state.first_step, self
+        self._watcher = StepWatcher(self._optimizers[-1], self._after_step)
+        for scheduler in self._schedulers:
+            _advance(scheduler, self._step)
+        if ranks.is_leader:
+            text = f"training from step {self._step:,}, with {pluralize(len(self.peers), 'other member')}"
+            log.info(
+                "%s", self._launcher.adapt_commands(f"{text}; watch: gossamer top    invite: gossamer invite")
+            )
+        return self
+
+    def _announce_wait(self) -> None:
+        """Show the invite, because a program that waits for members cannot."""
+        launcher = self._launcher
+        if launcher.is_named and launcher.wait_for > 1 and not launcher.ask("status")["step"]:
+            answer = self._ask_invite()
+            how = (
+                "its invite is secret; get it with: gossamer invite" if answer["secret"] else answer["invite"]
+            )
+            log.info("%s", launcher.adapt_commands(f"others can join this run now: {how}"))
+
+    def close(self, *, wait: bool = True) -> None:
+        """Leave the swarm, as leaving the `with` block does. It does nothing if the swarm is not open.
+
+        Args:
+            wait: Whether to merge the last steps and wait for the other members. If false, the node takes the
+                weights and merges them by itself.
+        """
+        watcher, self._watcher = self._watcher, None
+        if watcher is None or os.getpid() != self._pid:
+            return
+        watcher.close()
+        del _open[self._launcher.home.state_folder]
+        try:
+            if wait:
+                with as_swarm_error(self._launcher.adapt_commands):
+                    self._member.leave(max(0.0, float(self.exit_wait_s)))
+        finally:
+            self._member.abandon()
+
+    def _after_step(self) -> None:
+        self._step += 1
+        try:
+            self._member.after_step()
+        except GossamerError:
+            with as_swarm_error(self._launcher.adapt_commands):
+                raise
+
+    @property
+    def _member(self) -> Member:
+        if self._joined is None:
+            raise SwarmError(
+                "the swarm has not been joined yet", fix="use it in a with block, or call start()"
+            )
+        return self._joined
+
+    @property
+    def step(self) -> int:
+        """The swarm's step on entry, plus this loop's steps since. Resume with `range(swarm.step, steps)`."""
+        return self._step
+
+    @property
+    def peers(self) -> list[str]:
+        """The peer ids of the other live members."""
+        return list(self._member.state.news.peers)
+
+    @property
+    def seed(self) -> int:
+        """A seed that differs between members, ranks and restarts. Use it to sample data, as in
+        `torch.manual_seed(swarm.seed)`.
+        """
+        return self._seed(self._member.ranks.rank)
+
+    def _seed(self, rank: int) -> int:
+        state = self._member.state
+        return int.from_bytes(blake3(f"{state.peer}/{rank}/{state.first_step}".encode()).digest(4)) >> 1
+
+    def stats(self) -> dict[str, int]:
+        """Return `merges` (in the run so far), `peers`, `bytes_sent` and `bytes_received`, for your own logger."""
+        news = self._member.state.news
+        return {
+            "merges": news.merges,
+            "peers": len(news.peers),
+            "bytes_sent": news.bytes_sent,
+            "bytes_received": news.bytes_received,
+        }
+
+    def invite(self) -> str:
+        """Return the line that others pass as `where`. A private run's invite contains its key."""
+        with as_swarm_error(self._launcher.adapt_commands):
+            return str(self._ask_invite()["invite"])
+
+    def _ask_invite(self) -> dict[str, Any]:
+        deadline_s = time.perf_counter() + INVITE_S
+        while True:
+            answer = self._launcher.ask("invite")
+            if not answer["pending"] or answer["audience"] == "anyone" or time.perf_counter() > deadline_s:
+                return answer
+            time.sleep(INVITE_POLL_S)
+
+    def merge(self) -> None:
+        """Merge now, and return once the model has the result, for example before an evaluation.
+
+        Raises:
+            SwarmError: If too few members answer. The steps are kept for a later merge.
+        """
+        if self._watcher is None:
+            raise SwarmError("the swarm is not open", fix="call merge() inside the with block")
+        with as_swarm_error(self._launcher.adapt_commands):
+            self._member.merge()
+
+    def log(self, **values: float | Tensor) -> None:
+        """Show numbers in `gossamer status`, the dashboard and the node's metrics, as in `swarm.log(loss=loss)`.
+
+        Other members see `loss`, and nothing else. Values are averaged, and a tensor does not make its GPU wait.
+        """
+        if self._member.ranks.is_leader:
+            for name, value in values.items():
+                self._member.logged.add(name, value)
+
+    def sampler(self, dataset: Sized) -> Sampler[int]:
+        """Return a shuffling sampler for `DataLoader(dataset, sampler=...)` that yields this member's part.
+
+        Members that have the same `dataset` get disjoint parts of it, and so do the ranks of a member. The parts are
+        equally large, and change as members come and go.
+        """
+        member = self._member
+        return SwarmSampler(
+            len(dataset),
+            self._position,
+            run_seed=int.from_bytes(member.state.run[:4]),
+            order_seed=self._seed(0),
+            rank=(member.ranks.rank, member.ranks.count),
+        )
+
+    def _position(self) -> tuple[int, int]:
+        state = self._member.state
+        training = state.news.training
+        return (training.index(state.peer), len(training)) if state.peer in training else (0, 1)
+
+
+def _listed(value: Any) -> list[Any]:
+    return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
+
+
+def _advance(scheduler: Any, step: int) -> None:
+    scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate's wrapper would skip these steps.
+    if isinstance(scheduler, ReduceLROnPlateau):
+        return
+    step = min(step, getattr(scheduler, "total_steps", step))
+    with warnings.catch_warnings():
+        warnings.simplefilter("ignore")  # It warns that the optimizer has not stepped.
+        for _ in range(getattr(scheduler, "last_epoch", 0), step):
+            scheduler.step()
+
+
+@atexit.register
+def _close_all() -> None:
+    for swarm in list(_open.values()):
+        swarm.close(wait=False)

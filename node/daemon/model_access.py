@@ -1,0 +1,87 @@
+"""Where a node's commands find the model: in the trainer's process, in the node's own, or nowhere."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from functools import partial
+from typing import Protocol, TypeVar, cast
+
+import trio
+from msgspec.structs import replace
+from torch import Tensor
+
+from gossamer.common.background import in_thread
+from gossamer.node.compute import Compute
+from gossamer.node.mode import Weights
+from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
+from gossamer.node.model.results import write_result
+from gossamer.node.model.service import ModelService
+from gossamer.node.trainer.builtin_learner import BuiltinLearner
+from gossamer.training.codecs.codec import memory_of
+from gossamer.training.spec.run_spec import RunSpec, needs_program
+
+T = TypeVar("T")
+
+
+class ModelAccess(Protocol):
+    @property
+    def facts(self) -> ModelFacts: ...
+
+    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+        """Return the answer to ``request``, which has the type ``kind``. Raises GossamerError."""
+
+
+class TrainersModel:
+    def __init__(self, learner: BuiltinLearner) -> None:
+        self._learner = learner
+        self.facts = learner.facts
+
+    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+        flat = [memory_of(tensor.flatten()) for tensor in weights.values()]
+        use: Callable[[], T] = partial(self._learner.use_model, request, kind, flat)
+        return await in_thread(use)
+
+
+class OwnModel:
+    """The model of one-byte mode, which trains in the node's process."""
+
+    def __init__(self, service: ModelService, compute: Compute) -> None:
+        self._service = service
+        self._compute = compute
+        self.facts = service.facts
+
+    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+        answer = partial(self._service.answer, request, weights)
+        if self._service.needs_training_thread(request):
+            return cast(T, await self._compute.run(answer, worker="train", cost_s=0.0))
+        return cast(T, await trio.to_thread.run_sync(answer))
+
+
+class ProgramsModel:
+    """A user's model, of which the node has only the weights. ``device()`` returns where the program trains."""
+
+    def __init__(self, spec: RunSpec, device: Callable[[], str]) -> None:
+        self._spec = spec
+        self._device = device
+        self._facts = ModelFacts(device="", parameters=spec.model.parameters, unit="step")
+
+    @property
+    def facts(self) -> ModelFacts:
+        return replace(self._facts, device=self._device())
+
+    async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
+        if not isinstance(request, WriteExport):
+            raise needs_program(self._spec, "has a model that the node cannot run")
+        write = partial(
+            write_result,
+            request.export,
+            self._spec,
+            None,
+            Weights(dict(weights), request.weights_hash),
+            data="",
+            provenance=request.provenance,
+            record=request.record,
+            base_files=(),
+            plain_completions=False,
+        )
+        return cast(T, await trio.to_thread.run_sync(write))

@@ -1,0 +1,90 @@
+"""Requests that need the model itself, which only the trainer has. ``node.model.service`` answers them."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import msgspec
+
+from gossamer.node.mode import Provenance, WeightsKind
+from gossamer.node.model.chat_request import Chat, ChatReply
+from gossamer.node.model.export_request import Export
+from gossamer.training.publish.model_card import TrainingRecord
+
+
+class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
+    """What the status and the log say about the model and the data. See ``NodeStatus``."""
+
+    device: str
+    parameters: int
+    parameters_trained: int | None = None
+    unit: str
+    data: str = ""
+    held_out_bytes: int | None = None
+    held_out_digest: str | None = None
+    is_chat_run: bool = False
+    is_multimodal: bool = False
+    has_frozen_experts: bool = False
+    packs_documents: bool = True
+
+
+class _Request(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
+class MeasureLoss(_Request, frozen=True):
+    """-> float: the held-out loss of the weights."""
+
+    bytes_max: int | None
+
+
+class WriteExport(_Request, frozen=True):
+    """-> dict: write the weights, and summarize the export."""
+
+    export: Export
+    weights_hash: bytes
+    provenance: Provenance
+    record: TrainingRecord
+    base_files: list[Path]
+
+
+class ContinueText(_Request, frozen=True):
+    """-> Generated: let the weights continue ``prompt``."""
+
+    prompt: str
+    count: int
+    temperature: float
+
+
+class CheckChat(_Request, frozen=True):
+    """-> int: the context length for a chat. Fails if the model cannot chat."""
+
+    context: int | None
+
+
+class BeginAnswer(_Request, frozen=True):
+    """-> int: begin answer ``number`` with the weights, and return how many old messages do not fit."""
+
+    number: int
+    chat: Chat
+    which: WeightsKind
+
+
+class AdvanceAnswer(_Request, frozen=True):
+    """-> Generated: the next piece of an answer."""
+
+    number: int
+
+
+class EndAnswer(_Request, frozen=True):
+    number: int
+
+
+class Generated(msgspec.Struct, frozen=True):
+    text: str
+    cpu_s: float
+    reply: ChatReply | None = None
+    """The whole answer, once it is complete."""
+
+
+ModelRequest = MeasureLoss | WriteExport | ContinueText | CheckChat | BeginAnswer | AdvanceAnswer | EndAnswer

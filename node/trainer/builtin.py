@@ -1,0 +1,253 @@
+"""The built-in trainer's process: it takes steps, and between them passes the node's commands to a ``Trainer``."""
+
+from __future__ import annotations
+
+import gc
+import logging
+import os
+import sys
+import time
+import traceback
+from collections.abc import Callable, Iterator
+from concurrent.futures import ThreadPoolExecutor
+from functools import cached_property
+from typing import Any, NoReturn
+
+import msgspec
+import structlog
+import torch
+from torch import Tensor
+
+from gossamer.common.buffers import Data, release_unused, use_scratch_folder
+from gossamer.common.errors import GossamerError
+from gossamer.node.heap import keep_freed_memory, trim_heap
+from gossamer.node.model.service import ModelService
+from gossamer.node.trainer import protocol
+from gossamer.node.trainer.building import TrainerBuilder
+from gossamer.node.trainer.channel import Channel
+from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
+from gossamer.training.codecs.codec import memory_of
+from gossamer.training.devices.capabilities import is_thread_safe
+from gossamer.training.inner.learner import NO_STEPS, HeldOutSample, SliceReport
+from gossamer.training.inner.trainer import Trainer
+from gossamer.training.models.pretrained import Pretrained
+
+UNATTENDED_S = 5.0
+"""Training stops if the node has not asked for a report for this long, for example because it is suspended."""
+BACKGROUND_THREADS = 6
+"""Enough for two answers, an export, a checkpoint and a read at once."""
+
+log = structlog.get_logger()
+
+
+def serve(port: int, token: bytes) -> NoReturn:
+    keep_freed_memory()
+    TrainerServer(Channel.connect(port, token)).run()
+
+
+class TrainerServer:
+    _builder: TrainerBuilder
+    _service: ModelService
+    trainer: Trainer
+
+    def __init__(self, channel: Channel) -> None:
+        self._endpoint = Endpoint(channel, on_command=self._on_command, progress=self._progress)
+        self._background = ThreadPoolExecutor(BACKGROUND_THREADS, thread_name_prefix="background")
+        self._unreported = NO_STEPS
+        self._stepped_s = 0.0
+        self._parts: Iterator[Data] = iter(())
+
+    def run(self) -> NoReturn:
+        endpoint = self._endpoint
+        _forward_logs(endpoint.send)
+        endpoint.start()
+        while True:
+            if job := endpoint.next_job():
+                self._answer(job)
+            elif self._may_step():
+                self._take_slice()
+            else:
+                with endpoint.changed:
+                    endpoint.changed.wait_for(lambda: endpoint.jobs or self._may_step())
+                self._stepped_s = time.perf_counter()
+
+    # --- training -----------------------------------------------------------------------------------------------------
+
+    def _may_step(self) -> bool:
+        endpoint = self._endpoint
+        is_attended = endpoint.is_report_wanted or time.perf_counter() < endpoint.reported_s + UNATTENDED_S
+        return endpoint.step < endpoint.limit and is_attended
+
+    def _should_yield(self) -> bool:
+        endpoint = self._endpoint
+        is_late = time.perf_counter() >= max(endpoint.reported_s + REPORT_S, self._stepped_s + REPORT_S / 10)
+        return is_late or bool(endpoint.jobs) or self.trainer.step >= endpoint.limit
+
+    def _take_slice(self) -> None:
+        endpoint = self._endpoint
+        try:
+            report = self.trainer.run_slice(endpoint.limit - endpoint.step)
+        except Exception as error:
+            endpoint.send(protocol.Crash(protocol.Failure.of(_explained(error))))
+            _exit(1)
+        now_s = time.perf_counter()
+        with endpoint.changed:
+            timed = SliceReport(report.steps, report.tokens, report.loss, now_s - self._stepped_s)
+            self._unreported, self._stepped_s = self._unreported.followed_by(timed), now_s
+            self._publish_counters()
+            if endpoint.is_report_due():
+                endpoint.report()
+
+    def _publish_counters(self) -> None:
+        self._endpoint.step, self._endpoint.tokens = self.trainer.step, self.trainer.tokens
+
+    def _progress(self) -> protocol.Progress:
+        report, self._unreported, reader = self._unreported, NO_STEPS, self.trainer.reader
+        return protocol.Progress(
+            step=self._endpoint.step,
+            idle_steps=self.trainer.idle_steps,
+            steps=report.steps,
+            tokens=report.tokens,
+            seconds=report.seconds or 0.0,
+            loss=report.loss,
+            reading=reader.state() if reader else None,
+        )
+
+    # --- commands -----------------------------------------------------------------------------------------------------
+
+    def _on_command(self, job: Job | None) -> None:
+        if job is None:
+            _exit(0)
+        if isinstance(command := job.command, protocol.Train):
+            self.trainer.stage, self.trainer.swarm_gain = command.stage, command.swarm_gain
+            if self.trainer.reader and command.division:
+                self.trainer.reader.observe(command.division.positions)
+                self.trainer.reader.divide(command.division.sequences_per_s, command.division.others)
+        elif self._needs_training_thread(command):
+            self._endpoint.enqueue(job)
+        else:
+            self._background.submit(self._answer, job)
+
+    def _needs_training_thread(self, command: protocol.Command) -> bool:
+        if isinstance(command, protocol.UseModel):
+            return self._service.needs_training_thread(command.request)
+        return not is_thread_safe(self.trainer.device)
+
+    def _answer(self, job: Job) -> None:
+        try:
+            result = self._execute(job.command, job.payload)
+        except Exception as error:
+            self._endpoint.fail(job, _explained(error))
+        else:
+            if isinstance(result, memoryview):
+                self._endpoint.reply(job, None, [result])
+            else:
+                self._endpoint.reply(job, result)
+
+    def _execute(self, command: protocol.Command, payload: memoryview) -> object:
+        """Return the result of ``command``. A memoryview becomes the reply's payload."""
+        endpoint = self._endpoint
+        match command:
+            case protocol.Prepare():
+                use_scratch_folder(command.run_folder)
+                self._builder = TrainerBuilder(command, lambda text: endpoint.send(protocol.Doing(text)))
+                self._builder.check()
+            case protocol.Plan():
+                self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
+            case protocol.Build(folder=folder):
+                return self._start(self._builder.build(folder))
+            case protocol.Read():
+                self.trainer.read_into(endpoint.buffer)
+            case protocol.Write():
+                self.trainer.write(endpoint.buffer)
+            case protocol.Add():
+                self.trainer.add_change(endpoint.buffer)
+            case protocol.Peek(start=start, stop=stop):
+                return memory_of(self.trainer.peek(slice(start, stop)))
+            case protocol.Pause():
+                endpoint.limit = 0
+                endpoint.report()
+                return endpoint.take_progress()
+            case protocol.Skip(step=step, tokens=tokens):
+                self.trainer.skip_steps(max(0, step - self.trainer.step))
+                self.trainer.tokens = max(tokens, self.trainer.tokens)
+                return self._moved()
+            case protocol.Restore():
+                self.trainer.load(payload)
+                return self._moved()
+            case protocol.Evaluate(bytes_max=bytes_max):
+                return self.trainer.evaluate(self._values(command.uses_buffer), bytes_max=bytes_max)
+            case protocol.ChooseSample():
+                return protocol.SampleFacts(self._sample.digest, self._sample.size, len(self._sample.pieces))
+            case protocol.EvaluatePiece(piece=piece):
+                return self._sample.pieces[piece](self._values(command.uses_buffer)).tolist()
+            case protocol.BeginCheckpoint():
+                release_unused()
+                self._parts = iter(self.trainer.snapshot())
+                return self.trainer.step
+            case protocol.NextPart():
+                return memoryview(next(self._parts, b""))
+            case protocol.UseModel(request=request):
+                weights = torch.frombuffer(payload, dtype=torch.float32) if len(payload) else None
+                return self._service.answer(
+                    request, {} if weights is None else self.trainer.layout.views(weights)
+                )
+        return None
+
+    def _start(self, trainer: Trainer) -> protocol.Built:
+        self.trainer, self._service = trainer, ModelService(self._builder.spec, trainer.task)
+        trainer.should_yield = self._should_yield
+        # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
+        gc.collect()
+        gc.freeze()
+        trim_heap()
+        sequences = trainer.task.sequences if trainer.reader else None
+        facts = None
+        if sequences is not None:
+            facts = protocol.SequenceFacts(len(sequences), sequences.tokens, sequences.digest())
+        return protocol.Built(trainer.layout, self._service.facts, facts)
+
+    def _moved(self) -> protocol.Progress:
+        with self._endpoint.changed:
+            self._endpoint.limit = 0
+            self._publish_counters()
+            return self._endpoint.take_progress()
+
+    def _values(self, uses_buffer: bool) -> Tensor | None:
+        return self._endpoint.buffer if uses_buffer else None
+
+    @cached_property
+    def _sample(self) -> HeldOutSample:
+        return self.trainer.held_out_sample()
+
+
+def _explained(error: Exception) -> GossamerError:
+    if isinstance(error, GossamerError):
+        return error
+    log.error("the trainer failed", traceback="".join(traceback.format_exception(error)))
+    return GossamerError(
+        f"unexpected {type(error).__name__} in the trainer: {error}",
+        why="this is a bug in gossamer or a fault of the device, not something you did",
+        fix="test the device: gossamer doctor    or report it with the node's log",
+    )
+
+
+def _exit(code: int) -> NoReturn:
+    sys.stderr.flush()
+    os._exit(code)  # Another thread may be in the middle of a long step.
+
+
+def _forward_logs(send: Callable[[protocol.Log], None]) -> None:
+    """Send all log events to the node, which filters and formats them."""
+
+    def forward(_logger: Any, level: str, event: Any) -> NoReturn:
+        text = str(event.pop("event"))
+        send(protocol.Log(level, text, msgspec.to_builtins(event, enc_hook=str)))
+        raise structlog.DropEvent
+
+    class Handler(logging.Handler):
+        def emit(self, record: logging.LogRecord) -> None:
+            send(protocol.Log("warning", record.getMessage(), {"logger": record.name}))
+
+    structlog.configure(processors=[structlog.processors.format_exc_info, forward])
+    logging.basicConfig(level=logging.WARNING, handlers=[Handler()], force=True)

@@ -1,0 +1,303 @@
+"""The messages between a node and its trainer.
+
+The node sends commands, and the trainer replies to each. The trainer serves a ``BetweenSteps`` command after its
+current step, in the order of arrival, and any other command at once. Weights travel in a shared buffer, which the
+trainer touches only while it serves ``Read``, ``Write``, ``Add`` or an evaluation.
+"""
+
+from __future__ import annotations
+
+from pathlib import Path
+from typing import Any
+
+import msgspec
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.requests import ModelFacts, ModelRequest
+from gossamer.training.data.sharing import Holder, ReadingState
+from gossamer.training.layout import ParameterLayout
+
+VERSION = 1
+"""A program and a node may come from different installations. They must agree on this number."""
+
+
+class Message(msgspec.Struct, frozen=True, tag=True):
+    pass
+
+
+class BetweenSteps(Message, frozen=True):
+    pass
+
+
+# --- commands for any trainer -----------------------------------------------------------------------------------------
+
+
+class MapBuffer(Message, frozen=True):
+    path: Path
+    count: int
+
+
+class Read(BetweenSteps, frozen=True):
+    """Copy the live weights into the buffer."""
+
+
+class Write(BetweenSteps, frozen=True):
+    """Replace the live weights with the buffer."""
+
+
+class Add(BetweenSteps, frozen=True):
+    """Add the buffer to the live weights."""
+
+
+class Withdraw(Message, frozen=True):
+    """Fail request ``number`` with Withdrawn, unless the trainer has begun to serve it."""
+
+    number: int
+
+
+class DataDivision(msgspec.Struct, frozen=True):
+    """The arguments of ``SharedReader.observe`` and ``SharedReader.divide``."""
+
+    positions: list[int]
+    sequences_per_s: float
+    others: list[Holder]
+
+
+class Train(Message, frozen=True):
+    """-> Progress: allow steps up to the step ``limit``. The reply follows a slice, and training goes on."""
+
+    limit: int
+    stage: tuple[int, int] = (0, 0)
+    swarm_gain: float = 1.0
+    division: DataDivision | None = None
+
+
+class Pause(BetweenSteps, frozen=True):
+    """-> Progress: take no more steps until the next ``Train``."""
+
+
+class Progress(msgspec.Struct, frozen=True):
+    """The steps since the last report. ``loss`` is None if a program has logged none."""
+
+    step: int
+    idle_steps: int = 0
+    steps: int = 0
+    tokens: int = 0
+    seconds: float = 0.0
+    loss: float | None = None
+    reading: ReadingState | None = None
+    logged: dict[str, float] = {}
+
+
+# --- commands for the built-in trainer --------------------------------------------------------------------------------
+
+
+class Prepare(BetweenSteps, frozen=True):
+    """Check the device and the data. ``spec`` is in canonical form."""
+
+    spec: bytes
+    config: NodeConfig
+    data_folder: Path
+    run_folder: Path
+    peer: str
+
+
+class Plan(BetweenSteps, frozen=True):
+    """Decide how the model fits into memory. The payload is a Hugging Face model's ``Pretrained``, or empty."""
+
+
+class Build(BetweenSteps, frozen=True):
+    """-> Built: load the model, whose weights are in ``folder`` if it has any, and the data."""
+
+    folder: Path | None
+
+
+class SequenceFacts(msgspec.Struct, frozen=True):
+    count: int
+    tokens: int
+    digest: bytes
+
+
+class Built(msgspec.Struct, frozen=True):
+    layout: ParameterLayout
+    facts: ModelFacts
+    sequences: SequenceFacts | None
+    """None unless the run divides data among its members."""
+
+
+class Peek(Message, frozen=True):
+    """Reply with a range of the live weights as the payload. They may be from the middle of a step."""
+
+    start: int
+    stop: int
+
+
+class Skip(BetweenSteps, frozen=True):
+    """-> Progress: advance to ``step`` and ``tokens`` without training."""
+
+    step: int
+    tokens: int
+
+
+class Evaluate(BetweenSteps, frozen=True):
+    """-> float: the held-out loss of the buffer or the live weights."""
+
+    uses_buffer: bool
+    bytes_max: int | None
+
+
+class ChooseSample(BetweenSteps, frozen=True):
+    """-> SampleFacts"""
+
+
+class SampleFacts(msgspec.Struct, frozen=True):
+    digest: bytes
+    size: int
+    pieces: int
+
+
+class EvaluatePiece(BetweenSteps, frozen=True):
+    """-> list[float]: the losses of one piece of the held-out sample."""
+
+    uses_buffer: bool
+    piece: int
+
+
+class BeginCheckpoint(BetweenSteps, frozen=True):
+    """-> int: capture a checkpoint, and reply with its step."""
+
+
+class NextPart(Message, frozen=True):
+    """Reply with the next part of the checkpoint as the payload, which is empty after the last."""
+
+
+class Restore(BetweenSteps, frozen=True):
+    """-> Progress: load the checkpoint in the payload."""
+
+
+class UseModel(Message, frozen=True):
+    """Pass ``request`` to the ``ModelService``. The payload holds flat weights if the request needs any."""
+
+    request: ModelRequest
+
+
+# --- commands for a user's program ------------------------------------------------------------------------------------
+
+
+class News(Message, frozen=True):
+    """What a program shows and decides by. It needs no reply."""
+
+    training: list[str] = []
+    """The members that have a running program, including this one, sorted."""
+    peers: list[str] = []
+    merges: int = 0
+    bytes_sent: int = 0
+    bytes_received: int = 0
+    based_on: bytes | None = None
+    """The merge that the program's weights are based on; None while a change to them is outstanding."""
+    waiting: str = ""
+    """What the node is waiting for while it keeps the program waiting."""
+    problems: list[str] = []
+
+
+class Resume(BetweenSteps, frozen=True):
+    """End the program's wait: for its first step, for a merge, or for the end of its ``with`` block."""
+
+    step: int
+    tokens: int
+    failure: Failure | None = None
+    is_node_stopping: bool = False
+
+
+class Goodbye(Message, frozen=True):
+    """The user has stopped the node, so the program must not start it again."""
+
+
+Command = (
+    MapBuffer | Read | Write | Add | Withdraw | Train | Pause
+    | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
+    | BeginCheckpoint | NextPart | Restore | UseModel
+    | News | Resume | Goodbye
+)  # fmt: skip
+
+
+class Request(msgspec.Struct, frozen=True):
+    number: int
+    command: Command
+
+
+# --- from the trainer -------------------------------------------------------------------------------------------------
+
+
+class Withdrawn(GossamerError):
+    """The node withdrew a command before the trainer served it."""
+
+
+class Failure(msgspec.Struct, frozen=True):
+    """A GossamerError in transit. ``kinds`` names its class and the base classes."""
+
+    kinds: list[str]
+    what: str
+    why: str
+    fix: str
+
+    @classmethod
+    def of(cls, error: GossamerError) -> Failure:
+        kinds = [kind.__name__ for kind in type(error).__mro__ if issubclass(kind, GossamerError)]
+        return cls(kinds, error.what, error.why, error.fix)
+
+    def as_error(self) -> GossamerError:
+        """Return an error of the same class. A class that this process has not imported is recreated by name."""
+        kind: Any = GossamerError
+        for name in reversed(self.kinds[:-1]):
+            known = (subclass for subclass in kind.__subclasses__() if subclass.__name__ == name)
+            kind = next(known, None) or type(name, (kind,), {})
+        error: GossamerError = kind.__new__(kind)
+        GossamerError.__init__(error, self.what, why=self.why, fix=self.fix)
+        return error
+
+
+class Reply(Message, frozen=True):
+    number: int
+    tokens: int
+    """The tokens trained on at the moment of the reply."""
+    result: msgspec.Raw = msgspec.Raw(b"\xc0")
+    failure: Failure | None = None
+
+
+class Log(Message, frozen=True):
+    level: str
+    event: str
+    fields: dict[str, Any]
+
+
+class Doing(Message, frozen=True):
+    """The current startup activity."""
+
+    text: str
+
+
+class Crash(Message, frozen=True):
+    """The error with which the built-in trainer exits."""
+
+    failure: Failure
+
+
+class WantMerge(Message, frozen=True):
+    """The program waits until its steps so far are merged."""
+
+    step: int
+    tokens: int
+
+
+class Leave(Message, frozen=True):
+    """The program's loop has ended. Unless it is ``interrupted``, it waits for the last merges."""
+
+    step: int
+    tokens: int
+    interrupted: bool
+    wait_s: float = 0.0
+
+
+Event = Log | Doing | Crash | WantMerge | Leave

@@ -1,0 +1,78 @@
+"""One flat fp32 vector that a node and its trainer both map.
+
+It is a file, which is deleted as soon as both have mapped it, so that no crash leaves it behind. The file is in
+shared memory if that has room, and otherwise on disk.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import mmap
+import os
+import shutil
+import tempfile
+from collections.abc import Iterator
+from pathlib import Path
+
+import structlog
+import torch
+from torch import Tensor
+
+from gossamer.node.home.config import format_bytes
+from gossamer.node.home.folder import DiskFull
+
+SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the file gets a random name and mode 0600
+SHARED_MEMORY_SHARE = 0.25
+"""The buffer takes at most this share of the free shared memory, because DataLoader workers need it too."""
+PREFIX = "gossamer-weights-"
+
+log = structlog.get_logger()
+
+
+def map_buffer(path: Path, count: int) -> Tensor:
+    with path.open("r+b") as file:
+        return torch.frombuffer(mmap.mmap(file.fileno(), 4 * count), dtype=torch.float32)
+
+
+@contextlib.contextmanager
+def buffer_file(count: int, fallback: Path) -> Iterator[Path]:
+    """Create the file for ``count`` zeros, in the folder ``fallback`` if necessary. Raises DiskFull."""
+    size = 4 * count
+    for stale in fallback.glob(f"{PREFIX}*"):
+        with contextlib.suppress(OSError):
+            stale.unlink()
+    path = _create(SHARED_MEMORY, size, SHARED_MEMORY_SHARE)
+    if path is None and SHARED_MEMORY.is_dir():
+        log.info("too little shared memory: passing weights through a file", size=format_bytes(size))
+    if (path := path or _create(fallback, size, 1.0)) is None:
+        raise DiskFull(
+            f"there is no room for {format_bytes(size)} in shared memory or in {fallback}",
+            why="the node and the trainer pass the weights through one buffer of this size",
+            fix="free some disk space    or, in Docker, raise --shm-size",
+        )
+    try:
+        yield path
+    finally:
+        with contextlib.suppress(OSError):
+            path.unlink()
+
+
+def _create(folder: Path, size: int, share: float) -> Path | None:
+    try:
+        if size > share * shutil.disk_usage(folder).free:
+            return None
+        descriptor, name = tempfile.mkstemp(prefix=PREFIX, dir=folder)
+    except OSError:
+        return None
+    try:
+        # Reserve the space now. Writing to a mapping that lacks space would kill the process.
+        if hasattr(os, "posix_fallocate"):
+            os.posix_fallocate(descriptor, 0, size)
+        else:
+            os.ftruncate(descriptor, size)
+    except OSError:
+        os.unlink(name)
+        return None
+    finally:
+        os.close(descriptor)
+    return Path(name)

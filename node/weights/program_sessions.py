@@ -1,0 +1,334 @@
+"""What a node does when a user's program attaches, asks for a merge, leaves or dies. One program at a time is attached.
+
+The program waits, and serves commands, until the node sends ``Resume``: at its start until it has the swarm's weights,
+and at its end until its last steps are merged and the other members have finished.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import math
+from collections.abc import Callable
+from dataclasses import dataclass, field
+
+import structlog
+import trio
+
+from gossamer.common.background import in_thread
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.merge.merger import Merger
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.status import duration, pluralize
+from gossamer.node.trainer.link import ANSWER_S, TrainerLink
+from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
+from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.merges import MergeTracker
+from gossamer.node.weights.pacing.open_ended import OpenEndedPace
+from gossamer.p2p.transport import PeerId
+
+POLL_S = 0.05
+MEMBERS_S = 5.0
+"""How long a restarted node looks for the members that it knows, before its program starts without them."""
+WEIGHTS_S = 300.0
+"""How long a program waits for the swarm's weights without any of them arriving."""
+MERGE_S, MERGE_DURATIONS = 120.0, 4
+"""A program waits this long for a merge, which outlasts a crashed member's place in the quorum, plus several merges."""
+LINGER_S = 30.0
+"""How long a node that a program started waits for the next one, if its program did not end normally."""
+
+log = structlog.get_logger()
+
+
+@dataclass(eq=False, kw_only=True)
+class Program:
+    """A program's connection. See ``node.daemon.control.socket.Attach`` for what it has stated."""
+
+    link: TrainerLink
+    requests: trio.MemoryReceiveChannel[WantMerge | Leave]
+    device: str
+    may_found: bool
+    step: int
+    based_on: bytes
+    news: Callable[[], News]
+    continues: bool | None = None
+    """Whether it keeps its own weights and step; None until it is attached."""
+    has_company: bool = False
+    waiting: str = ""
+    """What it is waiting for."""
+    until_gone: trio.CancelScope = field(default_factory=trio.CancelScope)
+    until_interrupted: trio.CancelScope = field(default_factory=trio.CancelScope)
+    interruption: Leave | None = None
+
+
+class ProgramSessions:
+    def __init__(
+        self,
+        node: Node[Mode],
+        learner: ProgramLearner,
+        *,
+        merger: Merger,
+        merges: MergeTracker,
+        host: NodeMergeHost,
+        pace: OpenEndedPace,
+    ) -> None:
+        self._node = node
+        self._learner = learner
+        self._merger = merger
+        self._merges = merges
+        self._host = host
+        self._pace = pace
+        self.arrivals, self._arrivals = trio.open_memory_channel[Program](1)
+        self.current: Program | None = None
+        self.is_training = False
+        self.stops_node = False
+        """True if the node exists only for its program."""
+
+    @property
+    def based_on(self) -> bytes | None:
+        """The merge that the program's weights are based on, if it has applied every change."""
+        return self._host.based_on if self.is_training and self._learner.is_up_to_date else None
+
+    def training_members(self) -> list[str]:
+        others = [peer for peer, beat in self._heartbeats().items() if not beat.wants_stop]
+        return sorted([self._node.contact.local, *others])
+
+    def _heartbeats(self) -> dict[PeerId, Heartbeat]:
+        beats = self._node.contact.members.latest_heartbeats(trio.current_time())
+        if beats and self.current is not None:
+            self.current.has_company = True
+        return {peer: beat for peer, beat, _ in beats}
+
+    async def restore(self) -> None:
+        """Attach a program that is already waiting. Merges that this node has missed then keep its progress."""
+        with contextlib.suppress(trio.WouldBlock):
+            self.current = program = self._arrivals.receive_nowait()
+            with contextlib.suppress(GossamerError):  # The session repeats it and reports the error.
+                await self._attach(program, self._merger.head)
+
+    def say_goodbye(self) -> None:
+        if self.current is not None:
+            self.current.link.notify(Goodbye())
+
+    async def notice_end(self) -> None:
+        """Wait until ``is_training`` reflects that the connection has ended, if it has."""
+        while self.is_training and self.current is not None and self.current.link.is_closed:
+            await self._node.changed.wait()
+
+    async def run(self) -> None:
+        while True:
+            if self.current is None:
+                self._set_phase("idle")
+                with trio.move_on_after(LINGER_S if self.stops_node else math.inf):
+                    self.current = await self._arrivals.receive()
+            if (program := self.current) is None:
+                log.info("stopping, because no program is attached")
+                self._node.stop()
+                return
+            with program.until_gone:
+                with program.until_interrupted:
+                    await self._serve(program)
+                if program.interruption is not None:
+                    await self._end(program, program.interruption)
+            program.link.close()
+            self.current = None
+            await self._clean_up()
+
+    async def _serve(self, program: Program) -> None:
+        try:
+            await self._begin(program)
+        except GossamerError as error:
+            await self._resume(program, error)
+            return
+        async for request in program.requests:
+            if isinstance(request, Leave):
+                await self._end(program, request)
+                return
+            self._count_steps(request)
+            await self._resume(program, await self._flush(program))
+
+    def _count_steps(self, request: WantMerge | Leave) -> None:
+        learner = self._learner
+        learner.step, learner.tokens = max(learner.step, request.step), max(learner.tokens, request.tokens)
+
+    # --- beginning ----------------------------------------------------------------------------------------------------
+
+    async def _attach(self, program: Program, based_on: bytes) -> None:
+        learner, continues = self._learner, self._is_continued_by(program.based_on, based_on)
+        await trio.to_thread.run_sync(learner.attach, program.link, continues)
+        if continues:
+            learner.step, self._host.based_on = program.step, based_on
+        learner.program_device, program.continues, self._pace.is_idle = program.device, continues, False
+
+    def _is_continued_by(self, older: bytes, head: bytes) -> bool:
+        """Return whether weights that are based on ``older`` are based on ``head``: a merge alone changes nothing."""
+        while head != older and older and (committed := self._merger.chain.get(head)) is not None:
+            if [each.peer for each in committed.record.contributors] != [self._host.local]:
+                break
+            head = committed.record.parent
+        return head == older
+
+    async def _begin(self, program: Program) -> None:
+        node, learner = self._node, self._learner
+        if program.continues is None:
+            await self._attach(program, self._host.based_on)
+        log.info("a program has attached", device=program.device)
+        self._set_phase("starting")
+        if self._merger.head_record is None and program.may_found:
+            await self._found_run(program)
+        await self._catch_up(program)
+        step = (
+            learner.step
+        )  # Members that wait for each other start at the same step, whichever is released first.
+        if not program.continues and (head := self._merger.head_record) is not None:
+            step = max(step, program.step, head.record.point * node.spec.exchange.every_steps)
+        if node.is_held:
+            program.waiting = ""
+            await node.wait_for_release()
+            await self._catch_up(program)
+        if not learner.has_weights:
+            await self._host.discard_progress()
+        learner.step = step
+        node.stepped_s = trio.current_time()
+        self._set_phase("training")
+        await self._resume(program)
+
+    async def _found_run(self, program: Program) -> None:
+        """Make the program's weights the first merge."""
+        await trio.to_thread.run_sync(self._learner.keep_trainers_weights)
+        if failure := await self._flush(program):
+            raise failure
+
+    async def _catch_up(self, program: Program) -> None:
+        """Wait until this node has adopted the newest merge that any member had when it found them."""
+        program.waiting = "looking for the other members"
+        if len(self._node.contact.book) and not self._merger.others_have_left:
+            await self._wait_until(lambda: bool(self._heartbeats()), MEMBERS_S)
+        program.waiting = "fetching the swarm's weights"
+        height = max([1, *(beat.head_height for beat in self._heartbeats().values())])
+
+        def has_caught_up() -> bool:
+            last = self._merges.last
+            claimed = max([1, *(beat.head_height for beat in self._heartbeats().values())])
+            return last is not None and last.height >= min(height, claimed)
+
+        arrival = None
+        while not await self._wait_until(has_caught_up, WEIGHTS_S):
+            if arrival == (arrival := self._merges.arrival):
+                raise GossamerError(
+                    f"the swarm's weights have not arrived for {duration(WEIGHTS_S)}",
+                    why=self._node.current_problem() or "no member that has them is reachable",
+                    fix="check that a member is running: gossamer peers    then start the program again",
+                )
+
+    # --- merging on request -------------------------------------------------------------------------------------------
+
+    async def _flush(self, program: Program | None = None) -> GossamerError | None:
+        """Wait until all steps so far are in an adopted merge, or return why they are not."""
+        last = self._merges.last
+        deadline_s = trio.current_time() + MERGE_S + MERGE_DURATIONS * (last.duration_s if last else 0.0)
+        if program is not None:
+            program.waiting = "merging"
+        self._pace.is_flushing = True
+        try:
+            if self._host.pending:  # This contribution lacks the latest steps.
+                await self._merges.merge_now(deadline_s - trio.current_time())
+            while True:
+                report = await self._merges.merge_now(deadline_s - trio.current_time())
+                if report.contributed and self._host.tokens_at_last_merge >= self._learner.tokens:
+                    return None
+        except GossamerError as error:
+            why = self._merger.member.problem or error.why
+            return GossamerError("the latest steps could not be merged", why=why, fix="see: gossamer status")
+        finally:
+            self._pace.is_flushing = False
+
+    # --- ending -------------------------------------------------------------------------------------------------------
+
+    async def _end(self, program: Program, leave: Leave) -> None:
+        self._count_steps(leave)
+        self.is_training, failure = False, None
+        if not leave.interrupted:
+            self._set_phase("merging")
+            failure = await self._flush(program)
+            self._set_phase("idle")
+            if failure is None:
+                failure = await self._wait_for_others(program, leave.wait_s)
+                if program.has_company:
+                    await self._host.discard_progress()
+        with contextlib.suppress(GossamerError):
+            await trio.to_thread.run_sync(self._learner.detach)
+        is_stopping = self.stops_node and not leave.interrupted
+        try:
+            await self._resume(program, failure, is_node_stopping=is_stopping)
+        finally:
+            if is_stopping:
+                self._node.stop()
+
+    async def _wait_for_others(self, program: Program, timeout_s: float) -> GossamerError | None:
+        """Wait until every member is idle and has this node's last merge, so that all end with the same weights."""
+
+        def are_done() -> bool:
+            beats = self._heartbeats().values()
+            training = pluralize(sum(not beat.wants_stop for beat in beats), "member")
+            program.waiting = (
+                f"waiting up to {duration(timeout_s)} for {training} to finish; Ctrl-C ends the wait"
+            )
+            has_same_head = all(beat.wants_stop and beat.head == self._merger.head for beat in beats)
+            return has_same_head and self._merges.is_settled()
+
+        if await self._wait_until(are_done, timeout_s) or not timeout_s:
+            return None
+        return GossamerError(
+            f"other members were still training after {duration(timeout_s)}",
+            why="the model has the weights of the latest merge, and theirs will move on",
+            fix="to wait longer, set swarm.exit_wait_s",
+        )
+
+    async def _clean_up(self) -> None:
+        """Replace the weights of a program that died, or merge the last steps of one that was interrupted."""
+        self.is_training = False
+        self._set_phase("idle")
+        if not self._learner.has_weights:
+            log.warning("the program has ended without leaving: continuing from the last merge")
+            await self._host.discard_progress()
+        elif self._learner.tokens > self._host.tokens_at_last_merge and not self._node.is_stopping:
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._cancel_on_arrival, nursery.cancel_scope)
+                await self._flush()
+                nursery.cancel_scope.cancel()
+
+    async def _cancel_on_arrival(self, scope: trio.CancelScope) -> None:
+        self.current = await self._arrivals.receive()
+        scope.cancel()
+
+    # --- helpers ------------------------------------------------------------------------------------------------------
+
+    def _set_phase(self, phase: str) -> None:
+        node, self.is_training = self._node, phase == "training"
+        self._pace.is_idle = phase == "idle"
+        if not self.is_training:
+            node.steps_per_s = 0.0
+        if not node.is_stopping:
+            node.phase = phase
+            node.publish_heartbeat()
+        node.changed.notify()
+
+    async def _resume(
+        self, program: Program, failure: GossamerError | None = None, *, is_node_stopping: bool = False
+    ) -> None:
+        learner, program.waiting = self._learner, ""
+        sent = None if failure is None else Failure.of(failure)
+        program.link.notify(program.news())
+        call = program.link.send(Resume(learner.step, learner.tokens, sent, is_node_stopping))
+        with contextlib.suppress(GossamerError, TimeoutError):
+            await in_thread(call.wait, ANSWER_S)
+
+    async def _wait_until(self, condition: Callable[[], bool], timeout_s: float) -> bool:
+        with trio.move_on_after(timeout_s):
+            while not condition():
+                with trio.move_on_after(POLL_S):
+                    await self._node.changed.wait()
+        return condition()
