@@ -21,6 +21,9 @@ TRAINED_BYTES = 16
 SWARM_BYTES, SMALL_SWARM_BYTES, SMALL_SWARM_MAX = 12, 24, 1 << 30
 """Host bytes per trainable parameter for global weights and merges. Small models get more, up to 1 GiB in all."""
 
+SHARED_BUFFER_BYTES = 4
+"""Host bytes per trainable parameter for the buffer through which the node and the trainer exchange weights."""
+
 LOGIT_BYTES, CAPPED_LOGIT_BYTES = 12, 16
 """Peak bytes per logit: its log-probability, two gradients and any soft-capped value, all in fp32."""
 
@@ -56,6 +59,7 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
     """Return the system memory for the swarm's state, and for any layers that are streamed from there."""
     swarm = max(SWARM_BYTES * workload.trained, min(SMALL_SWARM_BYTES * workload.trained, SMALL_SWARM_MAX))
+    swarm += SHARED_BUFFER_BYTES * workload.trained
     return swarm + (streamed_bytes(workload, plan) if plan.stream_from == "ram" else 0)
 
 
