@@ -96,7 +96,7 @@ def install_stubs() -> None:
         rebased_s = time.perf_counter()
 
     def logged_adoption(host: NodeMergeHost, adoption: Adoption) -> None:
-        what = "left out" if adoption.contribution is None else "adopted"
+        what = "adopted" if adoption.contributed else "left out"
         _log_event(StubEvent(what, rebased_s, adoption.record.height, adoption.duration_s))
         _changes_at.add(host._trainer.step + CHANGED_AFTER_STEPS)
         adopted(host, adoption)

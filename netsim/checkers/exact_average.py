@@ -6,6 +6,7 @@ from collections import OrderedDict
 from collections.abc import Callable, Sequence
 
 import numpy as np
+from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
@@ -60,7 +61,13 @@ class ExactAverage(BaseChecker):
         host, partitions = node.mode.merge_host, partitions_of(node)
         self._check_initial_weights(machine, partitions, host.genesis, host.state)
         snapshots: list[Values] = []
-        self.hook(host.snapshot).after(lambda read: snapshots.append(read().numpy().copy()))
+        host.values.always_snapshots = True
+
+        def remember(read: Callable[[], Tensor] | None) -> None:
+            assert read is not None
+            snapshots.append(read().numpy().copy())
+
+        self.hook(host.snapshot).after(remember)
 
         def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None]:
             def done(contribution: Contribution | None) -> None:

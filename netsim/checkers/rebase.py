@@ -57,7 +57,11 @@ class Rebase(BaseChecker):
                     self.fail(
                         f"forgot its own contribution to record {short_hash(record_hash)}", machine.number
                     )
-            elif observed is None or pending.values.numpy().tobytes() != observed.values.tobytes():
+            elif (
+                observed is None
+                or (used := pending.values) is None
+                or used.numpy().tobytes() != observed.values.tobytes()
+            ):
                 self.fail(
                     f"used the wrong values as its contribution to record {short_hash(record_hash)}",
                     machine.number,

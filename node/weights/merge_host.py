@@ -44,7 +44,8 @@ from gossamer.node.weights.merge_values import (
 from gossamer.node.weights.retention import ResultRetention
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.streaming import block_slices
-from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, RejectedValues
+from gossamer.training.inner.learner import WeightsUnavailable
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, MeasuredValues, RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
@@ -63,9 +64,10 @@ class Adoption:
     record: MergeRecord
     state: ModelOuterState
     contribution: torch.Tensor | None
-    """The flat weights that this node contributed; None if it is not in the average."""
+    """The flat weights that this node contributed; None if it is not in the average or took no snapshot."""
     duration_s: float
     """Time from when the merge became due here until the live weights were rebased."""
+    contributed: bool
 
     @property
     def global_weights(self) -> torch.Tensor:
@@ -119,9 +121,9 @@ class NodeMergeHost:
         self.state: ModelOuterState | None = None
         """The global weights and outer momentum that the next merge starts from, if all members share them."""
         if values.form.updates is not None and values.form.shared_init:
-            initial = self._trainer.read()
             self.state = ModelOuterState.initial(
-                [values.partitions.cut(initial, partition) for partition in range(len(values.partitions))]
+                self._trainer.peek(values.partitions.slice_of(partition))
+                for partition in range(len(values.partitions))
             )
         self._results = ResultRetention(store, values, self.state)
 
@@ -139,7 +141,7 @@ class NodeMergeHost:
         return self.values.shape
 
     async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
-        """Return this node's contribution to the round after ``parent``. All attempts use the same snapshot.
+        """Return this node's contribution to the round after ``parent``. All attempts get the same one.
 
         Returns None until ``parent`` is adopted, because the live weights are not based on it before that.
         """
@@ -148,11 +150,18 @@ class NodeMergeHost:
         state = self.state
         if parent not in self.pending:
             read = await self._live.between_steps(self.snapshot)
+            if read is None and state is None:
+                return None  # The first merge was adopted in the meantime.
             weight = max(1, self._trainer.tokens - self.tokens_at_last_merge)
-            last = self._trainer.step >= self._trainer.spec.train.steps
+            last = read is not None and self._has_taken_last_step()
             self.pending[parent] = PendingContribution(read, weight, last)
         pending = self.pending[parent]
-        inputs = await self.values.offer(state, pending, moved, owner=_inputs_owner(parent))
+        try:
+            inputs = await self.values.offer(state, pending, moved, owner=_inputs_owner(parent))
+        except WeightsUnavailable:
+            if not pending.sent and self.pending.get(parent) is pending:
+                del self.pending[parent]  # Nothing was contributed, so the node cannot be left out.
+            raise
         if self.pending.get(parent) is not pending:
             # The round was decided in the meantime, so nothing else would release the inputs.
             await self._results.release(_inputs_owner(parent))
@@ -340,7 +349,10 @@ class NodeMergeHost:
         self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
         await self._results.retain(record_hash, record)
-        self.adopted(Adoption(record_hash, record, state, pending.values if pending else None, duration_s))
+        snapshot = pending.values if pending else None
+        self.adopted(
+            Adoption(record_hash, record, state, snapshot, duration_s, contributed=pending is not None)
+        )
 
     async def discard_progress(self) -> None:
         """Set the live weights to the global weights, if there are any."""
@@ -393,14 +405,12 @@ class NodeMergeHost:
 
     def _reference_weights(self, parent: bytes, partition: int) -> ReferenceWeights:
         """Return a reader of this node's weights in ``partition``, against which other members' values are checked."""
-        partitions, pending = self.values.partitions, self.pending.get(parent)
-        if pending is not None:
-            return lambda: partitions.cut(pending.values, partition)
-        if self._trainer.spec.is_custom and (state := self.state) is not None:
-            return lambda: state.partition(partition).global_weights
+        pending, state = self.pending.get(parent), self.state
+        if pending is None and self._trainer.spec.is_custom and state is not None:
+            spans = self.values.partitions.spans(partition)
+            return lambda: MeasuredValues.of(state.partition(partition).global_weights, spans)
         # These are only a reference, so the read need not wait for the current slice of inner steps.
-        fragment, at = partitions.locate(partition)
-        return lambda: self._trainer.read(fragment)[at]
+        return partial(self.values.reference, pending, partition)
 
     def _is_warming_up(self) -> bool:
         """Return whether this node is too little trained to check others' weights against its own."""
@@ -425,11 +435,15 @@ class NodeMergeHost:
         self._adoption_taken.notify()
         return adoption
 
-    def snapshot(self) -> Callable[[], torch.Tensor]:
-        """Start a lazy copy of the live weights for a contribution. Call this on the training worker."""
+    def snapshot(self) -> Callable[[], torch.Tensor] | None:
+        """Start a lazy copy of the live weights if a contribution needs one. Call this on the training worker."""
         # A mix in progress would apply on top of the merge, which averages the same weights.
         self._cancel_mixes()
-        return self._trainer.lazy_read()
+        needed = self.values.needs_snapshot(self.state, is_final=self._has_taken_last_step())
+        return self._trainer.lazy_read() if needed else None
+
+    def _has_taken_last_step(self) -> bool:
+        return self._trainer.step >= self._trainer.spec.train.steps
 
 
 def _base_from(state: ModelOuterState) -> OriginReader:

@@ -12,7 +12,7 @@ from functools import partial
 
 from torch import Tensor
 
-from gossamer.common.buffers import Data
+from gossamer.common.buffers import Data, raise_memory_budget
 from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
@@ -24,10 +24,10 @@ from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.codec import BlockCodec
+from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues, encode_difference
-from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, check_peer_values
+from gossamer.training.outer.mixing import MeasuredValues, RejectedValues
 from gossamer.training.outer.partition_sums import (
     AppliedUpdate,
     ErrorFeedbackResidual,
@@ -52,11 +52,17 @@ from gossamer.training.outer.state import (
 OriginReader = Callable[[int, slice], RebaseOrigin]
 """Maps a partition and a block of it to the weights that progress is measured from."""
 
-ReferenceWeights = Callable[[], Tensor]
-"""Reads this node's weights in one partition, on the background worker, to check other members' values against."""
+ReferenceWeights = Callable[[], MeasuredValues]
+"""Measures this node's weights in one partition, on the background worker, to check other members' values against."""
 
 STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
 """Volatile store capacity, in models: the old and new state; the sent, received and averaged pseudo-gradients."""
+MEMORY_BYTES_PER_VALUE = 11
+"""The buffer pool's budget. It fits the state, one partition of the next state, and compressed pseudo-gradients."""
+SPILLED_RESIDUALS_VALUES = 1 << 26
+"""In a model with more values, the error-feedback residuals do not fit in that budget and are kept in files."""
+SNAPSHOT_VALUES_MAX = 1 << 25
+"""A model with more values is encoded straight from its live weights if possible, because a copy is too costly."""
 VALIDATED_MAX = 256
 """Limit on the results cached as valid in one round. It is reached only if many proposals fail."""
 CACHED_SUMS_MAX = 4
@@ -65,18 +71,21 @@ CACHED_SUMS_MAX = 4
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingContribution:
-    """This node's snapshot for one round. ``weight`` is the number of tokens trained since the last merge."""
+    """This node's contribution to one round. ``weight`` is the number of tokens trained since the last merge."""
 
-    read: Callable[[], Tensor]
+    read: Callable[[], Tensor] | None
+    """Returns the snapshot of the weights. None if there is none, and ``sent`` alone records what was contributed."""
     weight: int
     is_final: bool
     """True if this node has taken its last step."""
     sent: dict[int, EncodedValues] = field(default_factory=dict)
-    """The pseudo-gradient as sent, for each partition that was compressed lossily."""
+    """The pseudo-gradient as sent, for each partition that was compressed lossily or has no snapshot."""
+    measured: dict[int, MeasuredValues] = field(default_factory=dict)
+    """Without a snapshot, the statistics of the weights that each partition was encoded from."""
 
     @property
-    def values(self) -> Tensor:
-        return self.read()
+    def values(self) -> Tensor | None:
+        return None if self.read is None else self.read()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -110,7 +119,12 @@ class MergeValues:
         self._reputation = reputation
         self._streaks = OutlierStreaks()
         self._updates = form.updates
-        self._residuals = [ErrorFeedbackResidual(size) for size in self.partitions.sizes]
+        self._total = live.trainer.layout.total
+        self.always_snapshots = self._total <= SNAPSHOT_VALUES_MAX
+        """The simulator's checkers set this, because they compare a contribution with its snapshot."""
+        raise_memory_budget(MEMORY_BYTES_PER_VALUE * self._total)
+        spill = self._total > SPILLED_RESIDUALS_VALUES
+        self._residuals = [ErrorFeedbackResidual(size, spill=spill) for size in self.partitions.sizes]
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
         """This round's lossily compressed sums, per partition."""
         self._applied: dict[tuple[int, BlobRef], BlobRef] = {}
@@ -125,32 +139,60 @@ class MergeValues:
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
 
+    def needs_snapshot(self, base: ModelOuterState | None, *, is_final: bool) -> bool:
+        """Return whether a contribution needs a copy of the weights.
+
+        A rebase otherwise subtracts the decoded pseudo-gradient, so it does not matter which steps that included.
+        """
+        is_compressed = base is not None and self._updates is not None and not self._updates.codec.lossless
+        return self.always_snapshots or is_final or not is_compressed
+
+    def reference(self, pending: PendingContribution | None, partition: int) -> MeasuredValues:
+        """Measure this node's weights in one partition, as it contributed them if it did. May block."""
+        if pending is not None and (snapshot := pending.values) is not None:
+            return self.measure(snapshot, partition)
+        if pending is not None and partition in pending.measured:
+            return pending.measured[partition]
+        weights = self._live.trainer.peek(self.partitions.slice_of(partition))
+        return MeasuredValues.of(weights, self.partitions.spans(partition))
+
+    def measure(self, weights: Tensor, partition: int) -> MeasuredValues:
+        """Measure one partition of the flat ``weights``."""
+        return MeasuredValues.of(self.partitions.cut(weights, partition), self.partitions.spans(partition))
+
     async def offer(
         self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
     ) -> list[BlobRef]:
         """Store and pin the ``moved`` partitions: as pseudo-gradients from ``base`` if given, else as weights."""
 
-        def encode() -> list[Blob]:
-            if self._updates is None or base is None:
-                return [
-                    Blob.of(FP32.encode(self.partitions.cut(pending.values, partition)))
-                    for partition in moved
-                ]
-            blobs = []
-            for partition in moved:
-                global_weights, own = (
-                    base.partition(partition).global_weights,
-                    self.partitions.cut(pending.values, partition),
-                )
-                codec = self._optimizer(partition).codec
-                data = encode_difference(codec, global_weights, own)
-                if not codec.lossless:
-                    pending.sent[partition] = EncodedValues(codec, data, len(own))
-                blobs.append(Blob.of(data))
-            return blobs
+        def encode(weights: Tensor) -> list[Data]:
+            return [self._encode(base, pending, partition, weights) for partition in moved]
 
-        blobs = await self._live.in_background(encode)
+        def encode_and_hash() -> list[Blob]:
+            if all(partition in pending.sent for partition in moved):
+                return [Blob.of(pending.sent[partition].data) for partition in moved]
+            parts = self._live.trainer.lend(encode) if pending.read is None else encode(pending.read())
+            return list(map(Blob.of, parts))
+
+        blobs = await self._live.in_background(encode_and_hash)
         return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
+
+    def _encode(
+        self, base: ModelOuterState | None, pending: PendingContribution, partition: int, weights: Tensor
+    ) -> Data:
+        """Encode one partition of the flat ``weights``. Every attempt in a round gets the same bytes."""
+        if partition in pending.sent:
+            return pending.sent[partition].data
+        own = self.partitions.cut(weights, partition)
+        if self._updates is None or base is None:
+            return memory_of(own)
+        codec = self._optimizer(partition).codec
+        data = encode_difference(codec, base.partition(partition).global_weights, own)
+        if pending.read is None:
+            pending.measured[partition] = self.measure(weights, partition).without_values()
+        if pending.read is None or not codec.lossless:
+            pending.sent[partition] = EncodedValues(codec, data, len(own))
+        return data
 
     def _optimizer(self, partition: int) -> OuterOptimizer:
         assert self._updates is not None
@@ -168,7 +210,8 @@ class MergeValues:
 
         def part(partition: int, at: slice) -> RebaseOrigin:
             if before is None or partition not in sent:
-                return self.partitions.cut(pending.values, partition)[at]
+                assert pending.read is not None
+                return self.partitions.cut(pending.read(), partition)[at]
             return Difference(
                 before.partitions[partition].materialize().global_weights[at], sent[partition].part(at)
             )
@@ -256,7 +299,7 @@ class MergeValues:
             ],
             codec,
             global_weights,
-            MeasuredValues.of(inputs.own(), self.partitions.spans(inputs.partition)),
+            inputs.own(),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
             compared=self.form.outliers == "leave-out"
             and not self.partitions.holds_buffers(inputs.partition),
@@ -282,8 +325,7 @@ class MergeValues:
         data = await self._store.view(update)
 
         def compute() -> _Applied:
-            reference = MeasuredValues.of(own(), self.partitions.spans(partition))
-            return self._outer_step(base, partition, data, reference, warming_up)
+            return self._outer_step(base, partition, data, own(), warming_up)
 
         return await self._store_applied(base, partition, update, await self._live.in_background(compute))
 
@@ -313,9 +355,8 @@ class MergeValues:
             state = decode_state(data, self.partitions.size(partition))
             if isinstance(state, RejectedValues):
                 return state
-            return check_peer_values(
-                own(), state.global_weights, self.partitions.spans(partition), warming_up=warming_up
-            )
+            checked = own().check(state.global_weights, warming_up=warming_up)
+            return checked if isinstance(checked, RejectedValues) else None
 
         if refused := await self._live.in_background(fault):
             raise ResultRefused(refused.code, refused.text)

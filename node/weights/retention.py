@@ -193,7 +193,7 @@ class ResultRetention:
             if base is None:
                 return
             for partition, update in zip(record.moved, record.updates, strict=True):
-                own_partition = partial(self._values.partitions.cut, own, partition)
+                own_partition = partial(self._values.measure, own, partition)
                 await self._values.apply(base, partition, update, own_partition, warming_up=False)
             if index + 1 < len(records):
                 base = await self._state_after(record)

@@ -123,6 +123,10 @@ class MeasuredValues:
     def of(cls, values: Tensor, spans: Sequence[TensorSpan]) -> MeasuredValues:
         return cls(values, spans, moments_of_each(values, spans))
 
+    def without_values(self) -> MeasuredValues:
+        """Return a copy that keeps only the shape of the values. It can still check a peer's."""
+        return MeasuredValues(torch.empty_like(self.values, device="meta"), self.spans, self.moments)
+
     def check(self, theirs: Tensor, *, warming_up: bool = False) -> MeasuredValues | RejectedValues:
         """Validate a peer's values against these local ones. Return them with their moments, or a rejection.
 

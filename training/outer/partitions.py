@@ -24,7 +24,7 @@ PARTITION_VALUES_MIN = 1 << 14
 _ALIGNMENT = 4096
 """Partition alignment, a multiple of every codec's block size. Only a fragment's last partition is unaligned."""
 STATE_VALUES_MAX = 1 << 27
-"""The largest partition whose global weights and momentum together fit in one blob."""
+"""The largest partition whose global weights and momentum together fit in 1 GiB, the blob limit of earlier releases."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,16 +75,13 @@ class Partitions:
         return self.bounds[partition + 1] - self.bounds[partition]
 
     def cut(self, values: Tensor, partition: int) -> Tensor:
-        return values[self.bounds[partition] : self.bounds[partition + 1]]
+        return values[self.slice_of(partition)]
+
+    def slice_of(self, partition: int) -> slice:
+        return slice(self.bounds[partition], self.bounds[partition + 1])
 
     def holds_buffers(self, partition: int) -> bool:
         return self._spans[-1].kind == "buffer" and partition in self.by_fragment[-1]
-
-    def locate(self, partition: int) -> tuple[int, slice]:
-        """Return the fragment that contains the partition, and the partition's slice of that fragment."""
-        fragment = next(number for number, members in enumerate(self.by_fragment) if partition in members)
-        start = self.bounds[partition] - self.bounds[self.by_fragment[fragment][0]]
-        return fragment, slice(start, start + self.size(partition))
 
     def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""

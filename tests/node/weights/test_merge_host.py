@@ -10,6 +10,7 @@ from collections.abc import Callable
 from functools import partial
 from itertools import chain
 from types import SimpleNamespace
+from unittest.mock import Mock
 
 import pytest
 import torch
@@ -42,8 +43,10 @@ from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, MergeValues, SumInputs
 from gossamer.node.weights.recovery import WRITTEN_EVERY
+from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.outer.state import ModelOuterState, OuterOptimizer, OuterState, encode_state
@@ -76,6 +79,12 @@ class OneWeight:
 
     def read(self, fragment: int | None = None) -> torch.Tensor:
         return self.live.clone()
+
+    def peek(self, at: slice) -> torch.Tensor:
+        return self.live[at]
+
+    def lend(self, use):
+        return use(self.live)
 
     def lazy_read(self) -> Callable[[], torch.Tensor]:
         return self.read().clone
@@ -342,7 +351,7 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
         inputs = SumInputs(
             partition=0,
             blobs=[(OTHER, blob, 100)],
-            own=lambda: ours,
+            own=lambda: node.values.measure(ours, 0),
             local=OURS,
             warming_up=False,
             far_ahead=frozenset(),
@@ -399,6 +408,49 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
     assert (path_of(update) in disk.files_in("shards")) == has_space
     with pytest.raises(ResultRefused):
         await node.host.apply_update(GENESIS, 0, wrong)
+
+
+async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autojump_clock, monkeypatch):
+    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
+    node.learner.lazy_read = node.learner.read = node.learner.peek = None  # A call would fail.
+    ours = await node.host.contribute(GENESIS, [0])
+    node.learner.live += 0.25
+    assert await node.host.contribute(GENESIS, [0]) == ours, "a second attempt gets the same contribution"
+    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    merge = committed(GENESIS, 1, ours, result.blob, [result.update])
+    await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
+    assert torch.allclose(node.host.global_weights, filled(1.0))
+    assert torch.allclose(node.learner.live, filled(1.25))
+    assert (await node.host.next_adoption()).contributed
+
+
+async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_out(
+    autojump_clock, monkeypatch
+):
+    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
+    node.learner.lend = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
+    with pytest.raises(WeightsUnavailable):
+        await node.host.contribute(GENESIS, [0])
+    await adopt_left_out(node, await merge_without_us(node, GENESIS, 1, global_weights=0.5))
+    assert node.host.merges_missed == 0
+    assert node.learner.live[0] == 1.5
+
+
+@pytest.mark.parametrize(
+    ("updates", "step"),
+    [(None, 50), (OuterOptimizer(FP32, 1.0, 0.0), 50), (OuterOptimizer(NF2(), 1.0, 0.0), 100)],
+)
+async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
+    autojump_clock, monkeypatch, updates, step
+):
+    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    node = Node(1.0, updates=updates)
+    node.learner.step = step
+    await node.host.contribute(GENESIS, [0])
+    node.learner.live += 0.25
+    assert torch.equal(node.host.pending[GENESIS].values, filled(1.0))
 
 
 async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
