@@ -15,6 +15,7 @@ import trio
 from msgspec import UNSET
 
 from gossamer.common.background import open_service_nursery
+from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
@@ -43,6 +44,7 @@ from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.program_mode import ProgramMode
+from gossamer.node.weights.storage_needs import initial_quota, size_storage
 from gossamer.training.spec.run_spec import RunSpec, check_custom, needs_program, run_id
 
 log = structlog.get_logger()
@@ -143,7 +145,7 @@ async def _load_and_run(
     options = NodeOptions(
         agent=AGENT,
         bootstrap=context.bootstrap,
-        store_bytes_max=config.disk_bytes_max,
+        store_bytes_max=initial_quota(config.disk_bytes_max),
         upload_bytes_per_s_max=config.upload_bytes_per_s_max,
         uplink_share=config.uplink_share,
         download_bytes_per_s_max=config.download_bytes_per_s_max,
@@ -157,6 +159,8 @@ async def _load_and_run(
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
         keep_initial_weights=_wants_initial_weights(context),
     )
+    run_folder = context.home.run_folder(run_id(context.spec))
+    use_scratch_folder(run_folder)
     # Serve blobs before the model loads, which may take minutes: nodes that start together need these files.
     blobs = open_blobs(context.transport, context.disk, options)
     await blobs.store.load()
@@ -169,6 +173,9 @@ async def _load_and_run(
         node = build_node(
             runtime, options, spec=context.spec, state=state, learner=training.learner, blobs=blobs
         )
+        if isinstance(node.mode, WeightsMode):
+            trained = node.mode.trainer.layout.total
+            size_storage(blobs.store, run_folder, setting=config.disk_bytes_max, trained=trained)
         return await _run(context, node, training, lobby, gateway, linger=linger)
 
 

@@ -32,6 +32,7 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
 
 
 UPLINK_SHARE = 0.7
+DISK_BYTES_MIN = 64 << 20
 
 MeasuredLoss = Literal["start", "own", "merged", "curve"]
 
@@ -172,10 +173,11 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             "Disk quota, in bytes, for the weights and model files that a run exchanges. Checkpoints need"
-            " additional space. Raise it for large models.",
-            ge=64 << 20,
+            " additional space. With 0, it is 20 GiB or 80 bytes per trained parameter, whichever is more."
+            " Any other value must be at least 64 MiB.",
+            ge=0,
         ),
-    ] = 20 << 30
+    ] = 0
     upload_bytes_per_s_max: Annotated[
         int,
         _about(
@@ -322,6 +324,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     def __post_init__(self) -> None:
         if self.part is not None and not 1 <= self.part[0] <= self.part[1]:
             raise ValueError("a part is written k/n with 1 <= k <= n")
+        if 0 < self.disk_bytes_max < DISK_BYTES_MIN:
+            raise ValueError("disk_bytes_max must be at least 64 MiB, or 0 to choose it automatically")
         if self.metrics_listen is not None:
             parse_host_and_port(self.metrics_listen)
         check_display_name(self.display_name)

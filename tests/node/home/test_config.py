@@ -88,6 +88,7 @@ def test_unknown_key_error_names_line_and_closest_setting(tmp_path: Path) -> Non
         ('part = "5/4"', "1 <= k <= n"),
         ('part = "all"', "2/4"),
         ('disk_bytes_max = "much"', "20 GiB"),
+        ('disk_bytes_max = "1 MiB"', "at least 64 MiB"),
         ('log_level = "loud"', "log_level = 'loud'"),
         ("listen = []", "listen"),
         ('metrics_listen = "9464"', "127.0.0.1:9464"),
