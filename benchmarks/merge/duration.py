@@ -7,10 +7,11 @@ A merge lasts from its proposer's first call until the last node has rebased its
 other's progress from heartbeats, so one may consider the merge due before the proposer does. The time from that moment
 is reported too. The first merges, which also open connections, are excluded, as is any that left a node out.
 
-    python -m benchmarks.merge.duration [--swarms NODESxMILLIONS ...] [--wire NAME ...] [--merges N] [--rivals
-    FOLDER]
+    python -m benchmarks.merge.duration [--swarms NODESxMILLIONS ...] [--wire NAME ...] [--merges N]
+        [--rivals FOLDER] [--against NAME ...]
 
 With ``--rivals``, torchft and hivemind average the same number of values in turn, from environments in that folder.
+``--against torchft`` leaves out hivemind. CPU time and memory include a node's child processes.
 """
 
 from __future__ import annotations
@@ -32,8 +33,9 @@ import msgspec
 import trio
 
 from benchmarks.harness import Figure
-from benchmarks.merge import stub_node
+from benchmarks.merge import process_usage, stub_node
 from benchmarks.merge.averaging_rivals import PACKAGES, averaging_s
+from benchmarks.merge.process_usage import MemoryPeaks
 from benchmarks.merge.stub_node import StubEvent
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.heap import use_large_pages
@@ -46,10 +48,11 @@ Node = TypeVar("Node", bound=NodeProcess)
 
 PAUSE_S = 0.6
 """Time between merges, per node and per ten million values. It lets all work after a merge finish."""
+PAUSE_S_MAX = 24.0
 WARM_UP_MERGES = 2
 POLL_S = 0.3
 RUN_S_MAX = 600.0
-MODELS = {10: (8, 320), 67: (8, 832), 133: (12, 960)}
+MODELS = {10: (8, 320), 67: (8, 832), 133: (12, 960), 600: (12, 2048)}
 """Layers and width, by millions of values."""
 SWARMS = ("2x10", "4x10", "8x10", "4x67", "4x133")
 LARGE_MILLIONS, LARGE_MERGES = 50, 3
@@ -89,8 +92,7 @@ class MergeCosts:
     """Per node and merge."""
     cpu_s: float
     """Per node and merge, including any work between merges."""
-    memory_mb: float
-    """Peak memory of any node."""
+    memory: MemoryPeaks
     held_up_s: float
     """Time without inner steps, per node and merge."""
     pause_s: float
@@ -101,11 +103,13 @@ def spec_of(merges: int, *, nodes: int, layers: int, width: int, wire: str) -> R
     """Return the default run with the given model size and wire format."""
     spec = default_run("merge-bench")
     assert isinstance(spec.outer, NesterovSpec)
-    every_steps = round(PAUSE_S * nodes / 1e7 / stub_node.STEP_S)
+    model = GptSpec(layers=layers, width=width, heads=width // 64, context=64)
+    pause_s = min(PAUSE_S * nodes * model.parameters / 1e7, PAUSE_S_MAX)
+    every_steps = round(pause_s / model.parameters / stub_node.STEP_S)
     return msgspec.convert(
         msgspec.to_builtins(spec)
         | {
-            "model": msgspec.to_builtins(GptSpec(layers=layers, width=width, heads=width // 64, context=64)),
+            "model": msgspec.to_builtins(model),
             "train": {"steps": every_steps * (merges + WARM_UP_MERGES + 2), "batch": 1},
             "data": {"source": "stdlib", "held_out_bytes": 4096},
             "schedule": {"preset": "every"},
@@ -133,6 +137,7 @@ async def swarm_of(spec: RunSpec, nodes: int, kind: type[Node]) -> AsyncIterator
             )
             for number, port in enumerate(free_ports(nodes), start=1)
         ]
+        os.environ["PYTHONPATH"] = str(Path(__file__).parents[2])  # Stub nodes import from this package.
         use_large_pages()  # The CLI does this before importing torch, but a stub node imports torch earlier.
         try:
             for node in swarm:
@@ -149,9 +154,13 @@ async def measure_merges(nodes: int, millions: int, wire: str, merges: int) -> M
     layers, width = MODELS[millions]
     spec = spec_of(merges, nodes=nodes, layers=layers, width=width, wire=wire)
     async with swarm_of(spec, nodes, StubNode) as swarm:
+        memory = MemoryPeaks()
         with trio.fail_after(RUN_S_MAX):
-            began_s, before = await _spent_after(swarm, WARM_UP_MERGES)
-            _, after = await _spent_after(swarm, WARM_UP_MERGES + merges)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(memory.sample, [node.row().pid for node in swarm])
+                began_s, before = await _spent_after(swarm, WARM_UP_MERGES)
+                _, after = await _spent_after(swarm, WARM_UP_MERGES + merges)
+                nursery.cancel_scope.cancel()
         events = [event for node in swarm for event in node.events() if event.at_s > began_s]
         pauses = [event.took_s for event in events if event.what == "paused"]
         counted = [event for event in events if event.height <= WARM_UP_MERGES + merges]
@@ -164,7 +173,7 @@ async def measure_merges(nodes: int, millions: int, wire: str, merges: int) -> M
             from_due_s=from_due_s,
             sent_mb=sent / 1e6,
             cpu_s=cpu_s,
-            memory_mb=max(peak_memory(node.row().pid) for node in swarm) / 1e6,
+            memory=memory,
             held_up_s=sum(pauses) / nodes / merges,
             pause_s=max(pauses, default=0.0),
         )
@@ -199,14 +208,7 @@ def _durations(events: Sequence[StubEvent], nodes: int) -> Iterator[tuple[float,
 def _spent(node: StubNode) -> tuple[float, float]:
     """Return the bytes sent and the CPU seconds used since the node started."""
     assert node.status is not None
-    fields = Path(f"/proc/{node.row().pid}/stat").read_text().rpartition(")")[2].split()
-    return node.status.bytes_sent, (int(fields[11]) + int(fields[12])) / os.sysconf("SC_CLK_TCK")
-
-
-def peak_memory(pid: int | str | None) -> int:
-    """Return the peak resident memory of a process, in bytes."""
-    fields = dict(line.split(":", 1) for line in Path(f"/proc/{pid}/status").read_text().splitlines())
-    return int(fields["VmHWM"].split()[0]) * 1024
+    return node.status.bytes_sent, process_usage.cpu_s(node.row().pid)
 
 
 async def measure(repeats: int = 5) -> list[Figure]:
@@ -231,6 +233,7 @@ def main() -> None:
     parser.add_argument("--wire", nargs="+", default=["nf2", "fp32"])
     parser.add_argument("--merges", type=int, default=7)
     parser.add_argument("--rivals", type=Path, metavar="FOLDER")
+    parser.add_argument("--against", nargs="+", default=[*PACKAGES], choices=PACKAGES, metavar="NAME")
     arguments = parser.parse_args()
     _print_row(*COLUMNS)
     print("|---" * len(COLUMNS) + "|")
@@ -239,17 +242,19 @@ def main() -> None:
         wires, merges = arguments.wire, arguments.merges
         if millions > LARGE_MILLIONS:
             wires, merges = wires[:1], min(merges, LARGE_MERGES)
-        _print_swarm(nodes, millions, wires, merges, arguments.rivals)
+        _print_swarm(nodes, millions, wires, merges, arguments.rivals, arguments.against)
 
 
-def _print_swarm(nodes: int, millions: int, wires: Sequence[str], merges: int, rivals: Path | None) -> None:
+def _print_swarm(
+    nodes: int, millions: int, wires: Sequence[str], merges: int, rivals: Path | None, against: Sequence[str]
+) -> None:
     """Measure and print one swarm. torchft runs after each wire format, and hivemind once at the end."""
     ours: dict[str, MergeCosts] = {}
     theirs: dict[str, list[float]] = defaultdict(list)
     for wire in wires:
         result = ours[wire] = trio.run(measure_merges, nodes, millions, wire, merges)
         if rivals is not None:
-            for name in PACKAGES if wire == wires[-1] else ["torchft"]:
+            for name in dict.fromkeys(["torchft", *(against if wire == wires[-1] else [])]):
                 theirs[name] += averaging_s(
                     name, rivals, nodes=nodes, values=result.parameters, rounds=merges
                 )
@@ -271,7 +276,7 @@ def _costs(result: MergeCosts) -> list[str]:
         f"{statistics.median(result.from_due_s):.2f} s",
         f"{result.sent_mb:.1f} MB",
         f"{result.cpu_s:.2f} s",
-        f"{result.memory_mb / 1e3:.2f} GB",
+        f"{result.memory.resident / 1e9:.2f} GB",
         f"{1e3 * result.held_up_s:.0f} ms",
         f"{1e3 * result.pause_s:.0f} ms",
     ]

@@ -9,6 +9,7 @@ same steps with only the trainer. The optimizer is AdamW, because a Muon step of
 from __future__ import annotations
 
 import argparse
+import os
 import subprocess
 import sys
 import tempfile
@@ -17,7 +18,8 @@ from pathlib import Path
 import msgspec
 import trio
 
-from benchmarks.merge.duration import peak_memory, swarm_of
+from benchmarks.merge.duration import swarm_of
+from benchmarks.merge.process_usage import peak_memory
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
@@ -83,7 +85,7 @@ def main() -> None:
     arguments = parser.parse_args()
     if arguments.alone:
         train(load_run_spec(arguments.alone))
-        print(peak_memory("self"))
+        print(peak_memory(os.getpid()))
         return
     spec = spec_of(arguments.layers, arguments.width)
     by_itself, (in_swarm, weights) = alone(spec), trio.run(together, spec)

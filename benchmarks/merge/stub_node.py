@@ -17,6 +17,7 @@ from typing import Any, Literal
 import msgspec
 import torch
 
+from benchmarks.merge.off_host import keep_state_off_host
 from gossamer.cli.main import main
 from gossamer.gossip.merge.effects import ProposerEffect
 from gossamer.gossip.merge.proposer import Proposal
@@ -107,4 +108,5 @@ def install_stubs() -> None:
 
 if __name__ == "__main__":
     install_stubs()
+    keep_state_off_host()
     sys.exit(main())

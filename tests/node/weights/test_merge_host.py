@@ -235,7 +235,7 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
     async def check(
         partition: int, ref: BlobRef, own: Callable[[], torch.Tensor], *, warming_up: bool
     ) -> None:
-        references.append(own().tolist())
+        references.append(own().values.tolist())
 
     node.values.check = check
     for partition in range(2):
