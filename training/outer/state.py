@@ -31,7 +31,7 @@ from gossamer.training.codecs.codec import (
 )
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
-from gossamer.training.codecs.streaming import EncodedValues, block_slices
+from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, block_slices
 from gossamer.training.kernels import OuterStep, Values, as_tensor
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.moments import MomentAccumulator
@@ -133,10 +133,9 @@ class LazyOuterState:
         """
         assert not isinstance(self._state, OuterState)
         before, update = self._state
-        scratch = None
+        block = OuterState.empty(min(len(before.global_weights), STREAM_BLOCK))
         for at, part in before.parts():
-            if scratch is None or len(scratch.global_weights) != len(part.global_weights):
-                scratch = OuterState.empty(len(part.global_weights))
+            scratch = block.part(slice(0, at.stop - at.start))
             scratch.assign(self._optimizer.step(part, update.part(at)), accumulator)
             yield at, scratch
 
