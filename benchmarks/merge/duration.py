@@ -3,7 +3,7 @@
 The nodes are ordinary daemons with encrypted connections. Their inner steps use almost no CPU, as if they ran
 on a GPU (``benchmarks.merge.stub_node``), so the merges have the CPU to themselves.
 
-A merge lasts from its proposer's first call until the last node has rebased its live weights. Members estimate each
+A merge lasts from its proposer's first call until the last trainer has applied it. Members estimate each
 other's progress from heartbeats, so one may consider the merge due before the proposer does. The time from that moment
 is reported too. The first merges, which also open connections, are excluded, as is any that left a node out.
 
@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import argparse
 import os
-import re
 import statistics
 import sys
 import tempfile
@@ -33,10 +32,10 @@ import msgspec
 import trio
 
 from benchmarks.harness import Figure
-from benchmarks.merge import process_usage, stub_node
+from benchmarks.merge import process_usage, stub_node, stub_trainer
 from benchmarks.merge.averaging_rivals import PACKAGES, averaging_s
 from benchmarks.merge.process_usage import MemoryPeaks
-from benchmarks.merge.stub_node import StubEvent
+from benchmarks.merge.stub_events import StubEvent, events_in
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.heap import use_large_pages
 from gossamer.training.spec.defaults import default_run
@@ -76,7 +75,7 @@ class StubNode(NodeProcess):
         log = self.log_file.read_text()
         if not self.up:
             raise RuntimeError(f"{self.name} has died: {log}")
-        return [msgspec.json.decode(line, type=StubEvent) for line in re.findall(r'{"what":.*?}', log)]
+        return events_in(log)
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +104,7 @@ def spec_of(merges: int, *, nodes: int, layers: int, width: int, wire: str) -> R
     assert isinstance(spec.outer, NesterovSpec)
     model = GptSpec(layers=layers, width=width, heads=width // 64, context=64)
     pause_s = min(PAUSE_S * nodes * model.parameters / 1e7, PAUSE_S_MAX)
-    every_steps = round(pause_s / model.parameters / stub_node.STEP_S)
+    every_steps = round(pause_s / model.parameters / stub_trainer.STEP_S)
     return msgspec.convert(
         msgspec.to_builtins(spec)
         | {
