@@ -2,13 +2,13 @@
 
 from __future__ import annotations
 
+import contextlib
 import time
 from collections.abc import Callable
 from functools import partial
 
 import msgspec
 from msgspec.structs import replace
-from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.loop.connection import NodeConnection
@@ -17,7 +17,7 @@ from gossamer.loop.errors import log
 from gossamer.loop.frozen import check_frozen, frozen_digests
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues
-from gossamer.loop.ranks import Order, Ranks
+from gossamer.loop.ranks import Order, RankLost, Ranks
 from gossamer.loop.weights import ModelWeights
 from gossamer.node.home.config import format_bytes
 from gossamer.node.trainer.protocol import Failure, News
@@ -50,13 +50,13 @@ class Member:
         self._weights = weights
         self.ranks = ranks
         self.logged = LoggedValues()
-        self._connection = NodeConnection(launcher, self._order, weights.device, self.logged)
+        self._connection = NodeConnection(launcher, weights.execute, weights.device, self.logged)
         self.state = self._sent = SharedState()
         self._checked_s = 0.0
 
     def join(self, *, merge_every: int, on_attached: Callable[[], None]) -> None:
         weights, launcher = self._weights, self._launcher
-        hashes = self.ranks.is_leader or weights.is_sharded
+        hashes = self.ranks.is_leader or weights.has_sharded_frozen
         frozen = frozen_digests(weights.frozen) if hashes else ()
         table = b""
 
@@ -125,19 +125,20 @@ class Member:
             self._connection.abandon()
         self._connection.close()
 
-    def _order(self, order: Order, flat: Tensor) -> None:
-        self.ranks.broadcast_order(order)
-        self._weights.execute(order, flat)
-
     def _together(self, lead: Callable[[], None]) -> None:
         """Run ``lead`` on rank 0 while the other ranks follow its orders, and then share its state."""
+        self._weights.reshard()
         if not self.ranks.is_leader:
             self._follow()
             return
         try:
             lead()
         except GossamerError as error:
-            self._release(replace(self.state, failure=Failure.of(error)))
+            with contextlib.suppress(RankLost):
+                self._release(replace(self.state, failure=Failure.of(error)))
+            raise
+        except BaseException:
+            self.ranks.disband()  # The other ranks may be in the middle of an order.
             raise
         if self._connection.news is not self.state.news:
             self.state = replace(self.state, news=self._connection.news)
@@ -151,7 +152,7 @@ class Member:
     def _follow(self) -> None:
         order, data = self.ranks.broadcast_order()
         while order != Order.CONTINUE:
-            self._weights.execute(order, None)
+            self._weights.obey(order)
             order, data = self.ranks.broadcast_order()
         if data:
             self.state = msgspec.msgpack.decode(data, type=SharedState)

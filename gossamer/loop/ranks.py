@@ -6,16 +6,22 @@ the same step. These orders use a gloo group of their own, which does not wait f
 
 from __future__ import annotations
 
+import contextlib
 import enum
+from collections.abc import Callable
 from datetime import timedelta
-from typing import Any
+from typing import Any, TypeVar
 
 import torch
 import torch.distributed as dist
 from torch import Tensor, nn
 
+from gossamer.common.errors import GossamerError
+
+T = TypeVar("T")
+
 ORDER_TIMEOUT = timedelta(days=30)
-"""Rank 0 may wait for other members for long. If it dies, the others notice at once."""
+"""Rank 0 may wait a long time for other members. If a rank leaves or dies, its connections close at once."""
 
 
 class Order(enum.IntEnum):
@@ -25,12 +31,19 @@ class Order(enum.IntEnum):
     ADD = 3
 
 
+class RankLost(GossamerError):
+    """Another rank of this job has left the swarm or has died."""
+
+
 class Ranks:
+    """All ranks must create it, and call each method except ``disband``. The methods raise RankLost."""
+
     def __init__(self) -> None:
         is_distributed = dist.is_available() and dist.is_initialized()
         self.rank: int = dist.get_rank() if is_distributed else 0
         self.count: int = dist.get_world_size() if is_distributed else 1
         self._group: Any = dist.new_group(backend="gloo", timeout=ORDER_TIMEOUT) if self.count > 1 else None
+        self._reason = "this rank has stopped communicating after an earlier error"
 
     @property
     def is_leader(self) -> bool:
@@ -38,38 +51,57 @@ class Ranks:
 
     @property
     def are_several(self) -> bool:
-        return self._group is not None
+        return self.count > 1
 
     def disband(self) -> None:
-        """Stop communicating, because the other ranks may not follow any more."""
-        self._group = None
+        """Close the group, so that any rank that waits for this one raises RankLost."""
+        group, self._group = self._group, None
+        if group is not None and dist.is_initialized():
+            with contextlib.suppress(ValueError):  # The program has replaced its process groups.
+                dist.destroy_process_group(group)
 
     def broadcast_order(self, order: Order = Order.CONTINUE, data: bytes = b"") -> tuple[Order, bytes]:
         """Return the arguments that rank 0 has passed."""
-        if self._group is None:
+        if not self.are_several:
             return order, data
         header = torch.tensor([order, len(data)], device="cpu")
-        dist.broadcast(header, 0, self._group)
+        self._broadcast(header)
         number, size = header.tolist()
-        content = bytearray(data or size)
+        content = bytearray(data if self.is_leader else size)
         if size:
-            dist.broadcast(torch.frombuffer(content, dtype=torch.uint8), 0, self._group)
+            self._broadcast(torch.frombuffer(content, dtype=torch.uint8))
         return Order(number), bytes(content)
 
-    def store(self, destination: Tensor, values: Tensor) -> None:
-        """Give ``destination`` on all ranks the ``values`` of rank 0, which come from ``whole(destination)``."""
-        if is_sharded(destination):
-            from torch.distributed.tensor import distribute_tensor
+    def gather(self, tensor: Tensor) -> Tensor:
+        """Return ``whole(tensor)``."""
+        return self._communicate(lambda: whole(tensor)) if is_sharded(tensor) else tensor
 
-            sharded: Any = destination
-            sharded.to_local().copy_(
-                distribute_tensor(values, sharded.device_mesh, sharded.placements).to_local()
-            )
-        elif self._group is not None:
-            contiguous = values.contiguous()
-            dist.broadcast(contiguous, 0, self._group if values.is_cpu else None)
+    def store(self, destination: Tensor, values: Tensor) -> None:
+        """Give ``destination`` on all ranks the ``values`` of rank 0, which come from ``gather(destination)``."""
+        if is_sharded(destination):
+            self._communicate(lambda: _scatter(values, destination))
+        elif self.are_several:
+            self._broadcast(contiguous := values.contiguous())
             if contiguous is not destination:
                 destination.copy_(contiguous)
+
+    def _broadcast(self, tensor: Tensor) -> None:
+        self._communicate(lambda: dist.broadcast(tensor, 0, self._group if tensor.is_cpu else None))
+
+    def _communicate(self, collective: Callable[[], T]) -> T:
+        if self._group is not None or not self.are_several:
+            try:
+                return collective()
+            except RuntimeError as error:
+                # Keep only the text. The traceback refers to the group, and would keep its connections open.
+                self._reason = str(error).partition("\n")[0]
+            self.disband()
+        raise RankLost(
+            f"rank {self.rank} has lost contact with another rank",
+            why=self._reason,
+            fix="look for an error of that rank    and check that all ranks take the same steps, and call"
+            " merge() and close() together",
+        )
 
 
 def is_sharded(tensor: Tensor) -> bool:
@@ -79,8 +111,18 @@ def is_sharded(tensor: Tensor) -> bool:
 
 def whole(tensor: Tensor) -> Tensor:
     """Return ``tensor`` itself, or gather it if it is sharded. All ranks must then call this."""
-    gathered: Tensor = tensor.full_tensor() if is_sharded(tensor) else tensor  # type: ignore[attr-defined]
+    if not is_sharded(tensor):
+        return tensor
+    sharded: Any = tensor
+    # Shards that are offloaded to the CPU still have to travel between the devices of the mesh.
+    gathered: Tensor = sharded.to(sharded.device_mesh.device_type).full_tensor()
     return gathered
+
+
+def _scatter(values: Tensor, sharded: Any) -> None:
+    from torch.distributed.tensor import distribute_tensor
+
+    sharded.to_local().copy_(distribute_tensor(values, sharded.device_mesh, sharded.placements).to_local())
 
 
 def fsdp_modules(model: nn.Module) -> list[Any]:

@@ -135,8 +135,12 @@ class Swarm:
             _open[home].close(wait=False)
         with as_swarm_error(self._launcher.adapt_commands):
             ranks = Ranks()
-            weights = ModelWeights(self._model, self._local, ranks)
-            check_optimizers(self._optimizers, self._model)
+            try:
+                weights = ModelWeights(self._model, self._local, ranks)
+                check_optimizers(self._optimizers, self._model)
+            except BaseException:
+                ranks.disband()
+                raise
             member = Member(self._launcher, weights, ranks)
             try:
                 member.join(merge_every=self._merge_every, on_attached=self._announce_wait)

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 
 import torch
 from torch import Tensor, nn
 
 from gossamer.loop.discovery import FoundTensor, ModelError, find_tensors, in_order_of
-from gossamer.loop.ranks import Order, Ranks, fsdp_modules, is_sharded, whole
+from gossamer.loop.ranks import Order, RankLost, Ranks, fsdp_modules, is_sharded
 from gossamer.training.spec.tensor_table import TensorEntry
 
 _HALF = (torch.bfloat16, torch.float16)
@@ -23,10 +24,11 @@ class ModelWeights:
         self._model = model
         self._ranks = ranks
         self._fsdp_modules = fsdp_modules(model)
-        self._reshard()
+        self.reshard()
         found = find_tensors(model, local)
         self.merged, self.frozen = found.merged, found.frozen
         self.is_sharded = any(is_sharded(each.tensor) for each in self.merged)
+        self.has_sharded_frozen = any(is_sharded(each.tensor) for each in self.frozen)
         self._parameters = dict(model.named_parameters())
         self._remainders: dict[FoundTensor, Tensor] = {}
         """What rounding has removed from 16-bit tensors. Without it, they would undo every small change."""
@@ -41,14 +43,16 @@ class ModelWeights:
         """Use the order of the run's tensors. Raises ModelError if they are not this model's."""
         self.merged, self._views = in_order_of(entries, self.merged, run), None
 
-    def _reshard(self) -> None:
-        """FSDP2 leaves copies in place of some parameters after a forward pass without a backward pass."""
+    def reshard(self) -> None:
+        """Remove the copies that FSDP2 leaves in place of parameters after a forward pass without a backward pass.
+
+        All ranks must call this before the methods below. Otherwise only some would gather in their next pass.
+        """
         for module in self._fsdp_modules:
             module.reshard()
 
     def check_unchanged(self) -> None:
         """Raise ModelError if the model now trains parameters that are not merged."""
-        self._reshard()
         now = dict(self._model.named_parameters())
         replaced = (
             name for name in self._parameters | now if self._parameters.get(name) is not now.get(name)
@@ -59,21 +63,32 @@ class ModelWeights:
             raise _changed(f"the frozen parameter {name} became trainable")
 
     @torch.no_grad()
-    def execute(self, order: Order, flat: Tensor | None) -> None:
-        """Read, write or add ``flat``, which only rank 0 has. All ranks must call this."""
-        self._reshard()
-        views = [None] * len(self.merged) if flat is None else self._views_of(flat)
+    def execute(self, order: Order, flat: Tensor) -> None:
+        """Read, write or add ``flat`` on rank 0, which makes the other ranks call ``obey``."""
+        views = self._views_of(flat)
         tensors = [_data_of(each.tensor) for each in self.merged]
         for each, tensor, view in zip(self.merged, tensors, views, strict=True):
-            if view is not None and tensor.shape != view.shape:
+            if tensor.shape != view.shape:
                 raise _changed(f"the shape of {each.name} has changed")
+        apply = {Order.READ: self._read, Order.WRITE: self._write, Order.ADD: self._add}[order]
+        if self.is_sharded:
+            self._ranks.broadcast_order(order)
         for each, tensor, view in zip(self.merged, tensors, views, strict=True):
-            values = whole(tensor) if self.is_sharded else tensor
-            if view is not None and order == Order.READ:
-                self._read(each, values, view)
-            elif view is not None:
-                (self._write if order == Order.WRITE else self._add)(each, values, view)
-            if order != Order.READ and self._ranks.are_several:
+            apply(each, values := self._ranks.gather(tensor), view)
+            if self.is_sharded and order != Order.READ:
+                self._ranks.store(tensor, values)
+        if self._ranks.are_several and not self.is_sharded and order != Order.READ:
+            # Rank 0 has all weights, so the command has succeeded. The next order raises the error again.
+            with contextlib.suppress(RankLost):
+                self._ranks.broadcast_order(order)
+                self.obey(order)
+
+    @torch.no_grad()
+    def obey(self, order: Order) -> None:
+        """Send this rank's shards to rank 0, and receive any new values from it."""
+        for each in self.merged:
+            values = self._ranks.gather(tensor := _data_of(each.tensor))
+            if order != Order.READ:
                 self._ranks.store(tensor, values)
 
     def _views_of(self, flat: Tensor) -> list[Tensor]:
