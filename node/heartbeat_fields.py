@@ -1,4 +1,4 @@
-"""Restricts the optional fields of heartbeats to the runs that use them.
+"""Restricts the optional fields of heartbeats, and negative losses, to the runs that use them.
 
 Earlier releases reject these fields and penalize whoever forwards them, so a node must not accept them in a run that
 those releases can join.
@@ -18,4 +18,5 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
         and (body.wants_stop is UNSET or spec.train.patience is not UNSET or spec.is_custom)
+        and (body.loss >= 0 or spec.is_custom)
     )

@@ -214,7 +214,9 @@ class Node(Generic[M]):
             steps_total=self.spec.train.steps,
             steps_per_s=self.steps_per_s,
             tokens=self.tokens,
-            loss=min(max(self.loss or 0.0, 0.0), HEARTBEAT_LOSS_MAX),
+            loss=min(
+                max(self.loss or 0.0, -HEARTBEAT_LOSS_MAX if self.spec.is_custom else 0.0), HEARTBEAT_LOSS_MAX
+            ),
             # A stopping or paused node still sends heartbeats while it finishes merges and checkpoints. They must
             # not undo its goodbye.
             leaving=self._withdrawn or bool(self.contact.reputation.pause_reason),

@@ -209,7 +209,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     """The member's display name; empty if it has none or has never been connected to this node."""
     phase: str = ""
-    """``waiting`` or ``finished`` if a live member is known not to be training; otherwise empty."""
+    """``waiting``, ``idle`` or ``finished`` if a live member is known not to be training; otherwise empty."""
     connected: bool
     relay: str | None = None
     """The relay that carries the connection; None if it is direct."""
@@ -331,8 +331,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Estimated seconds until the run is finished, including the wait for slower members; None if unknown."""
     loss: float | None
     """Training loss in nats per ``unit``, averaged over the latest steps."""
-    logged: dict[str, float] = {}
-    """The latest values that a user's program has passed to ``Swarm.log``."""
+    logged: dict[str, float | None] = {}
+    """The latest values that a user's program has passed to ``Swarm.log``. JSON has null for non-finite ones."""
     unit: str = "byte"
     """The unit of losses and token counts: byte, token or example. In a run of users' programs, it is step."""
     tokens_per_s: float
@@ -375,6 +375,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     disk_bytes: int
     tensorboard_dir: str = ""
     """The folder to pass to ``tensorboard --logdir``; empty if the node writes none."""
+
+    @property
+    def is_custom(self) -> bool:
+        """True if the members' own programs train the run."""
+        return self.unit == "step"
 
 
 EMPTY_STATUS = NodeStatus(
@@ -431,6 +436,16 @@ def rough_duration(seconds: float) -> str:
     """Format an estimate without false precision, as 42s, 3m10s, 12m, 2h05m or 4d03h."""
     unit_s = 1 if seconds < 60 else 10 if seconds < 600 else 60 if seconds < 86400 else 3600
     return re.sub(r"(?<=[mhd])00[smh]$", "", duration(max(1, round(seconds / unit_s)) * unit_s))
+
+
+def number_text(value: float) -> str:
+    """Format a loss or a logged value. Very small and very large ones use scientific notation."""
+    return f"{value:.4f}" if not value or 1e-3 <= abs(value) < 1e6 else f"{value:.2e}"
+
+
+def speed_text(status: NodeStatus) -> str:
+    speed = status.tokens_per_s
+    return f"{speed:{'.2g' if speed < 10 else ',.0f'}} {status.unit}s/s"
 
 
 def remaining_text(status: NodeStatus) -> str:

@@ -33,6 +33,7 @@ _DTYPES: dict[ExportType, tuple[torch.dtype, str]] = {
     "bf16": (torch.bfloat16, "BF16"),
     "fp16": (torch.float16, "F16"),
 }
+_INT64 = (torch.int64, "I64")
 
 
 class _Entry(msgspec.Struct, frozen=True):
@@ -57,16 +58,20 @@ def export_safetensors(
 def export_parts(
     weights: Mapping[str, Tensor], spec: RunSpec, *, dtype: ExportType, metadata: Mapping[str, str]
 ) -> Iterator[Data]:
-    """Yield the bytes of ``export_safetensors``, converting only a few million values at a time."""
-    (target, code), names = _DTYPES[dtype], sorted(weights)
+    """Yield the bytes of ``export_safetensors``, converting only a few million values at a time.
+
+    64-bit integers keep their type. They come first, because a tensor must be aligned to its item size.
+    """
+    types = {name: _INT64 if each.dtype == torch.int64 else _DTYPES[dtype] for name, each in weights.items()}
+    names = sorted(weights, key=lambda name: (types[name] != _INT64, name))
     entries: dict[str, object] = {"__metadata__": {**metadata, "format": "pt", "spec": spec_as_toml(spec)}}
-    ends = [0, *accumulate(weights[name].numel() * target.itemsize for name in names)]
+    ends = [0, *accumulate(weights[name].numel() * types[name][0].itemsize for name in names)]
     for name, offsets in zip(names, pairwise(ends), strict=True):
-        entries[name] = {"dtype": code, "shape": weights[name].shape, "data_offsets": offsets}
+        entries[name] = {"dtype": types[name][1], "shape": weights[name].shape, "data_offsets": offsets}
     yield _framed(json.dumps(entries, sort_keys=True, separators=(",", ":")))
     for name in names:
         for part in torch.split(weights[name].detach().flatten(), PART_VALUES):
-            yield memory_of(part.to("cpu", target))
+            yield memory_of(part.to("cpu", types[name][0]))
 
 
 def safetensors_parts(vectors: dict[str, Tensor], metadata: Mapping[str, str]) -> Iterator[Data]:

@@ -10,7 +10,7 @@ from gossamer.cli.unresponsive import explain_unresponsive
 from gossamer.cli.views.status import reach_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, ask
-from gossamer.node.status import NodeStatus
+from gossamer.node.status import NodeStatus, steps_text
 
 ANSWER_S_MAX = 10.0
 
@@ -39,7 +39,7 @@ def _judge_status(status: NodeStatus) -> Finding:
     refused = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items())) or "nothing"
     connected = sum(peer.connected for peer in status.peers)
     found = (
-        f"{status.phase}, step {status.step} of {status.steps_total}, {connected} of {len(status.peers)} members"
+        f"{status.phase}, {steps_text(status.step, status.steps_total)}, {connected} of {len(status.peers)} members"
         f" connected, refused: {refused}"
     )
     if status.reach != "unknown":

@@ -18,6 +18,7 @@ from msgspec.structs import replace
 from gossamer.cli.commands.control import WEIGHTS_NAMES
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
@@ -248,6 +249,7 @@ def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: N
     home = common.home
     if home.lock_holder() is not None:
         raise no_daemon
+    refuse_custom_run(home, "has a model that Gossamer cannot chat with")
     run = past_run(home, home.remembered_run())
     if run is None or not run.step or run.spec.one_byte:
         no_daemon.fix += "    or chat with an export: gossamer chat --model FOLDER"

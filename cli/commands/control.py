@@ -14,6 +14,7 @@ from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, command
+from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
 from gossamer.cli.views.contributions import contributions_table
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import peers_table, status_text
@@ -142,6 +143,7 @@ def merge_preview(
     """
     from gossamer.node.daemon.control.socket import PreviewMerge
 
+    refuse_custom_run(common.home, "has no held-out data to preview a merge on")
     common.err().print("downloading the members' weights; nothing will be changed")
     with common.activity("averaging and measuring"):
         preview = common.request(
@@ -176,6 +178,7 @@ def evaluate(
     """
     from gossamer.node.daemon.control.socket import Evaluate
 
+    refuse_custom_run(common.home, "cannot be evaluated by the node")
     request = Evaluate(which=which, bytes_max=bytes_max)
     with common.activity("measuring the held-out loss"):
         answer: dict[str, Any] = common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
@@ -212,6 +215,7 @@ def sample(
     """
     from gossamer.node.daemon.control.socket import Sample
 
+    refuse_custom_run(common.home, "has a model that the node cannot run")
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
     with common.activity("generating text"):
         answer = _request_sample(common, request)
@@ -261,12 +265,15 @@ def stop(
         raise typer.BadParameter("--now and --hand-over cannot be used together")
     if hand_over:
         _hand_over(common)
-        return
-    common.request("stop", Stop(now=now))
-    common.print(
-        {"stopping": True, "now": now},
-        "stopped" if now else "stopping: notifying peers and writing a checkpoint",
-    )
+    else:
+        common.request("stop", Stop(now=now))
+        common.print(
+            {"stopping": True, "now": now},
+            "stopped" if now else "stopping: notifying peers and writing a checkpoint",
+        )
+    if custom_spec(common.home) is not None:
+        outcome = "starts a new node" if now else "continues alone, and its steps are no longer merged"
+        common.hint(f"note     a program that is still training in this home {outcome}")
 
 
 def _hand_over(common: CommandContext) -> None:

@@ -114,7 +114,11 @@ def _show(
     if isinstance(spec.model, CustomSpec):
         from gossamer.training.spec.run_spec import needs_program
 
-        raise needs_program(spec, "has no data that Gossamer reads")
+        raise needs_program(
+            spec,
+            "has no data that Gossamer reads",
+            fix="to see data as a language model would, name one: gossamer data show --model NAME --data PATH",
+        )
     if isinstance(spec.model, MlpSpec):
         raise GossamerError(
             f"the run {spec.name} has no text to show",

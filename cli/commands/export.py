@@ -15,6 +15,7 @@ from rich.markup import escape
 
 from gossamer.cli.commands.control import Which
 from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.views.advice import display_path
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
@@ -22,6 +23,7 @@ from gossamer.node.home.config import format_bytes
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.export_request import Export
+    from gossamer.training.spec.run_spec import RunSpec
 
 EXPORT_TIMEOUT_S = 3600.0
 """Enough to write tens of gigabytes to a slow disk."""
@@ -66,13 +68,16 @@ def export(
 ) -> None:
     """Export the model as a Hugging Face folder, a GGUF file or a safetensors file.
 
-    If the node is stopped, exports from its last checkpoint.
+    If the node is stopped, exports from its last checkpoint. A run of `gossamer.Swarm` is exported as a state dict, in
+    a safetensors file.
     """
     from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.export_request import Export
 
     out = out.resolve()
     request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
+    if (spec := custom_spec(common.home)) is not None:
+        _check_state_dict(request, spec)
     before = _modified_ns(out)
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     is_running = True
@@ -100,11 +105,29 @@ def export(
     _warn_of_other_weights(common, answer, format_flags, out, is_running=is_running)
 
 
+def _check_state_dict(request: Export, spec: RunSpec) -> None:
+    """Raise SpecError if ``request`` needs more than the weights of a user's model."""
+    from gossamer.training.spec.run_spec import needs_program
+
+    if request.is_gguf:
+        raise needs_program(spec, "cannot be exported as GGUF")
+    if request.merged:
+        raise needs_program(spec, "cannot be exported with --merged")
+    if request.which == "best":
+        raise needs_program(spec, "has no best merge, because the node has no held-out data")
+
+
 def _summary(answer: dict[str, Any], which: str) -> Iterator[str]:
     yield f"wrote    {answer['path']}  ({format_bytes(answer['bytes'])})"
     yield f"weights  {answer['weights_hash']}"
     if which == "best":
         yield f"merge    number {answer['merge']}, which has the lowest held-out loss that this node measured"
+    if answer.get("kind") == "state_dict":
+        strict = ", strict=False" if answer["lacks_frozen"] else ""
+        file = display_path(Path(answer["path"]))
+        yield f"load it  model.load_state_dict(safetensors.torch.load_file({file!r}){strict})"
+        if strict:
+            yield "         load the frozen parameters first: the file has only the trained ones"
     if answer.get("kind") != "gguf":
         return
     model = Path(answer["path"])
@@ -139,6 +162,8 @@ def _warn_of_other_weights(
         )
     if behind := answer.get("behind"):
         merge = "gossamer merge now" if is_running else "gossamer run    then: gossamer merge now"
+        if answer.get("kind") == "state_dict" and not is_running:
+            merge = "run your program to its end"
         common.warn(
             f"warning  this is the last merge, which lacks about {behind['steps']:,} of the {behind['of']:,} steps"
             " that this node has taken\n"
@@ -194,16 +219,18 @@ def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -
 
     home = common.home
     run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
-    if run is None or not run.step or run.spec.one_byte:
+    if run is None or not (run.step or run.spec.is_custom) or run.spec.one_byte:
         raise no_daemon
     from gossamer.cli.inputs.data_files import has_plain_completions
     from gossamer.node.model.last_result import export_last
 
-    common.err().print(
-        f"no node is running in this home: exporting {run.spec.name} from disk, where this node reached"
-        f" step {min(run.step, run.spec.train.steps):,} of {run.spec.train.steps:,}",
-        soft_wrap=True,
+    text, total = (
+        f"no node is running in this home: exporting {run.spec.name} from disk",
+        run.spec.train.steps,
     )
+    if not run.spec.is_custom:
+        text += f", where this node reached step {min(run.step, total):,} of {total:,}"
+    common.err().print(text, soft_wrap=True)
     with home.lock(), home.translate_errors():
         return trio.run(export_last, home, run, request, has_plain_completions(home.config_file))
 

@@ -11,6 +11,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, parse_duration_s
+from gossamer.cli.custom_runs import custom_spec
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
@@ -44,8 +45,8 @@ def invite(
 ) -> None:
     """Print an invite that lets another machine join this swarm.
 
-    On the other machine, pass it to `gossamer join`. The invite of a private swarm contains the swarm key, so
-    keep it secret.
+    On the other machine, pass it to `gossamer join`, or to `gossamer.Swarm` if the members' own programs train the
+    run. The invite of a private swarm contains the swarm key, so keep it secret.
     """
     from gossamer.cli.views.invite_advice import advice
     from gossamer.gossip.address_ranges import widest_scope
@@ -61,12 +62,19 @@ def invite(
     expires_unix_s = answer["expires_unix_s"]
     common.err().print("expires  " + ("never" if expires_unix_s is None else utc_text(expires_unix_s)))
     network = msgspec.convert(answer.get("network", {}), NetworkFacts)
-    for line in advice(answer["audience"], network, answer.get("pending", [])):
+    is_custom = custom_spec(common.home) is not None
+    for line in advice(answer["audience"], network, answer.get("pending", []), is_custom=is_custom):
         common.hint(line)
     if answer["secret"]:
         common.hint(
             "secret   it contains the swarm key: anyone who reads it can connect, even after it expires"
         )
+    if is_custom:
+        channel = " over a private channel" if answer["secret"] else ""
+        common.hint(
+            f'use      send it{channel}, with your program; there: gossamer.Swarm("INVITE", model, optimizer)'
+        )
+    elif answer["secret"]:
         common.hint("next     send it over a private channel; there: gossamer join -    and paste it")
 
 

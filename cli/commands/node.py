@@ -20,6 +20,7 @@ from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.commands.startup import StartupReporter
 from gossamer.cli.commands.swarms import From, advertised_addresses, find_by_name
 from gossamer.cli.common import CommandContext
+from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import RUN_ID, read_invite
 from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
@@ -90,7 +91,8 @@ def run(
 ) -> None:
     """Start a node for a new run, or resume the last run.
 
-    The node trains and merges with the other members until you stop it.
+    The node trains and merges with the other members until you stop it. In a run of `gossamer.Swarm`, it holds the
+    weights and waits for a program.
 
     Press Ctrl-C once to write a checkpoint and leave cleanly, or twice to exit immediately.
     """
@@ -124,6 +126,8 @@ def run(
             run_spec = resolve_base_model(run_spec, config, explicit=flags.base is not None, home=home)
         if run_spec is not None and trains:
             _check_past_runs(common, run_spec)
+        if run_spec is None and trains and not for_program:
+            _explain_custom_run(common, run_id)
         if private:
             _make_private(common, run_spec, run_id)
         _serve(
@@ -291,7 +295,7 @@ def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
     copy_base_from_past_runs(home, spec)
     if past is None or past.spec.name != spec.name or past.id == run or not past.step:
         return
-    if spec.start or not is_new:
+    if spec.start or not is_new or past.spec.is_custom:
         return
     old, taken = past.id.hex(), min(past.step, past.spec.train.steps)
     common.hint(f"new run   the file of {spec.name} has changed, so this is a new run that starts at step 0")
@@ -299,6 +303,16 @@ def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
     common.hint(f"next      or stop, and build on those steps: gossamer train continue more.toml --run {old}")
     if past.step < past.spec.train.steps:
         common.hint(f"          or stop, and return to the earlier run: gossamer run --run {old}")
+
+
+def _explain_custom_run(common: CommandContext, run: bytes | None) -> None:
+    if (spec := custom_spec(common.home, run)) is None:
+        return
+    home = "" if common.target.home is None else f", home={common.target.home!r}"
+    common.hint(
+        f"idle      your own program trains {spec.name}; until one attaches, this node only holds the weights"
+    )
+    common.hint(f"next      start a program that uses: gossamer.Swarm({spec.name!r}, model, optimizer{home})")
 
 
 def _make_private(common: CommandContext, spec: RunSpec | None, run: bytes | None) -> None:

@@ -277,12 +277,17 @@ def continue_last(
 
     from gossamer.node.model.continuation import continue_run
     from gossamer.node.model.past_runs import past_run
+    from gossamer.training.spec.run_spec import needs_program
 
     check_not_exists(file)
     home = common.home
     if run is not None and not re.fullmatch(RUN_ID, run):
         raise typer.BadParameter(f"{run!r} is not a run id; expected 64 hexadecimal digits")
     past = past_run(home, home.last_run() if run is None else bytes.fromhex(run))
+    if past is not None and past.spec.is_custom:
+        raise needs_program(
+            past.spec, "has no end to continue from", fix="start your program again: it resumes the run"
+        )
     if past is None or not past.step:
         raise GossamerError(
             "there is no run to continue",

@@ -19,19 +19,24 @@ _AUDIENCES: dict[Scope, str] = {
 }
 
 
-def advice(audience: Scope, network: NetworkFacts, pending: Sequence[str]) -> list[str]:
-    """Return labelled lines for stderr. ``pending`` lists what the node is still waiting for."""
+def advice(
+    audience: Scope, network: NetworkFacts, pending: Sequence[str], *, is_custom: bool = False
+) -> list[str]:
+    """Return labelled lines for stderr. ``pending`` lists what the node is still waiting for.
+
+    With ``is_custom``, the user's program starts the node, so settings are arguments of ``gossamer.Swarm``.
+    """
     lines = [_AUDIENCES[audience]]
     if audience == "anyone":
         return lines
     if audience == "this-machine":
-        return [*lines, _loopback_advice()]
+        return [*lines, _loopback_advice(is_custom)]
     if audience == "local-network" and network.unverified and not network.second_nat:
         lines = ["warn     for this local network only, unless you have forwarded the port on your router"]
     lines += _labelled("why", _reasons(network, pending))
     if audience == "overlay":
-        return [*lines, "next     to invite anyone else, restart the node with --relays added"]
-    remedies = [f"- {remedy}" for remedy in _remedies(audience, network)]
+        return [*lines, f"next     to invite anyone else, {_restart_with_relays(is_custom)}"]
+    remedies = [f"- {remedy}" for remedy in _remedies(audience, network, is_custom)]
     return lines + _labelled("next", ["to invite friends elsewhere, do one of these:", *remedies])
 
 
@@ -59,7 +64,15 @@ def _router_evidence(host: str | None) -> str:
     return f"your router's external address {host} is private: it is {behind}"
 
 
-def _remedies(audience: Scope, network: NetworkFacts) -> list[str]:
+def _restart_program(setting: str) -> str:
+    return f"restart your program with gossamer.Swarm(..., {setting})"
+
+
+def _restart_with_relays(is_custom: bool) -> str:
+    return _restart_program("relays=True") if is_custom else "restart the node with --relays added"
+
+
+def _remedies(audience: Scope, network: NetworkFacts, is_custom: bool) -> list[str]:
     port = network.port or DEFAULT_PORT
     forward = f"forward TCP port {port} on your router to {network.local_host or 'this machine'}"
     if network.second_nat:
@@ -68,10 +81,13 @@ def _remedies(audience: Scope, network: NetworkFacts) -> list[str]:
         remedies = [f"{forward}; this invite then works as it is, through {network.unverified[0]}"]
     else:
         remedies = [f"{forward}, then: gossamer invite --address YOUR.PUBLIC.IP"]
-    remedies.append("use public relays: restart the node with --relays added")
+    remedies.append(f"use public relays: {_restart_with_relays(is_custom)}")
     if audience != "ipv6" and _has_global_ipv6():
-        both = f"--listen /ip4/0.0.0.0/tcp/{port} --listen /ip6/::/tcp/{port}"
-        remedies.append(f"use this machine's public IPv6 address: restart the node with {both}")
+        ipv4, ipv6 = f"/ip4/0.0.0.0/tcp/{port}", f"/ip6/::/tcp/{port}"
+        restart = f"restart the node with --listen {ipv4} --listen {ipv6}"
+        if is_custom:
+            restart = _restart_program(f'listen=["{ipv4}", "{ipv6}"]')
+        remedies.append(f"use this machine's public IPv6 address: {restart}")
     return [
         *remedies,
         "put all machines on an overlay network such as Tailscale, then: gossamer invite",
@@ -83,11 +99,13 @@ def _has_global_ipv6() -> bool:
     return any(scope_of(listening.multiaddr_of(str(ip), 1)) == "ipv6" for ip in listening.interface_ips(6))
 
 
-def _loopback_advice() -> str:
+def _loopback_advice(is_custom: bool) -> str:
     families = [
         version for version in (4, 6) if any(not ip.is_loopback for ip in listening.interface_ips(version))
     ]
     if not families:
         return "next     connect this machine to a network, then start the node again"
     everywhere = f"/ip4/0.0.0.0/tcp/{DEFAULT_PORT}" if 4 in families else f"/ip6/::/tcp/{DEFAULT_PORT}"
+    if is_custom:
+        return "next     " + _restart_program(f'listen="{everywhere}"')
     return f"next     stop the node, and restart it on all interfaces: gossamer run --listen {everywhere}"

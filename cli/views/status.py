@@ -25,9 +25,11 @@ from gossamer.node.status import (
     PaceStatus,
     PeerStatus,
     WeightsDownload,
+    number_text,
     phase_text,
     pluralize,
     remaining_text,
+    speed_text,
     steps_text,
 )
 from gossamer.node.status import duration as duration
@@ -102,9 +104,10 @@ def parameters_text(parameters: int, trained: int | None = None) -> str:
 
 
 def progress_text(status: NodeStatus) -> str:
+    total = status.steps_total
     return (
-        f"step {min(status.step, status.steps_total)}/{status.steps_total}  loss {loss(status.loss)}"
-        f"  {status.tokens_per_s:,.0f} {status.unit}s/s  {pluralize(connected_count(status), 'peer')}"
+        f"step {f'{min(status.step, total)}/{total}' if total else status.step}  loss {loss(status.loss)}"
+        f"  {speed_text(status)}  {pluralize(connected_count(status), 'peer')}"
         f"  up {format_bytes(status.bytes_sent)}  down {format_bytes(status.bytes_received)}"
         f"  {remaining_text(status)}"
     ).rstrip()
@@ -158,7 +161,7 @@ def peers_table(
 
 def step_cell(step: int, total: int | None) -> str:
     """Format a step for a table, showing steps beyond ``total`` separately."""
-    return f"{step:,}" if total is None or step <= total else f"{total:,} +{step - total:,}"
+    return f"{step:,}" if not total or step <= total else f"{total:,} +{step - total:,}"
 
 
 def _sort_key(peer: PeerStatus) -> tuple[bool, bool, int, str]:
@@ -168,6 +171,7 @@ def _sort_key(peer: PeerStatus) -> tuple[bool, bool, int, str]:
 _STATE_STYLES = {
     "alive": "green",
     "waiting": "cyan",
+    "idle": "cyan",
     "finished": "green",
     "suspect": "yellow",
     "gone": "red",
@@ -229,7 +233,7 @@ def short(peer: str) -> str:
 
 
 def loss(value: float | None) -> str:
-    return "-" if value is None else f"{value:.4f}"
+    return "-" if value is None else number_text(value)
 
 
 def _starting_lines(status: NodeStatus) -> list[tuple[str, str]]:
@@ -262,8 +266,6 @@ def _listed(labels: Sequence[str]) -> str:
 
 def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
     steps = steps_text(status.step, status.steps_total, finished=status.phase == "finished")
-    speed = f"{status.tokens_per_s:,.0f} {status.unit}s/s"
-    size = parameters_text(status.parameters, status.parameters_trained)
     stored = format_bytes(status.disk_bytes)
     return [
         (
@@ -272,7 +274,8 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ),
         *([("stop", f"early, because {escape(status.stop_reason)}")] if status.stop_reason else []),
         *_waiting_lines(status),
-        ("train", f"loss {loss(status.loss)} on training data  {speed}  {status.device}  {size}"),
+        ("train", _training_text(status)),
+        *([("logged", _logged_text(status.logged))] if status.logged else []),
         *([("data", escape(one_line(status.data)))] if status.data else []),
         *([("read", _reading_text(status.reading, status.unit))] if status.reading else []),
         *_exchange_lines(status),
@@ -280,6 +283,21 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
         *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
     ]
+
+
+def _training_text(status: NodeStatus) -> str:
+    size = parameters_text(status.parameters, status.parameters_trained)
+    if status.phase == "idle":
+        return f"no program is training here; the node holds the weights and follows the merges  {size}"
+    measured = f"loss {loss(status.loss)} on training data"
+    if status.is_custom and status.loss is None:
+        measured = "no loss yet (report it with swarm.log(loss=...))"
+    return f"{measured}  {speed_text(status)}  {escape(one_line(status.device))}  {size}"
+
+
+def _logged_text(logged: Mapping[str, float | None]) -> str:
+    values = (f"{name} {'nan' if value is None else number_text(value)}" for name, value in logged.items())
+    return escape(one_line(", ".join(values)))
 
 
 def _reading_text(reading: DataReading, unit: str) -> str:

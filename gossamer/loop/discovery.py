@@ -12,11 +12,10 @@ from torch.nn.parallel import DataParallel, DistributedDataParallel
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.layout import kind_of
-from gossamer.training.spec.tensor_table import Kind, TensorEntry
+from gossamer.training.spec.tensor_table import COUNTER, Kind, TensorEntry
 
 _WRAPPED = ("_orig_mod", "_checkpoint_wrapped_module")
 """The attributes under which ``torch.compile`` and activation checkpointing keep the module that they wrap."""
-COUNTER = "num_batches_tracked"
 MASK_VALUE_MIN = 1e15
 """A buffer with a value this large is a mask or an unset bound, and cannot be averaged."""
 

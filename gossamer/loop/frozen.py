@@ -52,5 +52,5 @@ def check_frozen(frozen: Sequence[FoundTensor], own: Sequence[str], theirs: Sequ
 
 
 def _groups(frozen: Sequence[FoundTensor]) -> list[list[FoundTensor]]:
-    ordered, count = sorted(frozen, key=lambda each: each.name), max(1, min(len(frozen), FROZEN_GROUPS_MAX))
+    ordered, count = sorted(frozen, key=lambda each: each.name), min(len(frozen), FROZEN_GROUPS_MAX)
     return [ordered[len(ordered) * k // count : len(ordered) * (k + 1) // count] for k in range(count)]

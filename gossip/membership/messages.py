@@ -89,8 +89,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Inner steps this member will take before the final merge."""
     steps_per_s: Annotated[float, Meta(ge=0, le=1e9)]
     tokens: Count
-    loss: Annotated[float, Meta(ge=0, le=1e9)]
-    """Smoothed training loss in nats per byte; 0 before the first step since the node was started."""
+    loss: Annotated[float, Meta(ge=-1e9, le=1e9)]
+    """Smoothed training loss; 0 before the first step since the node was started. Negative only in a custom run."""
     head: Hash
     """The hash of the member's latest committed merge record."""
     head_height: Count

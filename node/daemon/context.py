@@ -104,8 +104,12 @@ async def open_daemon_context(
     bootstrap: Sequence[str],
     public_bootstrap: Sequence[str] = (),
     startup: Startup | None = None,
+    check_spec: Callable[[RunSpec], None] = lambda _: None,
 ) -> AsyncIterator[DaemonContext]:
-    """Open a daemon's resources, or raise GossamerError. ``startup`` answers control requests in the meantime."""
+    """Open a daemon's resources, or raise GossamerError. ``startup`` answers control requests in the meantime.
+
+    ``check_spec`` may refuse the run, before it replaces the one that the home remembers.
+    """
     limits = Limits()
     startup = startup or Startup(config.name, wall_time_s=wall_time_s)
     run = run_id(spec) if spec is not None else run or home.last_run()
@@ -185,6 +189,7 @@ async def open_daemon_context(
             # Until now only addresses that the user gave, or that lead to the run they named, were dialled.
             transport.relay_access.may_contact = relays.may_contact
             check_startable(spec)
+            check_spec(spec)
             startup.spec = spec
             disk = LocalDisk(home.run_folder(run))
             await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))

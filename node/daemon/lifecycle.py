@@ -47,12 +47,13 @@ async def start_daemon(
     run: bytes | None,
     bootstrap: Sequence[str],
     public_bootstrap: Sequence[str] = (),
+    check_spec: Callable[[RunSpec], None] = lambda _: None,
 ) -> bool:
     """Open the daemon's resources and run ``main``. Return whether it handed over, or raise GossamerError.
 
     If only the id ``run`` is given, the spec comes from disk or from the ``bootstrap`` peers (multiaddrs that
     end in ``/p2p/<peer id>``). ``public_bootstrap`` lists nodes of libp2p's public DHT, for finding relays
-    and listing the run.
+    and listing the run. ``check_spec`` may refuse the run.
     """
     startup = Startup(config.name, wall_time_s=wall_time_s)
     with startup.scope:
@@ -64,6 +65,7 @@ async def start_daemon(
             bootstrap=bootstrap,
             public_bootstrap=public_bootstrap,
             startup=startup,
+            check_spec=check_spec,
         ) as context:
             return await main(context)
     return startup.handed_over

@@ -45,7 +45,7 @@ from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.program_mode import ProgramMode
 from gossamer.node.weights.storage_needs import initial_quota, size_storage
-from gossamer.training.spec.run_spec import RunSpec, check_custom, needs_program, run_id
+from gossamer.training.spec.run_spec import JOIN_WITH_PROGRAM, RunSpec, check_custom, needs_program, run_id
 
 log = structlog.get_logger()
 
@@ -80,15 +80,21 @@ def run_node(
         run=run,
         bootstrap=bootstrap,
         public_bootstrap=public_bootstrap,
+        check_spec=partial(_check_started_by, started_by),
     )
     return run_daemon(home, main)
 
 
-async def serve_node(context: DaemonContext, *, linger: bool, started_by: StartedBy = "run") -> bool:
-    if context.spec.is_custom and started_by == "join":
-        raise needs_program(context.spec, "needs its training program")
+def _check_started_by(started_by: StartedBy, spec: RunSpec) -> None:
+    """Raise SpecError if a command joins a run that needs a program, or a program joins any other run."""
     if started_by == "program":
-        check_custom(context.spec)
+        check_custom(spec)
+    elif started_by == "join" and spec.is_custom:
+        rendezvous = "or only introduce its members to each other: gossamer join 'INVITE' --bootstrap-only"
+        raise needs_program(spec, "needs its training program", fix=f"{JOIN_WITH_PROGRAM}    {rendezvous}")
+
+
+async def serve_node(context: DaemonContext, *, linger: bool, started_by: StartedBy = "run") -> bool:
     remove_startup_marker(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")
@@ -286,7 +292,11 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
         if node.step > total:
             facts["extra_steps"] = node.step - total
         if node.loss is not None:
-            facts |= {"loss": round(node.loss, 4), "tokens_per_s": round(node.tokens_per_s)}
+            facts["loss"] = round(node.loss, 4)
+        if node.spec.is_custom:
+            facts["steps_per_s"] = round(node.steps_per_s, 3)
+        elif node.loss is not None:
+            facts["tokens_per_s"] = round(node.tokens_per_s)
         status = commands.snapshot()
         if status.remaining_s:
             facts["remaining_s"] = round(status.remaining_s)

@@ -30,7 +30,7 @@ class LossCurve(Points):
         if self.step and step // self.spacing == self.step[-1] // self.spacing:
             return
         self.step.append(step)
-        self.loss.append(round(loss, 4))
+        self.loss.append(round(loss, 4) if abs(loss) >= 0.1 else float(f"{loss:.4g}"))
         if len(self.step) >= POINTS_MAX:
             while len(self.step) > POINTS_MAX // 2:
                 self._double_spacing()
@@ -47,12 +47,12 @@ class LossCurve(Points):
 def losses_in(status: NodeStatus) -> Iterator[tuple[str, int, float]]:
     """Yield the peer id, step and training loss of the node and of its live members.
 
-    Steps beyond the planned ones are left out, so that no member can extend the step axis.
+    Steps beyond the planned ones are left out, so that no member can extend the step axis of a run that has a length.
     """
     reports = [(status.peer, status.step, status.loss)]
     reports += [(peer.peer, peer.step, peer.loss) for peer in status.peers if peer.state == "alive"]
     for peer, step, loss in reports:
-        if loss is not None and step <= status.steps_total:
+        if loss is not None and (status.is_custom or step <= status.steps_total):
             yield peer, step, loss
 
 

@@ -56,7 +56,7 @@ class RunHistory(msgspec.Struct):
         self.counter.follow(
             chain,
             downweight_newcomers=spec.merge.newcomers == "light",
-            ignore_idle=spec.train.sampling == "disjoint",
+            ignore_idle=spec.train.sampling == "disjoint" or spec.is_custom,
         )
 
     def contribution_of(self, peer: str) -> MemberContribution:

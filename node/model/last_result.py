@@ -39,7 +39,7 @@ from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.outer_stage import stage_after
-from gossamer.node.persistent_state import NodeState, read_state
+from gossamer.node.persistent_state import read_state
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import TunedModel
@@ -115,10 +115,14 @@ async def stored_weights(
     home: Home, run: PastRun, layout: ParameterLayout, which: Literal["anchor", "live", "best"]
 ) -> tuple[Tensor, Provenance]:
     """Return the flat weights that ``which`` selects, and where they come from. Raises GossamerError."""
-    live, progress = await last_checkpoint(home, run)
     disk = LocalDisk(home.run_folder(run.id))
     state, curve = await read_state(disk), await read_curve(disk)
     provenance = Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
+    if (
+        run.spec.is_custom and which == "anchor" and not run.step
+    ):  # It may have merges, but no checkpoint yet.
+        return await _global_weights(home, run, await _load_chain(disk, run), layout), provenance
+    live, progress = await last_checkpoint(home, run)
     if which == "live":
         return live, provenance
     if which == "best":
@@ -126,7 +130,8 @@ async def stored_weights(
         values = await read_best(disk, best, trio.to_thread.run_sync)
         return values, replace(provenance, tokens=best.tokens, merge=best.report)
     chain = await _load_chain(disk, run)
-    values = await _global_weights(home, run, chain, live, layout, state)
+    is_merged = state.last_merge is not None and weights_hash(live).hex() == state.last_merge.weights_hash
+    values = live if is_merged else await _global_weights(home, run, chain, layout)
     if state.last_merge is not None and state.last_merge.weights_hash == weights_hash(values).hex():
         provenance = replace(provenance, merge=state.last_merge)
     if values is not live and chain.head_record is not None:
@@ -147,12 +152,8 @@ async def _load_chain(disk: LocalDisk, run: PastRun) -> MergeChain:
     return chain
 
 
-async def _global_weights(
-    home: Home, run: PastRun, chain: MergeChain, live: Tensor, layout: ParameterLayout, state: NodeState
-) -> Tensor:
-    """Return the global weights of the last merge. They equal ``live`` if no step was taken since."""
-    if state.last_merge is not None and weights_hash(live).hex() == state.last_merge.weights_hash:
-        return live
+async def _global_weights(home: Home, run: PastRun, chain: MergeChain, layout: ParameterLayout) -> Tensor:
+    """Return the global weights of the last merge."""
     if chain.head_record is None:
         raise GossamerError(
             "there is no merged model yet",

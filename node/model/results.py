@@ -29,7 +29,7 @@ from gossamer.training.publish.model_folder import (
 from gossamer.training.serialization import export_parts
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
-from gossamer.training.spec.tensor_table import unpack_table
+from gossamer.training.spec.tensor_table import COUNTER, unpack_table
 
 WEIGHTS_SUFFIX = ".safetensors"
 FILE_NAME = "model.safetensors"
@@ -83,6 +83,8 @@ def write_result(
             check_not_overwritten(out, base_files)
             metadata = {"run": run, "weights": weights.hash.hex()}
             size, kind = _write_file(out, spec, model, weights.tensors, metadata, request), "weights"
+            if isinstance(spec.model, CustomSpec):
+                kind, details = "state_dict", {"lacks_frozen": bool(spec.model.frozen)}
     except OSError as error:
         raise GossamerError(
             f"cannot write {out}: {error.strerror}",
@@ -118,7 +120,9 @@ def _write_gguf(
     if not isinstance(model, TunedModel):
         raise GossamerError(
             "this run's model cannot be written as GGUF",
-            why="llama.cpp does not implement gossamer's built-in models",
+            why="only Hugging Face models can be converted"
+            if spec.is_custom
+            else "llama.cpp does not implement gossamer's built-in models",
             fix="export the weights: gossamer export --out model.safetensors",
         )
     try:
@@ -132,6 +136,17 @@ def _write_gguf(
     written = write_gguf(out, model, tensors, name=spec.name, dtype=_DTYPES[request.dtype])
     modelfile = None if written.modelfile is None else str(written.modelfile)
     return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}
+
+
+def _state_dict(model: CustomSpec, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
+    """Return the tensors of a user's model under all of their tied names, with counters as integers."""
+    state: dict[str, Tensor] = {}
+    for entry in unpack_table(model.tensors):
+        tensor = tensors[entry.name]
+        if entry.kind == "buffer" and entry.name.rpartition(".")[2] == COUNTER:
+            tensor = tensor.round().long()
+        state |= dict.fromkeys((entry.name, *entry.aliases), tensor)
+    return state
 
 
 def _write_file(
@@ -154,8 +169,7 @@ def _write_file(
         check_base_not_overwritten(out, model)
         write_companions(out, model)
     if isinstance(spec.model, CustomSpec):
-        entries = unpack_table(spec.model.tensors)
-        tensors = {name: tensors[entry.name] for entry in entries for name in (entry.name, *entry.aliases)}
+        tensors = _state_dict(spec.model, tensors)
     parts = export_parts(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
     with out.open("wb") as file:
         return sum(map(file.write, parts))

@@ -19,6 +19,9 @@ def far_behind(
     The node trained on ``tokens`` in ``step`` steps, ``tokens_merged`` of them before the merge. ``point`` is
     the merge's position in the schedule. A run's final merge is its result and is never reported as behind.
     """
+    if spec.is_custom:  # A token is a step of this member's own programs, and merges have no fixed interval.
+        lacking = tokens - tokens_merged
+        return {"steps": lacking, "of": tokens} if lacking > FAR_SHARE * tokens else None
     points = Schedule.of(spec).merge_points
     if not tokens or (point >= len(points) and points[-1:] == (1.0,)):
         return None

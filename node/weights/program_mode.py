@@ -7,13 +7,14 @@ from collections.abc import Callable, Sequence
 import trio
 from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.node.loss_monitor import NON_FINITE_STEPS
 from gossamer.node.mode import Mode
 from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.persistent_state import NodeState
-from gossamer.node.status import MergePreview, NodeStatus, PeerStatus, duration
+from gossamer.node.status import MergePreview, MergeReport, NodeStatus, PeerStatus, duration
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
@@ -61,12 +62,21 @@ class ProgramMode(WeightsMode):
         with trio.move_on_after(self._program.stalled_after_s + STOP_TIMEOUT_S):
             await self.checkpointer.take()
 
+    async def merge_now(self, timeout_s: float) -> MergeReport:
+        if self._node.phase == "idle" and self.programs.training_members() == [self._node.contact.local]:
+            raise GossamerError(
+                "there is nothing to merge",
+                why="no member has a program that is training",
+                fix="start your program, which merges while it trains and when it ends",
+            )
+        return await super().merge_now(timeout_s)
+
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         raise needs_program(self._node.spec, "cannot be evaluated by the node")
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
         status = super().status(common, members)
-        return replace(status, steps_total=0, remaining_s=None, logged=self._program.logged)
+        return replace(status, steps_total=0, remaining_s=None, logged={**self._program.logged})
 
     def _peer_status(self, member: Member, common: PeerStatus) -> PeerStatus:
         return (

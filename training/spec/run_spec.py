@@ -54,6 +54,8 @@ TOKENS_PER_STEP_MAX = 1 << 22
 OPEN_ENDED = TrainSpec(steps=100_000_000)
 """The ``[train]`` section of a run of users' own programs, which decide for themselves when to stop."""
 
+JOIN_WITH_PROGRAM = "get the program from a member, and pass the invite to gossamer.Swarm in it"
+
 ACTIVATIONS_PER_STEP_MAX = 1 << 26
 """Limit on the elements in one MLP layer's output for one batch: 256 MiB in fp32."""
 
@@ -267,7 +269,7 @@ def load_run_spec(path: Path) -> RunSpec:
         raise _unusable(str(path), str(error), error.fix) from error
     spec = parse_run_spec(toml, origin=str(path))
     if spec.is_custom:
-        raise needs_program(spec, "cannot be used from a spec file")
+        raise needs_program(spec, "cannot be used from a spec file", fix=JOIN_WITH_PROGRAM)
     return spec
 
 
@@ -282,12 +284,13 @@ def check_custom(spec: RunSpec) -> CustomSpec:
     return spec.model
 
 
-def needs_program(spec: RunSpec, what: str) -> SpecError:
+def needs_program(spec: RunSpec, what: str, *, fix: str = "") -> SpecError:
     """Return the error for something that only the program of a custom run can do. ``what`` follows the run's name."""
     return SpecError(
         f"the run {spec.name} {what}",
         why="each member trains it with its own PyTorch program, and no code travels between members",
-        fix="get the program from a member, and pass the invite to gossamer.Swarm in it",
+        fix=fix
+        or f"load the weights in your own program; to get them: gossamer export --out {spec.name}.safetensors",
     )
 
 

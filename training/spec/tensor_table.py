@@ -14,6 +14,9 @@ from msgspec import Meta
 TABLE_BYTES_MAX = 8 << 20
 """Limit on the unpacked table, which is enough for about 100,000 tensors."""
 
+COUNTER = "num_batches_tracked"
+"""The name of the only integer buffer that is merged: BatchNorm's."""
+
 Kind = Literal["weight", "bias", "norm", "embedding", "scalar", "buffer"]
 """The role of a tensor, which decides how it is mixed. ``norm`` is the scale or shift of a normalization layer."""
 

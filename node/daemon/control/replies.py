@@ -42,7 +42,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         run_id=contact.run_id.hex(),
         run_name=contact.spec.name,
         private=contact.swarm_key is not None,
-        steps_total=contact.spec.train.steps,
+        steps_total=0 if contact.spec.is_custom else contact.spec.train.steps,
         bytes_sent=traffic.bytes_sent,
         bytes_received=traffic.bytes_received,
         bytes_sent_today=contact.bytes_sent_today,

@@ -143,7 +143,9 @@ class Dashboard:
         for node in self._nodes:
             status = node.status
             if status is not None and status.last_merge is not None and node.up and not node.alone:
-                self._merges.add(status.last_merge.height, min(status.step, status.steps_total))
+                self._merges.add(
+                    status.last_merge.height, min(status.step, status.steps_total or status.step)
+                )
 
     def _message(self, curves: dict[str, Points], *, everything: bool) -> bytes:
         message = DashboardEvent(

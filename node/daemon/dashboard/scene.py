@@ -101,6 +101,8 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     model: str = ""
     merges: int = 0
     held_out: HeldOutCurve | None = None
+    logged: dict[str, float | None] = {}
+    """The latest values that the user's program has passed to ``Swarm.log``."""
     contributors: list[Contributor] = []
     contributors_left_out: int = 0
     contributions_scope: str = ""
@@ -136,7 +138,8 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         remaining="" if slowest is None else remaining_text(slowest),
         stop_reason=first.stop_reason,
         run=first.run_name,
-        doing=first.doing,
+        doing="no program is training here" if first.phase == "idle" else first.doing,
+        logged=first.logged,
         progress=steps_text(step, first.steps_total)
         if (step := max(status.step for status in statuses))
         else "",

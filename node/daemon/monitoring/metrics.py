@@ -11,10 +11,11 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator, Mapping
 
 import trio
-from prometheus_client import CollectorRegistry, Histogram, ProcessCollector, generate_latest
+from prometheus_client import CollectorRegistry, Histogram, generate_latest
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoMetricFamily, Metric
 from prometheus_client.registry import Collector
 
+from gossamer.node.daemon.monitoring.process_metrics import ProcessTreeCollector
 from gossamer.node.status import (
     PHASES,
     CurvePoint,
@@ -40,7 +41,11 @@ Read = Callable[[NodeStatus], float | None]
 GAUGES: tuple[tuple[str, str, Read], ...] = (
     ("gossamer_uptime_seconds", "Seconds since the node started.", lambda s: s.uptime_s),
     ("gossamer_step", "Steps taken since the run began.", lambda s: s.step),
-    ("gossamer_steps_planned", "Steps that each node takes in this run.", lambda s: s.steps_total),
+    (
+        "gossamer_steps_planned",
+        "Steps that each node takes in this run.",
+        lambda s: None if s.is_custom else s.steps_total,
+    ),
     ("gossamer_remaining_seconds", "Estimated time until the run is finished.", lambda s: s.remaining_s),
     ("gossamer_tokens", "Tokens, bytes or examples trained on since the run began.", lambda s: s.tokens),
     ("gossamer_tokens_per_second", "Smoothed training throughput.", lambda s: s.tokens_per_s),
@@ -149,7 +154,7 @@ class MetricsPage:
         self._node = _NodeCollector()
         self._registry = CollectorRegistry()
         self._registry.register(self._node)
-        ProcessCollector(registry=self._registry)
+        self._registry.register(ProcessTreeCollector())
         self._lag = Histogram(
             "gossamer_event_loop_lag_seconds",
             "Delay between a task's scheduled and actual wake-up time.",
@@ -209,6 +214,13 @@ class _NodeCollector(Collector):
             ),
             status.refusals,
         )
+        if status.logged:
+            yield _labelled(
+                GaugeMetricFamily(
+                    "gossamer_logged", "The latest values passed to Swarm.log.", labels=["name"]
+                ),
+                {name: value for name, value in status.logged.items() if value is not None},
+            )
         yield from _contribution_metrics(status)
         identity = {
             "peer": status.peer,

@@ -8,7 +8,7 @@ from collections.abc import Callable
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
-from gossamer.node.status import NodeStatus, phase_text, pluralize, remaining_text, steps_text
+from gossamer.node.status import NodeStatus, number_text, phase_text, pluralize, remaining_text, steps_text
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
@@ -26,10 +26,18 @@ def progress_text(status: NodeStatus) -> str:
         return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
     steps = steps_text(status.step, status.steps_total)
     match status.phase:
+        case "idle":
+            return f"idle, {steps}: holding the weights until a program attaches"
+        case "starting" if status.is_custom:
+            return "starting: giving the program the swarm's weights"
         case "starting":
             return "starting: loading the checkpoint, or measuring the held-out loss"
         case "training" if status.loss is not None:
-            return f"training, {steps}, loss {status.loss:.4f}, {remaining_text(status)}".removesuffix(", ")
+            return (
+                f"training, {steps}, loss {number_text(status.loss)}, {remaining_text(status)}".removesuffix(
+                    ", "
+                )
+            )
         case "merging" if status.measuring:
             return phase_text(status)
         case "merging":
@@ -87,6 +95,9 @@ class RunSummary:
         commands = {}
         if self.announced:
             state = "is complete"
+        elif status.is_custom:
+            state = f"is at {steps_text(status.step, status.steps_total)}"
+            commands["resume"] = "start your program again"
         else:
             lost = status.step - status.checkpoint_step if status.records is None else 0
             outcome = (
@@ -95,7 +106,7 @@ class RunSummary:
             state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
             commands["resume"] = f"repeat the command, or: {self._resume_command()}"
         # In one-byte mode only a running node can export.
-        if status.checkpoint_step and status.records is None:
+        if (status.last_merge if status.is_custom else status.checkpoint_step) and status.records is None:
             commands |= self._chat_command()
             commands["export"] = self._export_command(status)
         rows = [("stopped", f'the run "{status.run_name}" {state}'), *commands.items()]

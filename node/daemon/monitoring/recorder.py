@@ -117,5 +117,8 @@ def _scalars(status: NodeStatus) -> Iterator[Scalar]:
         yield Scalar("loss/training", status.step, status.loss)
     if status.tokens_per_s:
         yield Scalar(f"speed/{status.unit}s_per_second", status.step, status.tokens_per_s)
+    for name, value in status.logged.items() if status.phase == "training" else ():
+        if value is not None:
+            yield Scalar(f"logged/{name}", status.step, value)
     for point in status.curve.points if status.curve is not None else ():
         yield Scalar("loss/held_out", point.step, point.loss)

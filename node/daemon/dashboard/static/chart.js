@@ -11,7 +11,7 @@ export function marks(low, high, most) {
   return evenMarks(low, high, most);
 }
 
-function evenMarks(low, high, most) {
+export function evenMarks(low, high, most) {
   const rough = (high - low) / most || 1;
   const power = 10 ** Math.floor(Math.log10(rough));
   const step = [1, 2, 5, 10].map((times) => times * power).find((each) => each >= rough * 0.999);

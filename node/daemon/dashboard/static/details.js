@@ -1,7 +1,7 @@
-// The text panels: progress, problems, contributions, traffic, sample output and the table of nodes.
+// The text panels: progress, problems, logged values, contributions, traffic, sample output and the table of nodes.
 
 import { path } from "./chart.js";
-import { bytes, count, duration, element, loss, shape } from "./text.js";
+import { bytes, count, duration, element, loss, shape, speed } from "./text.js";
 
 const RATES_MAX = 300;
 const COMMAND = /((?:'[^'\n]*\/gossamer'|[^\s']*gossamer) [a-z].*?)(?= {4}|; |\n|$)/;
@@ -29,6 +29,7 @@ export function showHead(scene) {
   find("#facts").textContent = [...facts, `up ${duration(scene.uptime_s)}`].filter(Boolean).join(" · ");
   // A run can finish before this node has taken all of its steps.
   const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
+  find("#progress").hidden = scene.unit === "step"; // A user's own loop has no known length.
   find("#progress div").style.transform = `scaleX(${done})`;
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
 }
@@ -88,7 +89,7 @@ export function showNodes({ dots, links, unit, steps_total: total }) {
     const name = element("td", dot.name);
     if (dot.problem) name.append(element("small", dot.problem));
     row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links)));
-    const moved = dot.watched ? [count(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];
+    const moved = dot.watched ? [speed(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];
     row.append(element("td", steps(dot.step ?? 0, total), "number"), element("td", loss(dot.loss), "number"));
     row.append(...moved.map((text) => element("td", text, "number wide")));
     return row;
@@ -104,6 +105,38 @@ function connections(dot, links) {
   const relayed = own.filter((link) => link.relay).length;
   if (dot.watched) return `${own.length - relayed} direct${relayed ? `, ${relayed} relayed` : ""}`;
   return own.length ? (relayed ? "relayed" : "direct") : "–";
+}
+
+/** The values that the user's program logs, each with its curve since the page was opened. */
+export class LoggedValues {
+  constructor(section) {
+    this.section = section;
+    this.histories = new Map();
+  }
+
+  show({ logged, phase }) {
+    const entries = Object.entries(logged);
+    this.section.hidden = !entries.length;
+    const rows = entries.map(([name, value]) => {
+      const history = this.histories.get(name) ?? [];
+      if (value !== null && phase === "training") history.push(value);
+      this.histories.set(name, history.slice(-RATES_MAX));
+      const [row, curve] = [element("tr"), element("td", "", "trend")];
+      curve.append(sparkline(history));
+      row.append(element("td", name), curve, element("td", value === null ? "nan" : loss(value), "number"));
+      return row;
+    });
+    update(this.section.querySelector("tbody"), rows);
+  }
+}
+
+function sparkline(values) {
+  const [low, high] = [Math.min(...values), Math.max(...values)];
+  const x = (at) => (RATES_MAX * at) / Math.max(1, values.length - 1);
+  const y = (at) => (high > low ? 19 - (18 * (values[at] - low)) / (high - low) : 10);
+  const svg = shape("svg", { viewBox: `0 0 ${RATES_MAX} 20`, preserveAspectRatio: "none", "aria-hidden": true });
+  svg.append(shape("path", { d: path(values.length, x, y) }));
+  return svg;
 }
 
 /** Total traffic, and transfer rates since the page was opened. */

@@ -1,6 +1,6 @@
 // The loss charts: each member's training loss, and the held-out loss of the merged model. Both are by step.
 
-import { marks, path, stepMarks } from "./chart.js";
+import { evenMarks, marks, path, stepMarks } from "./chart.js";
 import { count, element, loss, plural, shape } from "./text.js";
 
 const [LEFT, RIGHT, TOP, BOTTOM] = [58, 12, 12, 38];
@@ -38,7 +38,7 @@ class LossChart {
 
   draw() {
     if (!this.curves.length) {
-      this.title.textContent = "no data yet";
+      this.title.textContent = this.unit === "step" ? "no data yet: report it with swarm.log(loss=...)" : "no data yet";
       this.svg.replaceChildren();
       this.legend.replaceChildren();
       return;
@@ -61,21 +61,27 @@ class LossChart {
     return group;
   }
 
-  /** Compute the scales. The loss axis is logarithmic because losses fall fast at first. */
+  /** Compute the scales. The loss axis is logarithmic, because losses fall fast at first, unless one is negative. */
   scale() {
     const [width, height] = [this.svg.clientWidth, this.svg.clientHeight];
-    const low = Math.max(0.97 * Math.min(...this.curves.map((curve) => Math.min(...curve.loss))), 1e-4);
-    const high = Math.max(1.03 * Math.max(...this.curves.map((curve) => Math.max(...curve.loss))), 2e-4);
+    const losses = this.curves.flatMap((curve) => [Math.min(...curve.loss), Math.max(...curve.loss)]);
+    const [least, most] = [Math.min(...losses), Math.max(...losses)];
+    const linear = least < 0;
+    const margin = 0.03 * (most - least || -least);
+    const low = linear ? least - margin : 0.97 * least || 1e-4;
+    const high = linear ? most + margin : Math.max(1.03 * most, 1.05 * low);
+    const scaled = linear ? (value) => value : (value) => Math.log(Math.max(value, low));
     const [wide, tall] = [width - LEFT - RIGHT, height - TOP - BOTTOM];
-    Object.assign(this, { width, floor: height - BOTTOM, low, high });
+    Object.assign(this, { width, floor: height - BOTTOM, low, high, linear });
     this.x = (step) => LEFT + (step / this.last) * wide;
-    this.y = (value) => TOP + (Math.log(high / Math.max(value, low)) / Math.log(high / low)) * tall;
+    this.y = (value) => TOP + ((scaled(high) - scaled(value)) / (scaled(high) - scaled(low))) * tall;
     this.stepAt = (x) => Math.round(Math.min(1, Math.max(0, (x - LEFT) / wide)) * this.last);
   }
 
   axes() {
     const label = (text, attributes) => shape("text", { class: "quiet", "text-anchor": "middle", ...attributes }, text);
-    const losses = marks(this.low, this.high, Math.max(2, this.floor / 40)).flatMap((value) => [
+    const title = `${this.unit === "step" ? "loss" : `loss per ${this.unit}`}${this.linear ? "" : " (log scale)"}`;
+    const losses = (this.linear ? evenMarks : marks)(this.low, this.high, Math.max(2, this.floor / 40)).flatMap((value) => [
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.y(value), y2: this.y(value), class: "grid" }),
       label(String(Number(value.toPrecision(4))), { x: LEFT - 8, y: this.y(value) + 4, "text-anchor": "end" }),
     ]);
@@ -91,7 +97,7 @@ class LossChart {
       ...steps,
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.floor, y2: this.floor, class: "grid" }),
       label("step", { x: this.x(this.last / 2), y: this.floor + 33 }),
-      label(`loss per ${this.unit} (log scale)`, { transform: `translate(10 ${this.floor / 2}) rotate(-90)` }),
+      label(title, { transform: `translate(10 ${this.floor / 2}) rotate(-90)` }),
     ];
   }
 

@@ -1,6 +1,15 @@
 // Subscribes to the node's server-sent events and updates the panels.
 
-import { showContributions, showHead, showNodes, showProblems, showText, showWaiting, Traffic } from "./details.js";
+import {
+  LoggedValues,
+  showContributions,
+  showHead,
+  showNodes,
+  showProblems,
+  showText,
+  showWaiting,
+  Traffic,
+} from "./details.js";
 import { HeldOutLoss, TrainingLoss } from "./loss.js";
 import { Swarm } from "./swarm.js";
 
@@ -28,6 +37,7 @@ const colours = {
 const part = (name) => document.getElementById(name);
 const [swarm, traffic] = [new Swarm(part("swarm")), new Traffic(part("traffic"))];
 const [training, heldOut] = [new TrainingLoss(part("loss")), new HeldOutLoss(part("held-out"))];
+const logged = new LoggedValues(part("logged"));
 
 function show(message) {
   const { scene, at_s: at } = message;
@@ -41,6 +51,7 @@ function show(message) {
   const lastStep = Math.max(1, training.lastStep(), scene.held_out?.points.at(-1)?.step ?? 0);
   training.show(scene, colours, lastStep);
   heldOut.show(scene, lastStep);
+  logged.show(scene);
   showContributions(scene, colours);
   showText(message.text, at);
   traffic.show(scene, at);

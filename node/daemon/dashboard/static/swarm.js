@@ -36,7 +36,7 @@ export class Swarm {
       const share = scene.steps_total ? Math.min(100, (100 * dot.step) / scene.steps_total) : 0;
       done.setAttribute("stroke-dasharray", `${share} 100`);
       done.setAttribute("visibility", share ? "visible" : "hidden");
-      words.textContent = dot.health === "up" && dot.loss != null ? loss(dot.loss) : dot.state;
+      words.textContent = dot.health === "up" && dot.state !== "idle" && dot.loss != null ? loss(dot.loss) : dot.state;
     }
   }
 

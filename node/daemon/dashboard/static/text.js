@@ -22,7 +22,14 @@ export function duration(seconds) {
 
 export const count = (number) => Math.round(number).toLocaleString("en");
 
-export const loss = (value) => (value == null ? "–" : value.toFixed(4));
+/** Format a loss or a logged value. Very small and very large ones use scientific notation. */
+export function loss(value) {
+  if (value == null) return "–";
+  const size = Math.abs(value);
+  return size && (size < 1e-3 || size >= 1e6) ? value.toExponential(2) : value.toFixed(4);
+}
+
+export const speed = (value) => (value < 10 ? String(Number(value.toPrecision(2))) : count(value));
 
 export function plural(number, word) {
   return `${count(number)} ${word}${number === 1 ? "" : "s"}`;
