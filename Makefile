@@ -14,7 +14,7 @@ READY := $(VENV)/.ready
 DOCS_VENV ?= .venv-docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 PYTEST := $(BIN)/python -m pytest -q
-WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/process
+WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/loop tests/process
 WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
 # Some unit tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
 UNIT_WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))

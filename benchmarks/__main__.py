@@ -12,17 +12,15 @@ from benchmarks.merge import codecs, duration, failover, mixing_kernel
 from benchmarks.network import blob_transfer, private_swarm
 from benchmarks.one_byte import cost, traffic
 from benchmarks.sim import speed
-from benchmarks.throughput import dashboard, overlap, training_under_load
+from benchmarks.throughput import dashboard
 
 BENCHMARKS: dict[str, Callable[[], Awaitable[list[Figure]]]] = {
     "shard-transfer": blob_transfer.measure,
-    "training-under-load": training_under_load.measure,
     "mixing-kernel": mixing_kernel.measure,
     "codecs": codecs.measure,
     "dashboard": dashboard.measure,
     "global-merge": duration.measure,
     "merge-with-a-death": failover.measure,
-    "overlap": overlap.measure,
     "private-swarm": private_swarm.measure,
     "one-byte-cost": cost.measure,
     "record-traffic": traffic.measure,

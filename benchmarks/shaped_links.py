@@ -134,13 +134,14 @@ class Daemon:
         self._process.kill()
         self._process.wait(STOP_S_MAX)
 
-    def training_s(self) -> float:
-        """Return the CPU time of the training thread, taken to be the busiest thread other than the main one."""
+    @property
+    def process(self) -> psutil.Process:
         assert self._process is not None
-        process = psutil.Process(self._process.pid)
-        return max(
-            thread.user_time + thread.system_time for thread in process.threads() if thread.id != process.pid
-        )
+        return psutil.Process(self._process.pid)
+
+    @property
+    def home(self) -> Path:
+        return self._home.data_folder
 
     async def status(self) -> NodeStatus | None:
         """Return the daemon's status, or None if it does not answer."""

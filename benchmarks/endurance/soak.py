@@ -116,12 +116,12 @@ class SoakMonitor:
             for family in text_string_to_metric_families(await trio.to_thread.run_sync(scrape))
             for sample in family.samples
         }
-        process = psutil.Process(node.row().pid)
+        family = [process := psutil.Process(node.row().pid), *process.children()]
         return ObserverSample(
             at_s,
             node.name,
-            process.memory_info().rss,
-            process.num_fds(),
+            sum(each.memory_info().rss for each in family),
+            sum(each.num_fds() for each in family),
             int(metrics["gossamer_trio_tasks"]),
             int(metrics.get("gossamer_merge_height", 0)),
         )

@@ -4,8 +4,8 @@
 
 Both train distilgpt2 with the same LoRA adapters (or all weights, with ``--whole``), the same sequences,
 AdamW and the same number of threads. The node is an ordinary one without peers. Prints tokens per second from
-the third step on, and the peak memory of each process. Exits with 1 if the node has less than 0.97 times the
-loop's speed or more than 1.2 times its memory.
+the third step on, and the peak memory, summed over a node's processes. Exits with 1 if the node has less than
+0.97 times the loop's speed or more than 1.2 times its memory.
 """
 
 from __future__ import annotations
@@ -21,6 +21,7 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
+import psutil
 import torch
 import transformers
 
@@ -109,7 +110,9 @@ def node(folder: Path, home: Path, steps: int, threads: int) -> Measurement:
     try:
         began_s = _time_at_step(home, WARM_UP_STEPS)
         ended_s = _time_at_step(home, steps)
-        peak = _peak_bytes(process.pid)
+        peak = sum(
+            map(_peak_bytes, [process.pid, *(child.pid for child in psutil.Process(process.pid).children())])
+        )
     finally:
         process.terminate()
         process.wait()

@@ -209,8 +209,8 @@ class StallDetector:
         for node in self._nodes:
             if (pid := node.row().pid) is not None:
                 with contextlib.suppress(psutil.Error):
-                    times = psutil.Process(pid).cpu_times()
-                    self._cpu_s[pid] = times.user + times.system
+                    family = [process := psutil.Process(pid), *process.children(recursive=True)]
+                    self._cpu_s[pid] = sum(sum(each.cpu_times()[:2]) for each in family)
         return any(
             cpu_s - before.get(pid, 0.0) > BUSY_SHARE * elapsed_s for pid, cpu_s in self._cpu_s.items()
         )

@@ -105,10 +105,10 @@ class Member:
         self._together(self._lead_after_step)
 
     def _lead_after_step(self) -> None:
+        self._connection.after_step()
         if (now_s := time.perf_counter()) > self._checked_s + CHECK_MODEL_S:
             self._checked_s = now_s
             self._weights.check_unchanged()
-        self._connection.after_step()
 
     def merge(self) -> None:
         self._together(self._weights.check_unchanged)

@@ -114,6 +114,9 @@ class ProgramMode(WeightsMode):
                 nursery.start_soon(self._notice_stall)
                 await self._train_slice(1, node.spec.train.steps)
                 nursery.cancel_scope.cancel()
+            if node.steps_per_s:
+                # A moving average would lag behind a loop that slows down, and the others would overestimate its step.
+                node.steps_per_s = 1 / self._program.step_s
             await self.programs.notice_end()
 
     async def _notice_stall(self) -> None:

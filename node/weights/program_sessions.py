@@ -182,8 +182,8 @@ class ProgramSessions:
         step = (
             learner.step
         )  # Members that wait for each other start at the same step, whichever is released first.
-        if not program.continues and (head := self._merger.head_record) is not None:
-            step = max(step, program.step, head.record.point * node.spec.exchange.every_steps)
+        if not program.continues:
+            step = max(step, program.step, self._swarm_step())
         if node.is_held:
             program.waiting = ""
             await node.wait_for_release()
@@ -194,6 +194,12 @@ class ProgramSessions:
         node.stepped_s = trio.current_time()
         self._set_phase("training")
         await self._resume(program)
+
+    def _swarm_step(self) -> int:
+        """Return the step in the last merge's record, which is an estimate, unless no member has come that far."""
+        head = self._merger.head_record
+        recorded = 0 if head is None else head.record.point * self._node.spec.exchange.every_steps
+        return min(recorded, max((beat.step for beat in self._heartbeats().values()), default=recorded))
 
     async def _found_run(self, program: Program) -> None:
         """Make the program's weights the first merge."""
@@ -236,6 +242,8 @@ class ProgramSessions:
             if self._host.pending:  # This contribution lacks the latest steps.
                 await self._merges.merge_now(deadline_s - trio.current_time())
             while True:
+                self._node.publish_heartbeat()
+                self._pace.advance_point(self._merger)
                 report = await self._merges.merge_now(deadline_s - trio.current_time())
                 if report.contributed and self._host.tokens_at_last_merge >= self._learner.tokens:
                     return None

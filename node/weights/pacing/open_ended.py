@@ -44,6 +44,19 @@ class OpenEndedPace(AdaptivePace):
         slow = self.swarm().slow
         return max(member.step_s for peer, member in self._members().items() if peer not in slow)
 
+    def advance_point(self, merger: Merger) -> None:
+        """Let the merge that this node is about to request record the swarm's step."""
+        merger.due(self._point_at(self.swarm().progress.step), this_round_only=True)
+
+    def is_near(self, point: int, proposer: PeerId) -> bool:
+        beat = self._node.heartbeat_of(proposer)
+        if beat is not None and beat.pace is not UNSET and not self.swarm().progress.steps_per_s:
+            # Only the proposer has steps left to merge.
+            return point <= self._point_at(
+                max(beat.step + beat.pace.steps_skipped, self._own().progress.step)
+            )
+        return super().is_near(point, proposer)
+
     async def takes_part(self, point: int) -> bool:
         if self.is_flushing or not self._node.steps_per_s:
             self._called_s = trio.current_time()

@@ -1,0 +1,200 @@
+"""Training loops with real nodes. Each member's loop is a thread of the test."""
+
+import contextlib
+import copy
+import logging
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from concurrent.futures import ThreadPoolExecutor
+
+import pytest
+import torch
+from torch import nn
+
+import gossamer
+from gossamer.loop.errors import log
+from gossamer.node.daemon.control.socket import NoDaemon, call
+from gossamer.node.home.folder import Home
+
+pytestmark = pytest.mark.process
+
+LOOPBACK = {"listen": "/ip4/127.0.0.1/tcp/0", "lan": False, "upnp": False, "dashboard_port": 0}
+WAIT_S = 120
+
+
+class Loop:
+    """A classifier with BatchNorm, two optimizers and a schedule."""
+
+    def __init__(self, seed, width=64):
+        self.rng = torch.Generator().manual_seed(seed)
+        self.model = nn.Sequential(
+            nn.Linear(16, width), nn.BatchNorm1d(width), nn.ReLU(), nn.Linear(width, 4)
+        )
+        for parameter in self.model[::3].parameters():
+            nn.init.normal_(parameter, std=0.1, generator=self.rng)
+        self.optimizers = [
+            torch.optim.SGD(self.model[:3].parameters(), 0.05, momentum=0.5),
+            torch.optim.Adam(self.model[3].parameters(), 0.01),
+        ]
+        self.scheduler = torch.optim.lr_scheduler.ExponentialLR(self.optimizers[1], 0.9999)
+        self.steps = 0
+
+    def swarm(self, where, home, **options):
+        return gossamer.Swarm(
+            where, self.model, self.optimizers, scheduler=self.scheduler, home=home, **LOOPBACK, **options
+        )
+
+    def loss(self, rows=16):
+        inputs = torch.randn(rows, 16, generator=self.rng)
+        return nn.functional.cross_entropy(self.model(inputs), inputs[:, :4].argmax(1))
+
+    def train(self, steps):
+        for _ in range(steps):
+            self.model.zero_grad()
+            self.loss().backward()
+            for optimizer in self.optimizers:
+                optimizer.step()
+            self.scheduler.step()
+            self.steps += 1
+
+    def train_until(self, condition):
+        deadline_s = time.perf_counter() + WAIT_S
+        while not condition():
+            assert time.perf_counter() < deadline_s
+            self.train(1)
+            time.sleep(0.01)
+
+
+def assert_same(first, second):
+    torch.testing.assert_close(first.model.state_dict(), second.model.state_dict(), rtol=0, atol=0)
+
+
+def status(home):
+    return call(Home.at(home).control_socket, "status")
+
+
+def wait_until(condition):
+    deadline_s = time.perf_counter() + WAIT_S
+    while not condition():
+        assert time.perf_counter() < deadline_s
+        time.sleep(0.05)
+
+
+@pytest.fixture
+def homes(tmp_path):
+    folders = [tmp_path / "ada", tmp_path / "bo"]
+    yield folders
+    for folder in folders:
+        with contextlib.suppress(NoDaemon):
+            os.kill(status(folder)["pid"], signal.SIGKILL)
+
+
+@pytest.fixture
+def warnings():
+    seen, handler = [], logging.Handler(logging.WARNING)
+    handler.emit = lambda record: seen.append(record.getMessage())
+    log.addHandler(handler)
+    yield seen
+    log.removeHandler(handler)
+
+
+def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_death_of_its_node(
+    homes, warnings
+):
+    home, loop = homes[0], Loop(0)
+    with pytest.raises(KeyboardInterrupt), loop.swarm("alone", home) as swarm:  # noqa: PT012
+        loop.train(20)
+        swarm.merge()
+        loop.train(5)
+        raise KeyboardInterrupt
+    with pytest.raises(gossamer.SwarmError, match=r"0\.weight has the shape \(8, 16\) here") as refused:
+        Loop(0, width=8).swarm("alone", home).start()
+    assert "fix: build the model as the other members do" in str(refused.value)
+
+    # The cell runs again, after one that has damaged the model.
+    nn.init.zeros_(loop.model[0].weight)
+    with loop.swarm("alone", home) as swarm:
+        assert swarm.step == 25
+        swarm.log(loss=-1.5, accuracy=torch.tensor(0.5))
+        loop.train_until(lambda: status(home)["logged"])
+        assert (status(home)["loss"], status(home)["logged"]) == (-1.5, {"accuracy": 0.5})
+        swarm.merge()
+        pid = status(home)["pid"]
+        os.kill(pid, signal.SIGKILL)
+        loop.train_until(lambda: warnings)
+        assert status(home)["pid"] != pid
+        loop.train(10)
+        assert swarm.step == loop.steps
+    assert warnings == ["lost the connection to the node; training continues when it is back"]
+    assert Home.at(home).lock_holder() is None
+    plain = Loop(0)
+    plain.train(loop.steps)
+    assert_same(loop, plain)
+
+
+def test_two_members_end_with_the_same_weights(homes):
+    first, second, joined = Loop(1), Loop(2), threading.Event()
+    with first.swarm("pair", homes[0], private=True) as swarm, ThreadPoolExecutor(1) as pool:
+        first.train(100)
+        swarm.merge()
+        merged, invite = copy.deepcopy(first), swarm.invite()
+        wait_until(lambda: status(homes[0])["step"] == 100)
+
+        def join_late():
+            with second.swarm(invite, homes[1]) as late:
+                entry = late.step, second.scheduler.last_epoch, late.peers, len(late.sampler(range(100)))
+                torch.testing.assert_close(second.model[1].running_var, merged.model[1].running_var)
+                joined.set()
+                second.train_until(lambda: contributed(homes[1]) >= 6)
+            return entry
+
+        def contributed(home):
+            return min(member["merges"] for member in status(home)["contributions"]["members"])
+
+        late = pool.submit(join_late)
+        wait_until(lambda: joined.is_set() or late.done())
+        wait_until(
+            lambda: late.done() or contributed(homes[1]) >= 2
+        )  # The first loop is stalled in the meantime.
+        first.train_until(lambda: late.done() or status(homes[1])["phase"] == "idle")
+        first.train(7)
+        peer, stats = status(homes[0])["peer"], swarm.stats()
+        swarm.close()
+        step, scheduler_step, peers, examples = late.result()
+    assert (scheduler_step, peers, examples) == (step, [peer], 50)
+    assert step == 100
+    assert min(stats.values()) > 0
+    assert_same(first, second)
+    first.model.eval()
+    assert first.loss(2000) < 0.5 * Loop(1).loss(2000)
+
+
+def test_mistakes_are_explained(homes, warnings):
+    home, loop = homes[0], Loop(0)
+    for where, cause in [("My Run", "not an invite, a run id or a name"), ("gossamer:join/1/abc", "invite")]:
+        with pytest.raises(gossamer.SwarmError, match=cause):
+            loop.swarm(where, home).start()
+    with pytest.raises(gossamer.SwarmError, match="did you mean wait_for"):
+        loop.swarm("mistakes", home, waitfor=2)
+    with pytest.raises(gossamer.SwarmError, match=r"3\.bias was replaced"), loop.swarm("mistakes", home):  # noqa: PT012
+        loop.train(3)
+        code = f"from tests.loop.test_swarm import Loop; Loop(0).swarm('mistakes', {str(home)!r}).start()"
+        second = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True)
+        loop.model[3].bias = nn.Parameter(torch.zeros(4))
+        loop.train_until(lambda: False)
+    assert f"another program (process {os.getpid()}) is already training in this home" in second.stderr
+
+    loop = Loop(0)
+    with loop.swarm("mistakes", home) as swarm:
+        assert swarm.step > 3
+        call(Home.at(home).control_socket, "stop")
+        loop.train_until(lambda: warnings)
+        loop.train(3)
+    assert warnings[-1].startswith(
+        "training continues alone, and nothing is merged any more: the node was stopped"
+    )
+    assert Home.at(home).lock_holder() is None or status(home)["phase"] == "stopping"

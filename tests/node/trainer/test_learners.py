@@ -1,0 +1,166 @@
+"""One suite for the trainer as the simulator calls it, in process, and as a node does, in a process of its own."""
+
+import contextlib
+import subprocess
+from types import NoneType
+
+import pytest
+import torch
+
+from gossamer.common.processes import module_command, module_environment
+from gossamer.node.daemon.trainer_process import MODULE
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.trainer.building import TrainerBuilder
+from gossamer.node.trainer.builtin_learner import BuiltinLearner
+from gossamer.node.trainer.channel import ChannelListener
+from gossamer.node.trainer.link import TrainerLink
+from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare
+from gossamer.training.inner.trainer import CheckpointError
+from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec
+
+pytestmark = pytest.mark.heavy
+
+SPEC = parse_run_spec("""
+name = "learners"
+init = "shared"
+model = { layers = 2, width = 16, heads = 2, context = 16 }
+data = { source = "text", held_out_bytes = 4096 }
+train = { steps = 100000, batch = 2, sampling = "disjoint" }
+exchange = { fragments = 2 }
+""")
+
+
+@pytest.fixture(scope="module")
+def both(tmp_path_factory):
+    folder = tmp_path_factory.mktemp("learners")
+    (folder / "data").mkdir()
+    for number in range(20):
+        (folder / "data" / f"{number}.txt").write_text(
+            "".join(f"file {number} line {k}\n" for k in range(99))
+        )
+    config = NodeConfig(device="cpu", threads=torch.get_num_threads(), data_path=folder / "data")
+    setup = Prepare(canonical_bytes(SPEC), config, folder / "home", folder / "home", "peer")
+    (folder / "home").mkdir()
+    with (
+        contextlib.closing(ChannelListener()) as listener,
+        subprocess.Popen(module_command(MODULE), stdin=subprocess.PIPE, env=module_environment()) as process,
+    ):
+        process.stdin.write(f"{listener.port} {listener.token.hex()}\n".encode())
+        process.stdin.flush()
+        builder = TrainerBuilder(setup, print)
+        builder.plan(None)
+        local = builder.build(None)
+        with contextlib.closing(TrainerLink(listener.accept(200), lambda event: None)) as link:
+            for command in (setup, Plan()):
+                link.send(command).result(NoneType)
+            remote = BuiltinLearner(SPEC, link.send(Build(None)).result(Built), peer="peer", folder=folder)
+            remote.attach(link, keeps_its_weights=True)
+            yield {"in process": local, "own process": remote}, local.save()
+    assert process.returncode == 0, "the trainer exits when its node is gone"
+
+
+@pytest.fixture
+def learners(both):
+    learners, initial = both
+    for learner in learners.values():
+        learner.load(initial)
+    return learners
+
+
+@pytest.fixture(params=["in process", "own process"])
+def learner(request, learners):
+    return learners[request.param]
+
+
+def noise(count, seed=0):
+    return 0.01 * torch.randn(count, generator=torch.Generator().manual_seed(seed))
+
+
+def test_both_take_the_same_steps(learners):
+    local, remote = learners.values()
+    reports = [learner.run_slice(7) for learner in (local, remote)]
+    assert [(report.steps, report.tokens) for report in reports] == [(7, 7 * 32)] * 2
+    assert reports[1].loss == pytest.approx(reports[0].loss, rel=1e-4)
+    assert remote.layout == local.layout
+    assert remote.reader.state() == local.reader.state()
+    torch.testing.assert_close(remote.read(), local.read(), rtol=1e-3, atol=1e-5)
+
+
+def test_a_change_is_visible_to_every_kind_of_read(learner):
+    before, delta = learner.read(), noise(learner.layout.fragment_size(1))
+    learner.add(1, delta)
+    expected = before.clone()
+    learner.layout.cut(expected, 1).add_(delta)
+    for seen in (learner.read(), learner.lazy_read()(), learner.lend(torch.clone)):
+        torch.testing.assert_close(seen, expected)
+    assert torch.equal(learner.read(0), learner.layout.cut(before, 0))
+    assert torch.equal(learner.peek(slice(5, 9)), before[5:9])
+
+
+def test_a_rebase_keeps_the_steps_since_the_snapshot(learner):
+    snapshot = learner.lazy_read()().clone()
+    learner.run_slice(3)
+    progress, merged = learner.read() - snapshot, snapshot + noise(len(snapshot))
+    learner.rebase(0, merged, snapshot)
+    torch.testing.assert_close(learner.read(), merged + progress)
+
+
+def test_a_rebase_without_steps_gives_exactly_the_global_weights(learner):
+    learner.run_slice(2)
+    snapshot, merged = learner.lazy_read()().clone(), noise(learner.layout.total)
+    learner.rebase(0, merged, snapshot)
+    assert torch.equal(learner.read(), merged)
+
+
+def test_discarding_part_of_the_progress_leaves_the_rest(learner):
+    before, part = learner.read(), noise(100)
+    learner.rebase(50, part, None)
+    assert torch.equal(learner.read(), torch.cat([before[:50], part, before[150:]]))
+
+
+def test_weights_that_are_not_finite_are_refused(learner):
+    before = learner.read()
+    with pytest.raises(ValueError, match="not finite"):
+        learner.write(torch.full_like(before, float("nan")))
+    assert torch.equal(learner.read(), before)
+
+
+def test_evaluating_other_weights_leaves_the_live_ones(learner):
+    initial = learner.read()
+    learner.run_slice(30)
+    trained, sample = learner.read(), learner.held_out_sample()
+    assert learner.evaluate() == learner.evaluate(trained) < learner.evaluate(initial)
+    assert torch.equal(sample.pieces[0](None), sample.pieces[0](trained))
+    assert sum(len(piece(initial)) for piece in sample.pieces) == sample.size
+    assert torch.equal(learner.read(), trained)
+
+
+def test_a_checkpoint_resumes_exactly(learner):
+    learner.run_slice(4)
+    learner.skip_steps(2)
+    checkpoint = learner.save()
+    learner.run_slice(3)
+    expected = learner.read()
+    learner.load(checkpoint)
+    assert (learner.step, learner.idle_steps, learner.tokens) == (6, 2, 4 * 32)
+    learner.run_slice(3)
+    assert torch.equal(learner.read(), expected)
+
+
+def test_a_damaged_checkpoint_changes_nothing(learner):
+    learner.run_slice(1)
+    before = learner.read()
+    with pytest.raises(CheckpointError, match="cannot resume") as refused:
+        learner.load(learner.save()[:-9])
+    assert refused.value.fix
+    assert learner.step == 1
+    assert torch.equal(learner.read(), before)
+
+
+def test_a_trainer_that_runs_ahead_stops_at_its_limit_and_reports_every_step(learners):
+    remote, steps = learners["own process"], 0
+    while remote.step < 40:
+        steps += remote.advance(40).steps
+    assert steps + remote.pause().steps == remote.step == 40
+    steps += remote.advance(100_000).steps + remote.pause().steps
+    assert steps == remote.step == remote.checkpoint()[0]
