@@ -17,6 +17,7 @@ With ``--rivals``, torchft and hivemind average the same number of values in tur
 from __future__ import annotations
 
 import argparse
+import math
 import os
 import statistics
 import sys
@@ -180,16 +181,18 @@ async def measure_merges(nodes: int, millions: int, wire: str, merges: int) -> M
 
 async def _spent_after(swarm: Sequence[StubNode], height: int) -> tuple[float, list[float]]:
     """Wait until all nodes have adopted merge ``height``. Return that time, and their total bytes and CPU time."""
-    times_s = []
-    for node in swarm:
-        taken: list[StubEvent] = []
-        while not taken:
-            await trio.sleep(POLL_S)
-            taken = [event for event in node.events() if event.what != "called" and event.height >= height]
-        times_s.append(taken[0].at_s)
+    times_s = [math.inf]
+    while math.inf in times_s:
+        await trio.sleep(POLL_S)
+        times_s = [_adopted_s(node.events(), height) for node in swarm]
     for node in swarm:
         await node.refresh()
     return max(times_s), [sum(kind) for kind in zip(*map(_spent, swarm), strict=True)]
+
+
+def _adopted_s(events: Sequence[StubEvent], height: int) -> float:
+    adoptions = (event for event in events if event.what != "called" and event.height >= height)
+    return min((event.at_s for event in adoptions), default=math.inf)
 
 
 def _durations(events: Sequence[StubEvent], nodes: int) -> Iterator[tuple[float, float]]:

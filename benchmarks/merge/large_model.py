@@ -2,8 +2,9 @@
 
     python -m benchmarks.merge.large_model --rivals FOLDER [--millions SMALL LARGE] [--merges N]
 
-It needs 24 GB of memory and 40 GB of disk. Inner steps are simulated, as in ``benchmarks.merge.duration``. The weights
-are in host memory, but the gradient and the optimizer state are not, as if they were on a GPU.
+It needs 24 GB of free memory and 40 GB of disk.
+Inner steps are simulated, as in ``benchmarks.merge.duration``. The weights are in host memory, but the gradient and
+the optimizer state are not, as if they were on a GPU.
 """
 
 from __future__ import annotations

@@ -366,7 +366,8 @@ class Trainer:
         )
         vectors = self._vectors()
         copies = {
-            name: pooled_empty(len(vectors[name])) for name in (["weights"] if self._is_large else vectors)
+            name: pooled_empty(len(vectors[name]), spill=self._is_large)
+            for name in (["weights"] if self._is_large else vectors)
         }
         copy = self._pending_copies.begin((buffer, vectors[name]) for name, buffer in copies.items())
         vectors |= copies
