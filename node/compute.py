@@ -10,7 +10,6 @@ import contextvars
 import queue
 import sys
 import threading
-import time
 from collections.abc import Callable
 from typing import Literal, Protocol, TypeVar
 
@@ -19,10 +18,10 @@ import trio
 
 T = TypeVar("T")
 Worker = Literal["train", "side"]
-"""``train`` is the only writer of the live weights. ``side`` encodes, mixes, hashes and sums in the background."""
+"""``train`` is the only one that changes the live weights. ``side`` encodes, mixes, hashes and sums."""
 
 THREAD_SWITCH_S = 0.0005
-"""How long a thread waits for the GIL before the holder must release it. Training needs the GIL for every
+"""How long a thread waits for the GIL before the holder must release it. A worker needs the GIL for every
 operation, and by default would wait 5 ms each time the event loop is busy with received data.
 """
 
@@ -32,15 +31,6 @@ class Compute(Protocol):
 
     async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Return ``function()``. ``cost_s`` is the virtual time that the simulator charges; production ignores it."""
-
-    def has_waiters(self, worker: Worker) -> bool:
-        """Return whether more calls are queued for the worker. Its job may call this. False in the simulator."""
-
-    def busy_s(self, worker: Worker) -> float:
-        """Return how long the worker's current job has run. The job may call this. In the simulator, no time passes."""
-
-    def is_loop_busy(self) -> bool:
-        """Return whether the event loop is busy and would be slow to dispatch the next job. False in the simulator."""
 
 
 class ThreadCompute:
@@ -55,43 +45,17 @@ class ThreadCompute:
             "train": _WorkerThread("train"),
             "side": _WorkerThread("side"),
         }
-        self._loop = _LoopWatch()
 
     async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Run ``function`` on the worker's thread. Cancellation waits for it, so weights are never half written."""
-        trio.lowlevel.add_instrument(self._loop)  # Idempotent.
         return await self._workers[worker].run(function)
-
-    def has_waiters(self, worker: Worker) -> bool:
-        return self._workers[worker].has_waiters
-
-    def busy_s(self, worker: Worker) -> float:
-        return time.perf_counter() - self._workers[worker].began_s
-
-    def is_loop_busy(self) -> bool:
-        return not self._loop.is_idle
-
-
-class _LoopWatch(trio.abc.Instrument):
-    is_idle = False
-
-    def before_io_wait(self, timeout: float) -> None:
-        self.is_idle = timeout > 0
-
-    def after_io_wait(self, timeout: float) -> None:
-        self.is_idle = False
 
 
 class _WorkerThread:
     def __init__(self, name: str) -> None:
         self._jobs: queue.SimpleQueue[Callable[[], None]] = queue.SimpleQueue()
         self._lock = trio.Lock()
-        self.began_s = 0.0
         self._thread = threading.Thread(target=self._work, name=name, daemon=True)
-
-    @property
-    def has_waiters(self) -> bool:
-        return self._lock.statistics().tasks_waiting > 0
 
     async def run(self, function: Callable[[], T]) -> T:
         """Return ``function()`` or raise its exception. Cancellable only while the call is queued."""
@@ -113,7 +77,6 @@ class _WorkerThread:
         context = contextvars.copy_context()
 
         def job() -> None:
-            self.began_s = time.perf_counter()
             result = outcome.capture(context.run, function)
             token.run_sync_soon(trio.lowlevel.reschedule, task, result)
 

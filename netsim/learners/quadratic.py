@@ -101,7 +101,6 @@ class Quadratic:
         self.step = 0
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
-        self.should_yield: Callable[[], bool] = lambda: False
         self.tokens = 0
         self.reader = None
         self.idle_steps = 0

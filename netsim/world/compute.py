@@ -48,18 +48,6 @@ class SimCompute:
         self._frozen: list[_Job] = []
         """Jobs that came due during the current suspension."""
 
-    def has_waiters(self, worker: Worker) -> bool:
-        """Return False: a running function has been charged in full, so it never needs to yield."""
-        return False
-
-    def is_loop_busy(self) -> bool:
-        """Return False: the event loop takes no virtual time."""
-        return False
-
-    def busy_s(self, worker: Worker) -> float:
-        """Return 0: functions run in no virtual time."""
-        return 0.0
-
     async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Wait for the cost to elapse and then call ``function``, which therefore sees the state at the end."""
         queue = self._workers[worker]

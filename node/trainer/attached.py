@@ -45,7 +45,6 @@ class AttachedLearner(abc.ABC):
         """``step`` changes only with a report, so that it is constant while the node plans the next slice."""
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
-        self.should_yield: Callable[[], bool] = lambda: False
         self._folder = folder
         self._lock = threading.Condition()
         """Guards the buffer and the attributes below."""

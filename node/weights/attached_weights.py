@@ -18,8 +18,6 @@ from gossamer.training.outer.rebasing import RebaseBlock
 
 
 class AttachedWeights(LiveWeights):
-    rebases_at_once = True
-
     def __init__(
         self,
         trainer: BuiltinLearner | ProgramLearner,

@@ -52,8 +52,6 @@ log = structlog.get_logger()
 
 ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
-REBASE_AT_ONCE_VALUES = 1 << 22
-"""Models with more parameters are rebased block by block, with inner steps in between."""
 LEFT_OUT_MAX = 4
 """Missed merges in a row before a node resets to the global weights, as its pseudo-gradient grows too large."""
 
@@ -369,9 +367,7 @@ class NodeMergeHost:
             for partition in partitions
             for at in block_slices(self.values.partitions.size(partition))
         ]
-        at_once = self._live.rebases_at_once or self._trainer.layout.total <= REBASE_AT_ONCE_VALUES
-        works = [parts] if at_once else [[part] for part in parts]
-        await self._live.in_turns(partial(self.rebase, state, base, work) for work in works)
+        await self._live.between_steps(partial(self.rebase, state, base, parts))
 
     def rebase(
         self, state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]

@@ -107,7 +107,6 @@ class WeightsMode:
         self._swarm_gain = SwarmGain()
         runtime, spec = node.runtime, node.spec
         self.trainer = trainer
-        trainer.should_yield = partial(runtime.compute.has_waiters, "train")
         self.live = live_weights_of(trainer, runtime.compute, runtime.costs, node.options.measures)
         self.recorder = CurveRecorder(self.live, runtime)
         self._sharing = DataSharing(self._contact, trainer.reader, spec.train) if trainer.reader else None

@@ -87,8 +87,6 @@ async def simulate(run, device, out):
 
 
 def test_a_swarm_with_a_crash_exports_the_cpus_model(accelerator, lora_run, tmp_path, monkeypatch):
-    # A simulation has one thread. Queuing background work behind the steps would only shift its timeline.
-    monkeypatch.setattr("gossamer.node.weights.live.is_thread_safe", lambda device: True)
     results = []
     for device in (accelerator, "cpu"):
         with deterministic_scheduling(0):

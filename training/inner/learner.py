@@ -74,9 +74,6 @@ class Learner(Protocol):
     swarm_gain: float
     """Raises the learning rate and shortens the momentum; 1 when alone. See ``training.outer.swarm_scaling``."""
 
-    should_yield: Callable[[], bool]
-    """Returns True if another task is waiting for the weights. Polled between steps."""
-
     @property
     def spec(self) -> RunSpec: ...
 
@@ -103,7 +100,7 @@ class Learner(Protocol):
     def device(self) -> torch.device: ...
 
     def run_slice(self, steps: int) -> SliceReport:
-        """Take ``steps`` inner steps. Stops early, after at least one step, if ``should_yield`` returns True."""
+        """Take ``steps`` inner steps."""
 
     def skip_steps(self, steps: int) -> None:
         """Advance ``step`` without training."""

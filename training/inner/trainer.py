@@ -113,6 +113,7 @@ class Trainer:
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
         self.should_yield: Callable[[], bool] = lambda: False
+        """Polled between steps. If it returns True, ``run_slice`` returns early."""
         self.tokens = 0
         self._run = run
         self.task = task or build_task(

@@ -22,8 +22,8 @@ from gossamer.p2p.transport import PeerId
 OVERHEAD_BYTES_PER_PEER = 8 << 10
 """The records, manifests and heartbeats that one merge costs, for each other member."""
 INTERVAL_S_PER_MEMBER = 0.08
-"""The shortest interval, per member. On a fast network, the messages of a merge would otherwise keep the event
-loop busy, and it shares the interpreter with training.
+"""The shortest interval, per member. On a fast network, the messages of a merge would otherwise keep a CPU
+core busy, which training may need.
 """
 STEPS_PER_MERGE = 2
 """A merge waits for a member's current step twice: to take its snapshot, and to rebase its weights."""

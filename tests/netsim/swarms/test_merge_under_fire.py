@@ -18,7 +18,7 @@ import pytest
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.weights import merge_host, recovery
+from gossamer.node.weights import recovery
 from gossamer.node.weights.merge_host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec
@@ -269,7 +269,6 @@ def test_merges_survive_faults() -> None:
 @pytest.mark.timeout(600)
 def test_large_model_merges_survive_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)
-    monkeypatch.setattr(merge_host, "REBASE_AT_ONCE_VALUES", 1)
     run_trials(range(12, 14))
 
 

@@ -5,10 +5,7 @@ from __future__ import annotations
 import dataclasses
 import errno
 import weakref
-from collections import defaultdict
 from collections.abc import Callable
-from functools import partial
-from itertools import chain
 from types import SimpleNamespace
 from unittest.mock import Mock
 
@@ -99,9 +96,6 @@ class Workers:
     def __init__(self) -> None:
         self.train = trio.Lock()
         self.takes_s = 0.1
-
-    def busy_s(self, worker):
-        return 0.0
 
     async def run(self, job, *, worker, cost_s):
         if worker == "side":
@@ -208,21 +202,6 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
     following = await merge_without_us(node, head, 2, global_weights=3.0)
     await node.host.adopt(following, record_hash(following.record), ours is not None, due_s=None)
     assert node.learner.live[0] == 3.25
-
-
-@pytest.mark.parametrize(("step_s", "turns"), [(0.1, [2] * 4), (10.0, [2, 6])])
-async def test_large_model_is_rebased_in_turns_unless_steps_are_slow(step_s, turns, autojump_clock):
-    node = Node(1.0)
-    node.workers.takes_s = step_s
-    moved = defaultdict(list)
-    node.workers.busy_s = lambda worker: 0.015 * len(moved[trio.current_time()])
-
-    def move(partition: int) -> None:
-        moved[trio.current_time()].append(partition)
-
-    await node.host._live.in_turns(partial(move, partition) for partition in range(8))
-    assert [*chain(*moved.values())] == [*range(8)]
-    assert [*map(len, moved.values())] == turns
 
 
 async def test_non_contributor_checks_results_against_its_live_weights(autojump_clock):
