@@ -1,0 +1,84 @@
+"""Gives a member its own order of the data, in a program that has built its data loaders before it joins.
+
+Each member still sees all of its data in an epoch, because members need not have the same data, and because a trainer
+has already derived its schedule from the length of an epoch.
+"""
+
+from __future__ import annotations
+
+import random
+from collections.abc import Iterable, Iterator
+from typing import Any
+
+import numpy as np
+import torch
+from torch.utils.data import BatchSampler, IterableDataset, Sampler, SequentialSampler
+
+from gossamer.loop.errors import log
+
+SEEDS = 1 << 32
+
+
+def reseed(loaders: Iterable[Any], seed: int) -> None:
+    """Add ``seed`` to the seeds of the global generators and of the ``loaders``.
+
+    All ranks must pass the same ``seed``. Ranks whose seeds were equal then still shuffle alike, and the others do not.
+    """
+    random.seed(random.getrandbits(32) + seed)
+    np.random.seed((int(np.random.randint(1 << 31)) + seed) % SEEDS)
+    torch.manual_seed((torch.initial_seed() + seed) % SEEDS)
+    for loader in loaders:
+        parts = _parts(loader)
+        for part in parts:
+            _reseed_part(part, seed)
+        is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
+        if is_stream or len(parts) == 1 or isinstance(getattr(loader, "batch_sampler", None), list):
+            log.warning(
+                "the training data has no sampler, so its order cannot be changed, and members that have the same data"
+                " may train on the same batches. Give each member its own data or its own shuffle seed, and pass"
+                " reseed=False to SwarmCallback"
+            )
+
+
+def _parts(loader: Any) -> list[Any]:
+    """Return ``loader`` and its samplers, which may be nested."""
+    parts = [loader]
+    for part in parts:
+        for name in ("batch_sampler", "sampler"):
+            inner = getattr(part, name, None)
+            if inner is not None and not any(inner is known for known in parts):
+                parts.append(inner)
+    return parts
+
+
+def _reseed_part(part: Any, seed: int) -> None:
+    for name in (
+        "seed",
+        "initial_seed",
+    ):  # DistributedSampler has the first, and accelerate's sampler the second.
+        if type(own := getattr(part, name, None)) is int:
+            setattr(part, name, (own + seed) % SEEDS)
+    if isinstance(generator := getattr(part, "generator", None), torch.Generator):
+        generator.manual_seed((generator.initial_seed() + seed) % SEEDS)
+    if isinstance(part, BatchSampler) and _is_in_order(getattr(part, "sampler", None)):
+        part.sampler = RotatedSampler(part.sampler, seed)
+
+
+def _is_in_order(sampler: Any) -> bool:
+    return isinstance(sampler, SequentialSampler) or getattr(sampler, "shuffle", None) is False
+
+
+class RotatedSampler(Sampler[int]):
+    """Keeps the order of a sampler that does not shuffle, but starts at another example and wraps around."""
+
+    def __init__(self, sampler: Any, offset: int) -> None:
+        self._sampler = sampler
+        self._offset = offset
+
+    def __len__(self) -> int:
+        return len(self._sampler)
+
+    def __iter__(self) -> Iterator[int]:
+        examples = list(self._sampler)
+        start = self._offset % max(1, len(examples))
+        return iter(examples[start:] + examples[:start])

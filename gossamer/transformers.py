@@ -1,0 +1,189 @@
+"""The callback for the Trainer of transformers. Its docstring is the API reference."""
+
+from __future__ import annotations
+
+import inspect
+import math
+from collections.abc import Callable
+from functools import partial
+from typing import Any
+
+from transformers import Trainer, TrainerCallback
+from transformers.optimization import GreedyLR
+
+from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.errors import SwarmError, log
+
+__all__ = ["SwarmCallback"]
+
+
+class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
+    """Makes a `transformers.Trainer`, or a subclass such as TRL's trainers, a member of a swarm.
+
+    ```python
+    from gossamer.transformers import SwarmCallback
+
+    trainer = Trainer(model, args, train_dataset=data, callbacks=[SwarmCallback("my-run")])  # or an invite
+    trainer.train()
+    ```
+
+    `train()` starts with the swarm's weights, at the swarm's step and with that step's learning rate. To restore the
+    optimizer's state after a restart too, pass `resume_from_checkpoint`. After the last step, the member waits for
+    the others, so the last evaluation, the last checkpoint and `save_model()` have the final merged weights.
+    `load_best_model_at_end` may then load an earlier checkpoint, which affects only this member. If training raises
+    an exception, the member leaves at once.
+
+    The trainer's loggers receive `swarm/merges`, `swarm/peers`, `swarm/bytes_sent` and `swarm/bytes_received`, and
+    Gossamer's dashboard shows the trainer's loss.
+
+    Args:
+        where: An invite or a run id, to join a run. Or a name, to start a run or to resume it.
+        reseed: Whether to give this member its own random seeds and its own order of the training data, so that
+            members with the same script and data train on different batches. Data that is not shuffled is read from
+            another starting point. A member that starts a run alone is never reseeded, and an `IterableDataset`
+            keeps its order.
+        exit_wait_s: How long to wait for the other members after the last step, in seconds.
+        **options: Keyword arguments of `gossamer.Swarm`, such as `home`, `private` and `wait_for`.
+
+    Attributes:
+        swarm: The `gossamer.Swarm`, or None before training starts.
+
+    Raises:
+        SwarmError: From `train()`, for the reasons that `gossamer.Swarm` gives, and with DeepSpeed, FSDP1, tensor
+            parallelism, XLA devices or a hyperparameter search.
+    """
+
+    _trainer: Any = None
+    _skipped_epochs = 0.0
+    _unwrapped: dict[str, Any]
+
+    def on_train_begin(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        trainer, scheduler = _calling_trainer(), objects["lr_scheduler"]
+        _check_supported(trainer)
+        self._unwrap()
+        follows_metric = isinstance(scheduler, GreedyLR)
+        swarm = self._join(objects["model"], objects["optimizer"], None if follows_metric else scheduler)
+        self._wrap(trainer)
+        loader = objects["train_dataloader"]
+        skipped = max(0, min(swarm.step, state.max_steps) - state.global_step)
+        self._skip(skipped, loader)
+        self._vary_data(swarm, [loader], has_skipped=skipped > 0)
+        if state.global_step >= state.max_steps:
+            log.info("the swarm has already taken the trainer's %s steps", f"{state.max_steps:,}")
+            control.should_training_stop = True
+            self._leave()
+
+    def _skip(self, steps: int, loader: Any) -> None:
+        trainer = self._trainer
+        trainer.state.global_step += steps
+        # The trainer divides its summed loss by the steps since these two.
+        trainer._initial_global_step = trainer._globalstep_last_logged = trainer.state.global_step
+        try:
+            steps_per_epoch = math.ceil(len(loader) / trainer.args.gradient_accumulation_steps)
+        except TypeError:
+            steps_per_epoch = trainer.state.max_steps
+        self._skipped_epochs = steps / max(1, steps_per_epoch)
+
+    def on_step_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        state.epoch += self._skipped_epochs
+        self._leave_if_stopping(control)
+
+    def on_evaluate(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._leave_if_stopping(control)
+
+    def on_epoch_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._leave_if_stopping(control)
+
+    def _leave_if_stopping(self, control: Any) -> None:
+        if control.should_training_stop:
+            self._leave()
+
+    def on_train_end(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
+        self._unwrap()
+        self._leave()
+        is_earlier = state.best_model_checkpoint is not None and state.best_global_step != state.global_step
+        if args.load_best_model_at_end and is_earlier and state.is_world_process_zero:
+            log.warning(
+                "load_best_model_at_end has loaded this member's %s, so the model differs from the swarm's final"
+                " weights",
+                state.best_model_checkpoint,
+            )
+
+    # Callbacks are told of neither exceptions nor each step's loss, and see the logs only after the loggers have.
+    # So some of the trainer's methods are wrapped while it trains.
+
+    def _wrap(self, trainer: Any) -> None:
+        wrappers: dict[str, Callable[..., Any]] = {
+            "_run_epoch": self._run_epoch,
+            "_evaluate": self._leave_on_error,
+            "training_step": self._training_step,
+            "log": self._log,
+        }
+        self._trainer, self._unwrapped = trainer, {name: vars(trainer).get(name) for name in wrappers}
+        for name, wrapper in wrappers.items():
+            setattr(trainer, name, partial(wrapper, getattr(trainer, name)))
+        # Run last, to see whether any other callback stops the training.
+        handler = trainer.callback_handler
+        handler.callbacks = sorted(handler.callbacks, key=lambda callback: callback is self)
+
+    def _unwrap(self) -> None:
+        trainer, self._trainer = self._trainer, None
+        for name, method in self._unwrapped.items() if trainer is not None else ():
+            if method is None:
+                delattr(trainer, name)
+            else:
+                setattr(trainer, name, method)
+
+    def _run_epoch(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> None:
+        if self._is_open:  # The trainer would take one step even if none is left.
+            self._leave_on_error(method, *args, **kwargs)
+
+    def _leave_on_error(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        try:
+            return method(*args, **kwargs)
+        except BaseException:
+            self._unwrap()
+            self._leave(wait=False)
+            raise
+
+    def _training_step(self, method: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:
+        loss = method(*args, **kwargs)
+        assert self.swarm is not None
+        self.swarm.log(loss=loss * self._trainer.current_gradient_accumulation_steps)
+        return loss
+
+    def _log(self, method: Callable[..., Any], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
+        assert self.swarm is not None
+        if "train_runtime" in logs:  # The summary comes just before the best checkpoint is loaded.
+            self._leave()
+        if "eval_loss" in logs:
+            self.swarm.log(eval_loss=logs["eval_loss"])
+        if logs.keys() & {"loss", "train_runtime"}:
+            logs.update(self._stats())
+        method(logs, *args, **kwargs)
+
+
+def _calling_trainer() -> Any:
+    """Return the trainer that is calling the callback, which it does not pass."""
+    frame = inspect.currentframe()
+    while frame is not None and (frame := frame.f_back) is not None:
+        if isinstance(trainer := frame.f_locals.get("self"), Trainer):
+            return trainer
+    raise SwarmError(
+        "SwarmCallback was not called by a transformers.Trainer", fix="use gossamer.Swarm in other loops"
+    )
+
+
+def _check_supported(trainer: Any) -> None:
+    if trainer.is_deepspeed_enabled:
+        raise deepspeed_error()
+    if trainer.args.device.type == "xla":
+        raise xla_error()
+    if trainer.get_tp_size() > 1:
+        raise unsupported("tensor parallelism", "the ranks have different parts of a weight under one name")
+    if trainer.state.is_hyper_param_search:
+        raise SwarmError(
+            "SwarmCallback does not work in a hyperparameter search",
+            why="every trial would continue from the weights of the previous one",
+            fix="search without the callback, and then train the swarm with the best values",
+        )

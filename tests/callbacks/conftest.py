@@ -1,0 +1,43 @@
+import pytest
+import torch
+
+from gossamer.loop import callback
+from gossamer.loop.steps import StepWatcher, unwrap_optimizer
+from gossamer.loop.swarm import _advance, _listed
+
+
+@pytest.fixture
+def swarm(monkeypatch):
+    """Replace ``Swarm`` with one that has no node. Tests set its class attributes, and read what it has recorded."""
+
+    class FakeSwarm:
+        first_step, peers, seed = 0, (), 1
+        final = None
+        """The value that the last merge gives every parameter."""
+
+        def __init__(self, where, model, optimizer, *, scheduler):
+            self._model, self._schedulers = model, _listed(scheduler)
+            self._optimizer = unwrap_optimizer(_listed(optimizer)[-1])
+            self.step = self.first_step
+            FakeSwarm.closes, FakeSwarm.losses = [], []
+
+        def start(self):
+            self._watcher = StepWatcher(self._optimizer, lambda: setattr(self, "step", self.step + 1))
+            for scheduler in self._schedulers:
+                _advance(scheduler, self.step)
+            return self
+
+        def close(self, *, wait):
+            self._watcher.close()
+            self.closes.append((self.step, wait))
+            for parameter in self._model.parameters() if wait and self.final is not None else ():
+                parameter.data.copy_(torch.tensor(self.final))
+
+        def log(self, **values):
+            self.losses.extend(float(value) for name, value in values.items() if name == "loss")
+
+        def stats(self):
+            return {"merges": 7, "peers": len(self.peers), "bytes_sent": 2**40 + 1, "bytes_received": 9}
+
+    monkeypatch.setattr(callback, "Swarm", FakeSwarm)
+    return FakeSwarm
