@@ -109,7 +109,7 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
                 state.best_model_checkpoint,
             )
 
-    # Callbacks are told of neither exceptions nor each step's loss, and see the logs only after the loggers have.
+    # Callbacks receive neither exceptions nor the loss of each step, and see the logs only after the loggers have.
     # So some of the trainer's methods are wrapped while it trains.
 
     def _wrap(self, trainer: Any) -> None:

@@ -74,8 +74,8 @@ def test_every_import_is_a_declared_dependency() -> None:
     assert not missing
 
 
-OPTIONAL = {"bitsandbytes"}
-"""Packages that are imported only if installed. Otherwise, an error message names them."""
+OPTIONAL = {"bitsandbytes", "lightning", "pytorch_lightning"}
+"""Packages that are imported only if installed, or only by programs that use them. Otherwise, an error names them."""
 
 
 def test_script_covers_the_dependencies_of_libp2p() -> None:

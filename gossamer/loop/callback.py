@@ -43,7 +43,7 @@ class BaseCallback:
     def _vary_data(self, swarm: Swarm, loaders: Iterable[Any], *, has_skipped: bool) -> bool:
         """Give this member its own order of the data, and return whether anything has changed.
 
-        A member that starts alone keeps the program's order. Whoever joins it later has a peer, and so differs.
+        A member that starts alone keeps the program's order. Later members have a peer, and are reseeded.
         """
         if not self._may_reseed or not (swarm.peers or has_skipped):
             return False

@@ -22,7 +22,7 @@ SEEDS = 1 << 32
 def reseed(loaders: Iterable[Any], seed: int) -> None:
     """Add ``seed`` to the seeds of the global generators and of the ``loaders``.
 
-    All ranks must pass the same ``seed``. Ranks whose seeds were equal then still shuffle alike, and the others do not.
+    All ranks must pass the same ``seed``. Ranks whose seeds were equal then still get equal seeds, and others do not.
     """
     random.seed(random.getrandbits(32) + seed)
     np.random.seed((int(np.random.randint(1 << 31)) + seed) % SEEDS)
