@@ -1,6 +1,6 @@
 """Two real nodes train a random Llama with 3.2 billion parameters, merge, and export it with ``--merged``.
 
-    python -m benchmarks.throughput.large_model [--large-vocabulary]
+    python -m benchmarks.throughput.large_model
 
 It needs Linux and 14 GB in the temporary folder. The first member exports while it runs, and the second after it has
 stopped. A member's memory is the sum of the peak resident sizes (VmHWM) of all its processes that exist at the same
@@ -10,7 +10,6 @@ once for each process. The page cache is not counted, because the kernel reclaim
 
 from __future__ import annotations
 
-import argparse
 import contextlib
 import re
 import sys
@@ -24,7 +23,6 @@ import trio
 
 from benchmarks.harness import Figure
 from benchmarks.throughput.random_llama import (
-    LARGE_VOCABULARY_3B,
     LLAMA_3B,
     LlamaShape,
     write_llama,
@@ -182,17 +180,8 @@ async def _until(members: Sequence[Member], condition: Callable[[NodeProcess], b
 
 
 def main() -> int:
-    parser = argparse.ArgumentParser(
-        description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
-    )
-    parser.add_argument(
-        "--large-vocabulary", action="store_true", help="use 128,256 tokens instead of 32,000"
-    )
-    shape, settings = LLAMA_3B, SETTINGS
-    if parser.parse_args().large_vocabulary:
-        shape, settings = LARGE_VOCABULARY_3B, SETTINGS | {"memory_bytes_max": "1700 MiB"}
     with tempfile.TemporaryDirectory() as folder:
-        figures = trio.run(measure, Path(folder), shape, settings)
+        figures = trio.run(measure, Path(folder), LLAMA_3B, SETTINGS)
     for figure in figures:
         print(figure.line())
     return int(not all(figure.met for figure in figures))

@@ -27,8 +27,6 @@ class LlamaShape(NamedTuple):
 
 
 LLAMA_3B = LlamaShape(vocabulary=32_000, width=3072, mlp_width=8192, layers=31, heads=24, key_value_heads=8)
-LARGE_VOCABULARY_3B = LLAMA_3B._replace(vocabulary=128_256, layers=28)
-"""The dimensions of Llama 3.2 3B. Its embeddings, which are never streamed, are an eighth of its size."""
 TINY_LLAMA = LlamaShape(vocabulary=512, width=32, mlp_width=64, layers=4, heads=2, key_value_heads=1)
 
 
