@@ -47,6 +47,7 @@ nav:
       - Local testnet: TESTNET.md
       - Joining: JOINING.md
       - Fine-tuning: MODELS.md
+      - Your own loop: OWN-LOOP.md
       - Data: DATA.md
       - Chatting: CHAT.md
       - GPUs: GPU.md

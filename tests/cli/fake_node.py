@@ -8,6 +8,7 @@ from pathlib import Path
 from types import MappingProxyType
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import (
@@ -114,6 +115,21 @@ def status_of(index: int, **changes: object) -> NodeStatus:
         "disk_bytes": 5 << 20,
     }
     return NodeStatus(**(values | changes))  # type: ignore[arg-type]
+
+
+def custom_status(**changes: object) -> NodeStatus:
+    """Return a status in a run of users' own programs, with a negative loss and one idle member."""
+    values: dict[str, object] = {
+        "steps_total": 0,
+        "unit": "step",
+        "loss": -0.5,
+        "tokens_per_s": 0.25,
+        "logged": {"accuracy": 0.75, "lr": 3e-5, "overflowed": None},
+        "mixing": False,
+        "last_merge": MERGE,
+        "peers": [replace(_peer(PEERS[1]), phase="idle", loss=-0.25)],
+    }
+    return status_of(0, **(values | changes))
 
 
 def _peer(peer: str) -> PeerStatus:

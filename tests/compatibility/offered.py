@@ -5,6 +5,7 @@
 
 from __future__ import annotations
 
+import ast
 import json
 import re
 from collections.abc import Iterator
@@ -22,6 +23,7 @@ from gossamer.node.daemon.monitoring import metrics
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
+from scripts.reference import python_api
 
 ANSWERS = {
     "status": NodeStatus,
@@ -54,7 +56,27 @@ def offered() -> dict[str, Any]:
         "metrics": dict.fromkeys(re.findall(r'"(gossamer_\w+)"', getsource(metrics)), True),
         "exit codes": {code.name: code.value for code in ExitCode},
         "run ids": {toml: run_id(parse_run_spec(toml)).hex() for toml in SPECS},
+        "python": dict(python_signatures()),
     }
+
+
+def python_signatures() -> Iterator[tuple[str, dict[str, Any]]]:
+    """Yield each public class, method and property. ``arguments`` may be positional, and ``options`` may be named."""
+    for name in python_api.PUBLIC:
+        yield name, {}
+        for path, function in python_api.members(name).items():
+            arguments, options = [], {}
+            for kind, each, default in python_api.parameters(function):
+                if kind == "**":
+                    options[kind] = {}
+                    continue
+                options[each.arg] = (
+                    {"required": True} if default is None else {"default": ast.unparse(default)}
+                )
+                if kind == "positional":
+                    arguments.append({"name": each.arg, "keyword": each.arg} | options[each.arg])
+            is_property = python_api.is_property(function)
+            yield path, {"property": True} if is_property else {"arguments": arguments, "options": options}
 
 
 def commands(command: Any, path: str) -> Iterator[tuple[str, dict[str, Any]]]:

@@ -1,4 +1,4 @@
-"""Everything in offered.json still exists: commands, options, settings, spec keys, JSON keys and run ids."""
+"""Everything in offered.json still exists: commands, options, settings, spec keys, JSON keys, run ids, Python API."""
 
 from __future__ import annotations
 

@@ -6,23 +6,31 @@ What must be on the pages comes from the compatibility listing, which walks the 
 from __future__ import annotations
 
 import dataclasses
+import inspect
 import re
 
 import pytest
 import typer
 
+import gossamer
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
 from gossamer.common.limits import Limits
 from gossamer.node.daemon.control.socket import METHODS
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.spec.run_spec import RunSpec
+from scripts.reference import python_api
 from scripts.reference.__main__ import DOCS, PAGES
 from scripts.reference.rendering import prose
 from tests.compatibility import offered
 
-HIDDEN = {"gossamer merge foretell", "gossamer run --parent"}
-"""An old alias and an internal option, which ``--help`` omits too."""
+HIDDEN = {
+    "gossamer merge foretell",
+    "gossamer run --parent",
+    "gossamer run --for-program",
+    "gossamer join --for-program",
+}
+"""An old alias and internal options, which ``--help`` omits too."""
 
 
 def sections(name: str) -> dict[str, str]:
@@ -40,6 +48,19 @@ def described(text: str) -> set[str]:
 @pytest.mark.parametrize("name", PAGES)
 def test_page_is_current(name: str) -> None:
     assert (DOCS / name).read_text("utf-8") == PAGES[name](), "run: python -m scripts.reference"
+
+
+def test_python_reference_is_current() -> None:
+    page = (DOCS / "API.md").read_text("utf-8")
+    assert page == python_api.updated(page), "run: python -m scripts.reference"
+
+
+def test_python_reference_describes_everything_that_the_package_exports() -> None:
+    page = sections("API.md")
+    assert {f"gossamer.{name}" for name in gossamer.__all__} <= page.keys()
+    assert {f"Swarm.{name}" for name in dir(gossamer.Swarm) if not name.startswith("_")} <= page.keys()
+    arguments = {name.lstrip("*") for name in described(page["gossamer.Swarm"])}
+    assert inspect.signature(gossamer.Swarm).parameters.keys() <= arguments
 
 
 def test_every_command_and_option_is_described() -> None:

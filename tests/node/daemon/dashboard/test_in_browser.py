@@ -13,7 +13,7 @@ from gossamer.node.daemon.dashboard import live
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.history.loss_curves import POINTS_MAX
-from tests.cli.fake_node import PEERS
+from tests.cli.fake_node import PEERS, custom_status
 from tests.node.daemon.dashboard.canned import (
     CONTRIBUTIONS,
     CURVE,
@@ -51,6 +51,17 @@ def test_dead_peer_and_merge_appear_live(chromium: Any) -> None:
         page.wait_for_selector("#loss .merge-mark")
         assert page.locator("#swarm line").count() == 1
         assert page.locator("#problems code").inner_text() == "gossamer peers"
+
+
+def test_custom_run_shows_negative_losses_and_logged_values(chromium: Any) -> None:
+    subject = ScriptedSource([MonitoredNode("Ada", "training", custom_status())])
+    with running_dashboard(subject) as url, window(chromium, url) as page:
+        page.wait_for_selector("#loss .point")
+        heights = {float(point.get_attribute("cy")) for point in page.locator("#loss .point").all()}
+        assert len(heights) == 2
+        assert min(heights) > 0
+        assert page.locator("#logged .number").all_inner_texts() == ["0.7500", "3.00e-5", "nan"]
+        assert page.locator("#progress").is_hidden()
 
 
 def test_selected_command_stays_selected_across_updates(chromium: Any) -> None:

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import json
 import re
+import subprocess
+import sys
 from pathlib import Path
 
 import msgspec
@@ -16,7 +18,7 @@ from trio.testing import MockClock
 
 from gossamer.node.daemon.monitoring.metrics import CONTRIBUTORS_MAX, LAG_PROBE_S, PAGE_S_MAX, MetricsPage
 from gossamer.node.status import MEMBER_STATES, PHASES, NodeStatus
-from tests.cli.fake_node import MERGE, PEERS, RECORDS, status_of
+from tests.cli.fake_node import MERGE, PEERS, RECORDS, custom_status, status_of
 from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE
 
 METRIC = re.compile(r"\b(?:gossamer|process)_\w+")
@@ -69,6 +71,30 @@ async def page_of(status: NodeStatus) -> dict[str, Metric]:
 def values(metric: Metric) -> dict[str, float]:
     """Return the samples of ``metric`` by their only label value, or by "" if they have no label."""
     return {"".join(sample.labels.values()): sample.value for sample in metric.samples}
+
+
+async def test_custom_run_serves_logged_values_and_no_planned_steps() -> None:
+    page = await page_of(custom_status())
+    assert values(page["gossamer_logged"]) == {"accuracy": 0.75, "lr": 3e-5}
+    assert values(page["gossamer_loss"]) == {"": -0.5}
+    assert "gossamer_steps_planned" not in page
+
+
+@pytest.mark.skipif(sys.platform != "linux", reason="process metrics need /proc")
+async def test_process_metrics_include_a_child_and_keep_its_cpu_time() -> None:
+    def usage(page: dict[str, Metric]) -> tuple[float, float]:
+        return values(page["process_resident_memory_bytes"])[""], values(page["process_cpu_seconds"])[""]
+
+    code = "import time\nb = b'x' * (128 << 20)\nwhile time.process_time() < 0.4: pass\nprint(flush=True)\ninput()"
+    memory, cpu_s = usage(await page_of(GOSSIP))
+    with subprocess.Popen(
+        [sys.executable, "-c", code], stdin=subprocess.PIPE, stdout=subprocess.PIPE
+    ) as child:
+        child.stdout.readline()
+        memory_with_child, cpu_s_with_child = usage(await page_of(GOSSIP))
+        child.communicate(b"\n")
+    assert memory_with_child > memory + (64 << 20)
+    assert usage(await page_of(GOSSIP))[1] >= cpu_s_with_child > cpu_s + 0.3
 
 
 async def test_metrics_match_the_status() -> None:
@@ -246,7 +272,7 @@ async def test_every_metric_is_documented() -> None:
     explained = set(re.findall(r"`(gossamer_\w+)`", README.read_text()))
     served = {
         sample_name(metric)
-        for status in (GOSSIP, ONE_BYTE)
+        for status in (GOSSIP, ONE_BYTE, custom_status())
         for name, metric in (await page_of(status)).items()
         if name.startswith("gossamer_") and not name.endswith("_created")
     }

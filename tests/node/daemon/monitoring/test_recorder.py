@@ -9,7 +9,7 @@ from gossamer.node.history import run_history
 from gossamer.node.history.run_history import PATH, RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.training.spec.run_spec import RunSpec
-from tests.cli.fake_node import status_of
+from tests.cli.fake_node import custom_status, status_of
 from tests.gossip.merge.test_record import PEERS
 from tests.node.daemon.dashboard.canned import CURVE, member
 from tests.node.daemon.monitoring.test_tensorboard import scalars_in
@@ -45,6 +45,16 @@ async def test_member_that_left_is_remembered_after_a_restart(tmp_path, chain):
         (A, "Ada", 900, 2, 0.2),
     ]
     assert restarted.history.curves[B].step == [49]
+
+
+async def test_custom_run_records_its_loss_and_logged_values(tmp_path, chain):
+    recorder = await recorder_in(tmp_path, chain)
+    status = recorder.annotate(custom_status(loss=-2.5e-6))
+    await recorder.finish(status)
+    assert recorder.history.curves[status.peer].loss == [-2.5e-6]
+    assert {tag: value for tag, _, value in scalars_in(tmp_path / "tensorboard")} == pytest.approx(
+        {"loss/training": -2.5e-6, "speed/steps_per_second": 0.25, "logged/accuracy": 0.75, "logged/lr": 3e-5}
+    )
 
 
 async def test_large_swarm_lists_the_largest_shares_and_this_node(tmp_path, chain, monkeypatch):
