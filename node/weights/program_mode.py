@@ -107,7 +107,7 @@ class ProgramMode(WeightsMode):
         """Follow the steps of the attached program."""
         node = self._node
         while not node.is_stopping:
-            if not self.programs.is_training:
+            if not self.programs.is_training or self._has_final_merge():
                 await node.changed.wait()
                 continue
             async with trio.open_nursery() as nursery:
