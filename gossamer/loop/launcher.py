@@ -185,6 +185,8 @@ class NodeLauncher:
         return expires is not None and expires <= time.time()  # noqa: TID251 - an invite has a wall-clock time
 
     def _last_error(self, code: int) -> GossamerError:
+        if code == 0:
+            return GossamerError("the node was stopped as it started", fix="start the program again")
         with contextlib.suppress(OSError, IndexError, KeyError, TypeError, msgspec.DecodeError):
             error = msgspec.json.decode(self.log_file.read_bytes().splitlines()[-1])["error"]
             return GossamerError(error["what"], why=error["why"], fix=error["fix"])

@@ -12,7 +12,6 @@ from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.held_out_curve import TimeBudget
-from gossamer.training.inner.tasks import TextTask
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
 
@@ -55,8 +54,9 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         assert best["weights_hash"] != status.last_merge.weights_hash
         return best["weights_hash"]
 
-    batch = TextTask.batch
-    monkeypatch.setattr(TextTask, "batch", lambda task, number: batch(task, number % 4))
+    monkeypatch.setattr(
+        "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.memorizing_trainer"
+    )
     monkeypatch.setattr(TimeBudget, "allows_measurement", lambda _: True)
     prepare_home(home)
     text = tmp_path / "text.txt"
