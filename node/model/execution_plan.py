@@ -12,7 +12,7 @@ from msgspec import UNSET
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import hub
 from gossamer.training.devices import speed
-from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
@@ -26,19 +26,23 @@ log = structlog.get_logger()
 
 
 def plan_execution(
-    config: NodeConfig, spec: RunSpec, model: str | None = None, download_folder: Path | None = None
+    config: NodeConfig,
+    spec: RunSpec,
+    model: str | None = None,
+    download_folder: Path | None = None,
+    machine: DeviceCapabilities | None = None,
 ) -> MemoryPlan | None:
     """Return the execution plan for the model of ``spec``, or None for a model that fits on any machine.
 
     ``model`` is a Hugging Face model's config text. No weights are needed. Any that this machine lacks would go to
-    ``download_folder``, by default the Hugging Face cache. Raises FitError if the model does not fit, or would have
-    to be streamed from a disk that is far too slow.
+    ``download_folder``, by default the Hugging Face cache. ``machine`` replaces the capabilities of the configured
+    device. Raises FitError if the model does not fit, or would have to be streamed from a disk that is far too slow.
     """
     work = workload_of(spec, model)
     if work is None:
         return None
     device = resolve_device(config.device)
-    machine = detect_capabilities(device)
+    machine = machine or detect_capabilities(device)
     if 0 < config.memory_bytes_max < machine.memory:
         machine = replace(machine, memory=config.memory_bytes_max, is_limited=True)
     preferences = Preferences(

@@ -3,19 +3,26 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
+from typing import TypeVar
 
 import structlog
 import torch
+from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.hub_data import local_data
 from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.trainer.device_team import DeviceTeam
+from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.data.columns import Columns
 from gossamer.training.data.corpus import DataLocation, UserData
 from gossamer.training.data.read_report import ReadReport
+from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import source_of
 from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
@@ -26,22 +33,36 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec, reader_of
 
+T = TypeVar("T", bound=Trainer)
+
 log = structlog.get_logger()
 
 
 class TrainerBuilder:
     """Each method is one stage, so that the node can download the model in the meantime. All raise GossamerError.
 
-    ``set_activity`` tells the user what takes the time.
+    ``set_activity`` tells the user what takes the time. With several devices, this process becomes rank 0, and
+    ``on_rank_failure`` is called on another thread if another rank fails later.
     """
 
-    def __init__(self, setup: Prepare, set_activity: Callable[[str], None]) -> None:
+    def __init__(
+        self,
+        setup: Prepare,
+        set_activity: Callable[[str], None],
+        on_rank_failure: Callable[[GossamerError], None],
+    ) -> None:
         self.spec = spec_from_bytes(setup.spec)
         self._setup = setup
         self._config = setup.config
         self._set_activity = set_activity
+        self._on_rank_failure = on_rank_failure
         self._pretrained: Pretrained | None = None
         self._plan: MemoryPlan | None = None
+        self._team = DeviceTeam(setup.config.device, self.spec.train)
+
+    @property
+    def ranks(self) -> int:
+        return 1 + len(self._team.others)
 
     def check(self) -> None:
         warn_of_unused_gpu(self._config)
@@ -50,31 +71,64 @@ class TrainerBuilder:
     def plan(self, pretrained: Pretrained | None) -> None:
         self._pretrained = pretrained
         model = pretrained.config if pretrained else None
-        self._plan = plan_execution(self._config, self.spec, model, download_folder=self._setup.run_folder)
+        plan_for = partial(plan_execution, self._config, self.spec, model, self._setup.run_folder)
+        self._plan = self._team.assemble(plan_for, self._setup.run_folder)
 
     def build(self, folder: Path | None) -> Trainer:
         log.info("loading the model and the data")
-        remedy = smaller_weights_remedy(resolve_device(self._config.device).type, self._plan)
-        with explain_out_of_memory("loading the model", remedy=remedy):
-            return self._build(folder)
-
-    def _build(self, folder: Path | None) -> Trainer:
-        spec, config, plan, run, peer = (
-            self.spec,
-            self._config,
-            self._plan,
-            run_id(self.spec),
-            self._setup.peer,
+        setup, others = self._setup, self._team.others
+        if not others:
+            return build_trainer(Trainer, setup, self._pretrained, self._plan, folder, self._set_activity)
+        if resolve_device(self._config.device).type == "cpu":
+            threads = max(1, (self._config.threads or torch.get_num_threads()) // self.ranks)
+            setup = replace(setup, config=replace(self._config, threads=threads))
+        # Rank 0 loads first, so that the others find its tokenized data in the cache.
+        trainer = build_trainer(
+            LeadingTrainer, setup, self._pretrained, self._plan, folder, self._set_activity
         )
-        data = load_data(spec, data_location(self._setup.data_folder, config, spec))
+        self._load_others(trainer, Load(setup, self._plan, folder))
+        return trainer
+
+    def _load_others(self, trainer: LeadingTrainer, load: Load) -> None:
+        others, digest = self._team.others, data_digest(trainer)
+        payload = [self._pretrained.to_bytes()] if self._pretrained else []
+        for other in others:
+            other.send(load, payload)
+        for other in others:
+            loaded: Loaded = other.answer()
+            if loaded.data_digest != digest:
+                raise RankError(
+                    "the data changed while the trainer's ranks were loading it",
+                    fix="start again when the files are complete: gossamer run",
+                )
+            if not loaded.uses_fp16:
+                trainer.stop_using_fp16()
+            other.on_failure = self._on_rank_failure
+        raise_failure(others)
+        trainer.announce = self._team.announce
+
+
+def build_trainer(
+    kind: type[T],
+    setup: Prepare,
+    pretrained: Pretrained | None,
+    plan: MemoryPlan | None,
+    folder: Path | None,
+    set_activity: Callable[[str], None] = lambda _: None,
+) -> T:
+    """Load the model, whose weights are in ``folder`` if it has any, and the data. Raises GossamerError."""
+    spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
+    run, device = run_id(spec), resolve_device(config.device)
+    with explain_out_of_memory("loading the model", remedy=smaller_weights_remedy(device.type, plan)):
+        data = load_data(spec, data_location(setup.data_folder, config, spec))
         task = build_task(
             spec,
             data,
             part=config.part,
             seed=run + peer.encode(),
             generator=init_generator(spec, peer),
-            device=resolve_device(config.device),
-            pretrained=self._pretrained,
+            device=device,
+            pretrained=pretrained,
             folder=folder,
             base_dtype=plan.base_dtype if plan else "fp32",
             streaming=streaming_of(plan),
@@ -83,12 +137,17 @@ class TrainerBuilder:
             log.info("learning from", data=task.summary)
         if plan:
             log.info("training", how=plan.summary)
-        self._set_activity("loading the model")
+        set_activity("loading the model")
         if config.threads:
             torch.set_num_threads(config.threads)
-        return Trainer(
+        return kind(
             spec, data, run=run, peer=peer, part=config.part, device=config.device, task=task, plan=plan
         )
+
+
+def data_digest(trainer: Trainer) -> bytes:
+    task = trainer.task
+    return task.held_out_digest if task.sequences is None else task.sequences.digest()
 
 
 def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] = str) -> None:

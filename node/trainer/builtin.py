@@ -2,32 +2,28 @@
 
 from __future__ import annotations
 
-import gc
-import logging
-import os
-import sys
 import time
-import traceback
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
 from functools import cached_property
-from typing import Any, NoReturn
+from typing import NoReturn
 
 import msgspec
-import structlog
 import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, release_unused, use_scratch_folder
 from gossamer.common.errors import GossamerError
-from gossamer.node.heap import keep_freed_memory, trim_heap
+from gossamer.node.heap import keep_freed_memory
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
 from gossamer.node.trainer.channel import Channel
 from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
+from gossamer.node.trainer.process import exit_now, explained, forward_logs, freeze_heap
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.devices.capabilities import is_thread_safe
+from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.learner import NO_STEPS, HeldOutSample, SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
@@ -36,8 +32,8 @@ UNATTENDED_S = 5.0
 """Training stops if the node has not asked for a report for this long, for example because it is suspended."""
 BACKGROUND_THREADS = 6
 """Enough for two answers, an export, a checkpoint and a read at once."""
-
-log = structlog.get_logger()
+RANK_FAILURE_S = 3.0
+"""How long to wait for another rank's own error, which says more than the broken connection to it."""
 
 
 def serve(port: int, token: bytes) -> NoReturn:
@@ -56,10 +52,11 @@ class TrainerServer:
         self._unreported = NO_STEPS
         self._stepped_s = 0.0
         self._parts: Iterator[Data] = iter(())
+        self._schedule: tuple[tuple[int, int], float] | None = None
 
     def run(self) -> NoReturn:
         endpoint = self._endpoint
-        _forward_logs(endpoint.send)
+        forward_logs(endpoint.send)
         endpoint.start()
         while True:
             if job := endpoint.next_job():
@@ -85,11 +82,15 @@ class TrainerServer:
 
     def _take_slice(self) -> None:
         endpoint = self._endpoint
+        steps = endpoint.limit - endpoint.step
+        if self._schedule is not None:  # It never changes within a step, so that all ranks use the same rate.
+            self.trainer.stage, self.trainer.swarm_gain = self._schedule
         try:
-            report = self.trainer.run_slice(endpoint.limit - endpoint.step)
+            report = self.trainer.run_slice(steps)
         except Exception as error:
-            endpoint.send(protocol.Crash(protocol.Failure.of(_explained(error))))
-            _exit(1)
+            if isinstance(error, RankError):
+                time.sleep(RANK_FAILURE_S)
+            self._crash(explained(error))
         now_s = time.perf_counter()
         with endpoint.changed:
             timed = SliceReport(report.steps, report.tokens, report.loss, now_s - self._stepped_s)
@@ -97,6 +98,10 @@ class TrainerServer:
             self._publish_counters()
             if endpoint.is_report_due():
                 endpoint.report()
+
+    def _crash(self, error: GossamerError) -> NoReturn:
+        self._endpoint.send(protocol.Crash(protocol.Failure.of(error)))
+        exit_now(1)
 
     def _publish_counters(self) -> None:
         self._endpoint.step, self._endpoint.tokens = self.trainer.step, self.trainer.tokens
@@ -117,9 +122,9 @@ class TrainerServer:
 
     def _on_command(self, job: Job | None) -> None:
         if job is None:
-            _exit(0)
+            exit_now(0)
         if isinstance(command := job.command, protocol.Train):
-            self.trainer.stage, self.trainer.swarm_gain = command.stage, command.swarm_gain
+            self._schedule = command.stage, command.swarm_gain
             if self.trainer.reader and command.division:
                 self.trainer.reader.observe(command.division.positions)
                 self.trainer.reader.divide(command.division.sequences_per_s, command.division.others)
@@ -137,7 +142,7 @@ class TrainerServer:
         try:
             result = self._execute(job.command, job.payload)
         except Exception as error:
-            self._endpoint.fail(job, _explained(error))
+            self._endpoint.fail(job, explained(error))
         else:
             if isinstance(result, memoryview):
                 self._endpoint.reply(job, None, [result])
@@ -150,7 +155,9 @@ class TrainerServer:
         match command:
             case protocol.Prepare():
                 use_scratch_folder(command.run_folder)
-                self._builder = TrainerBuilder(command, lambda text: endpoint.send(protocol.Doing(text)))
+                self._builder = TrainerBuilder(
+                    command, lambda text: endpoint.send(protocol.Doing(text)), self._crash
+                )
                 self._builder.check()
             case protocol.Plan():
                 self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
@@ -197,15 +204,15 @@ class TrainerServer:
     def _start(self, trainer: Trainer) -> protocol.Built:
         self.trainer, self._service = trainer, ModelService(self._builder.spec, trainer.task)
         trainer.should_yield = self._should_yield
-        # Everything allocated so far is long-lived. Freezing it cuts a full garbage collection from 130 ms to 1 ms.
-        gc.collect()
-        gc.freeze()
-        trim_heap()
+        freeze_heap()
         sequences = trainer.task.sequences if trainer.reader else None
         facts = None
         if sequences is not None:
             facts = protocol.SequenceFacts(len(sequences), sequences.tokens, sequences.digest())
-        return protocol.Built(trainer.layout, self._service.facts, facts)
+        model = self._service.facts
+        if self._builder.ranks > 1:
+            model = msgspec.structs.replace(model, device=f"{self._builder.ranks} x {trainer.device.type}")
+        return protocol.Built(trainer.layout, model, facts)
 
     def _moved(self) -> protocol.Progress:
         with self._endpoint.changed:
@@ -219,35 +226,3 @@ class TrainerServer:
     @cached_property
     def _sample(self) -> HeldOutSample:
         return self.trainer.held_out_sample()
-
-
-def _explained(error: Exception) -> GossamerError:
-    if isinstance(error, GossamerError):
-        return error
-    log.error("the trainer failed", traceback="".join(traceback.format_exception(error)))
-    return GossamerError(
-        f"unexpected {type(error).__name__} in the trainer: {error}",
-        why="this is a bug in gossamer or a fault of the device, not something you did",
-        fix="test the device: gossamer doctor    or report it with the node's log",
-    )
-
-
-def _exit(code: int) -> NoReturn:
-    sys.stderr.flush()
-    os._exit(code)  # Another thread may be in the middle of a long step.
-
-
-def _forward_logs(send: Callable[[protocol.Log], None]) -> None:
-    """Send all log events to the node, which filters and formats them."""
-
-    def forward(_logger: Any, level: str, event: Any) -> NoReturn:
-        text = str(event.pop("event"))
-        send(protocol.Log(level, text, msgspec.to_builtins(event, enc_hook=str)))
-        raise structlog.DropEvent
-
-    class Handler(logging.Handler):
-        def emit(self, record: logging.LogRecord) -> None:
-            send(protocol.Log("warning", record.getMessage(), {"logger": record.name}))
-
-    structlog.configure(processors=[structlog.processors.format_exc_info, forward])
-    logging.basicConfig(level=logging.WARNING, handlers=[Handler()], force=True)

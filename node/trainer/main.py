@@ -1,4 +1,4 @@
-"""The entry point of the built-in trainer's process. It reads the node's port and token from standard input."""
+"""The entry point of the built-in trainer's processes. It reads its parent's port and token from standard input."""
 
 from __future__ import annotations
 
@@ -16,7 +16,10 @@ def main() -> None:
         return
     port, token = line.split()
 
-    from gossamer.node.trainer.builtin import serve
+    if "--follower" in sys.argv:
+        from gossamer.node.trainer.follower import serve
+    else:
+        from gossamer.node.trainer.builtin import serve
 
     serve(int(port), bytes.fromhex(token))
 

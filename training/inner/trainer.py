@@ -57,6 +57,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec
 
 CHECKPOINT_FORMAT = "2"
+DEVICES_MAX = 64
 LARGE_WEIGHTS_BYTES = 128 << 20
 """Above this size a copy of the weights or optimizer state can outlast a step, so steps do not wait for copies."""
 
@@ -433,8 +434,11 @@ def _model_rate_factor(spec: RunSpec, task: Task) -> float:
 def resolve_device(name: str) -> torch.device:
     """Resolve ``auto``, ``cpu``, ``cuda``, ``cuda:N`` or ``mps`` to a device. Raises DeviceError.
 
-    Any other accelerator that torch has, such as ``xpu``, is used only if it is named.
+    Any other accelerator that torch has, such as ``xpu``, is used only if it is named. A list, such as
+    ``cuda:0,cuda:1``, resolves to its first device.
     """
+    if "," in name:
+        return _first_of_list([each.strip() for each in name.split(",")])
     if name == "auto":
         if torch.cuda.is_available() and has_kernels_for(None):
             return torch.device("cuda")
@@ -466,6 +470,20 @@ def resolve_device(name: str) -> torch.device:
             fix="set device = auto in config.toml, or pass --device cpu",
         )
     return torch.device(name)
+
+
+def _first_of_list(names: Sequence[str]) -> torch.device:
+    are_gpus = all(re.fullmatch("cuda:(0|[1-9][0-9]*)", name) for name in names)
+    if len(names) > DEVICES_MAX or not (
+        set(names) == {"cpu"} or (are_gpus and len(set(names)) == len(names))
+    ):
+        raise DeviceError(
+            f"cannot train on the devices {','.join(names)[:80]}",
+            why=f"a list names up to {DEVICES_MAX} different CUDA or ROCm GPUs by number, or only the CPU",
+            fix="pass a list such as --device cuda:0,cuda:1    or --device auto",
+        )
+    first, *_ = map(resolve_device, names)
+    return first
 
 
 def unused_gpu(device: str) -> UnusedGpu | None:

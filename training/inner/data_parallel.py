@@ -1,0 +1,186 @@
+"""Data parallelism within one member. Each rank is a process with one device and a whole copy of the model.
+
+The ranks divide the sequences of each step, all-reduce the flat gradient, and take the same optimizer step. Only rank 0
+reads the shared data positions and receives commands. It announces every step, and first broadcasts whatever a command
+has changed, so all ranks apply a change at the same step. Results equal those of one device, apart from rounding.
+"""
+
+from __future__ import annotations
+
+import math
+import os
+from collections.abc import Callable, Sequence
+from datetime import timedelta
+from functools import partial
+from pathlib import Path
+from typing import Any, Literal
+
+import msgspec
+import numpy as np
+import psutil
+import torch
+import torch.distributed as dist
+from torch import Tensor
+
+from gossamer.common.buffers import Data
+from gossamer.common.errors import GossamerError
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.execution import micro_batches
+from gossamer.training.inner.trainer import Trainer
+
+COLLECTIVE_TIMEOUT = timedelta(hours=1)
+"""A rank waits for the slowest one's part of a step, which can take minutes with a streamed model."""
+USE_ONE_DEVICE = "train on one device, as with --device cuda:0"
+
+
+class RankError(GossamerError):
+    """A rank has failed, or the ranks cannot communicate."""
+
+
+class StepOrder(msgspec.Struct, frozen=True, tag=True):
+    """Everything that a step depends on, apart from the weights and the optimizer's state."""
+
+    step: int
+    idle_steps: int
+    stage: tuple[int, int]
+    swarm_gain: float
+    sequences: list[list[int]] | None
+    """The sequences of each batch. None if the step's number determines them."""
+    loss_scale: int | None
+    """None unless the step is computed in fp16."""
+    changed: Literal["weights", "everything"] | None
+    """The vectors that rank 0 broadcasts before the step."""
+
+
+def _rows_per_part(batch: int, accumulate: int, ranks: int) -> int:
+    """Split each batch into as few parts as it takes to give every rank the same number of them."""
+    return math.ceil(batch / (ranks // math.gcd(ranks, accumulate)))
+
+
+def useful_ranks(batch: int, accumulate: int, devices: int) -> int:
+    """Return the most ranks that all get a part of a step with ``accumulate`` batches of ``batch`` sequences."""
+    return max(
+        ranks
+        for ranks in range(1, devices + 1)
+        if accumulate * math.ceil(batch / _rows_per_part(batch, accumulate, ranks)) >= ranks
+    )
+
+
+def share_of(batches: Sequence[Batch], batch: int, rank: int, ranks: int) -> list[Batch]:
+    """Return one rank's part of a step's ``batches``, which have ``batch`` sequences each."""
+    rows = _rows_per_part(batch, len(batches), ranks)
+    parts = [part for each in batches for part in micro_batches(each, rows)]
+    return parts[len(parts) * rank // ranks : len(parts) * (rank + 1) // ranks]
+
+
+def join_group(rendezvous: Path, device: torch.device, rank: int, ranks: int) -> None:
+    """Create the default process group, and test it. The ranks meet in a file, and listen only on loopback."""
+    interfaces = psutil.net_if_addrs().items()
+    loopback = next(name for name, found in interfaces if any(each.address == "127.0.0.1" for each in found))
+    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=f"={loopback}")
+    backend = "nccl" if device.type == "cuda" and dist.is_nccl_available() else "gloo"
+    store = dist.FileStore(str(rendezvous), ranks)
+    dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=COLLECTIVE_TIMEOUT)
+    ones = torch.ones(1024, device=device)
+    dist.all_reduce(ones)
+    if not bool((ones == ranks).all()):
+        raise RuntimeError("a test of all-reduce gave a wrong sum")
+
+
+class RankTrainer(Trainer):
+    """The trainer of any rank of the default process group. Its steps raise RankError."""
+
+    _order: StepOrder
+
+    def follow(self, order: StepOrder) -> None:
+        """Take the step that rank 0 has announced."""
+        self._order = order
+        self.step, self.idle_steps = order.step, order.idle_steps
+        self.stage, self.swarm_gain = order.stage, order.swarm_gain
+        if order.loss_scale is None:
+            self.stop_using_fp16()
+        else:
+            self.precision.loss_scale = order.loss_scale
+        self.run_slice(1)
+
+    def stop_using_fp16(self) -> None:
+        if self.precision.dtype == "fp16":
+            self.precision.turn_off_fp16()
+
+    def _take_step(self) -> tuple[Tensor, Tensor]:
+        if self._order.changed == "weights":
+            _communicate(dist.broadcast, self._live, 0)
+        elif self._order.changed == "everything":
+            for vector in self._vectors().values():
+                _communicate(dist.broadcast, vector, 0)
+            self._optimizer.resume(self.step - self.idle_steps)
+        return super()._take_step()
+
+    def _next_batch(self, index: int) -> Batch:
+        if self._order.sequences is None:
+            return super()._next_batch(index)
+        return self.task.batch_of(np.array(self._order.sequences[index], np.int64))
+
+    def _compute_gradient(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:
+        """A rank that runs out of memory repeats its own part, because it has not communicated yet."""
+        self._gradient.zero_()
+        targets_count = torch.stack([(targets != IGNORE_INDEX).sum() for _, targets in batches]).sum()
+        share = share_of(batches, self.spec.train.batch, dist.get_rank(), dist.get_world_size())
+        losses = self._runner.train(share, partial(self._add_gradient, divisor=targets_count.clamp(min=1)))
+        loss = sum(losses, torch.zeros((), device=self.device))
+        # With the same sums, all ranks also agree on whether fp16 has overflowed.
+        _communicate(dist.all_reduce, self._gradient)
+        _communicate(dist.all_reduce, loss)
+        return loss, targets_count
+
+
+class LeadingTrainer(RankTrainer):
+    """The trainer of rank 0. ``announce`` must pass its argument to ``follow`` on every other rank.
+
+    ``stage`` and ``swarm_gain`` must not change during a slice, and weights change only through the methods below.
+    """
+
+    announce: Callable[[StepOrder], None]
+    _changed: Literal["weights", "everything"] | None = "everything"
+
+    def _take_step(self) -> tuple[Tensor, Tensor]:
+        reader, batch = self.reader, self.spec.train.batch
+        self._order = StepOrder(
+            step=self.step,
+            idle_steps=self.idle_steps,
+            stage=self.stage,
+            swarm_gain=self.swarm_gain,
+            sequences=[reader.take(batch).tolist() for _ in range(self._accumulate)] if reader else None,
+            loss_scale=self.precision.loss_scale if self.precision.dtype == "fp16" else None,
+            changed=self._changed,
+        )
+        self._changed = None
+        self.announce(self._order)
+        return super()._take_step()
+
+    def add_change(self, change: Tensor) -> None:
+        self._changed = self._changed or "weights"
+        super().add_change(change)
+
+    def write(self, values: Tensor) -> None:
+        self._changed = self._changed or "weights"
+        super().write(values)
+
+    def load(self, data: Data) -> None:
+        self._changed = "everything"
+        super().load(data)
+
+
+def _communicate(collective: Callable[..., Any], *arguments: object) -> None:
+    try:
+        collective(*arguments)
+    except RuntimeError as error:
+        raise cannot_communicate(error) from error
+
+
+def cannot_communicate(error: Exception) -> RankError:
+    return RankError(
+        "the trainer's ranks cannot communicate",
+        why=" ".join(str(error).split())[:400],
+        fix=f"in Docker, raise --shm-size    or {USE_ONE_DEVICE}",
+    )
