@@ -37,7 +37,11 @@ _ALLOW = _network("--allow", "Connect only with the peer ids given here. Can be 
 _LAN = _network("--lan/--no-lan", "Discover members on the local network, and be discoverable there.")
 _DHT = _network("--dht/--no-dht", "Find members by run id through the DHT that nodes of all runs share.")
 _METRICS = _network("--metrics-listen", "Serve Prometheus metrics at this address.", metavar="IP:PORT")
-_DEVICE = _training("--device", "Device to train on: auto, cpu, cuda, cuda:N or mps.", metavar="DEVICE")
+_DEVICE = _training(
+    "--device",
+    "Device to train on: auto, cpu, cuda, cuda:N, mps, or a list such as cuda:0,cuda:1.",
+    metavar="DEVICE",
+)
 _THREADS = _training("--threads", "Number of CPU threads for training.", metavar="N")
 _DATA = _training(
     "--data",

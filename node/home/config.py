@@ -157,8 +157,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     device: Annotated[
         str,
         _about(
-            "Device to train on: auto, cpu, cuda, cuda:N (GPU number N) or mps (Apple GPU). auto uses a GPU if"
-            " one is available."
+            "Device to train on: auto, cpu, cuda, cuda:N (GPU number N), a list such as cuda:0,cuda:1, or mps"
+            " (Apple GPU). auto uses all GPUs of the same model as the first, or the CPU if there is none."
         ),
     ] = "auto"
     threads: Annotated[

@@ -1,7 +1,8 @@
 """Checks a device by comparing a small matrix product and its gradients with an fp64 result from the CPU.
 
 The inputs are the same on every machine. ``python -m gossamer.training.inner.self_test DEVICE`` prints the
-result as JSON. It runs as a separate process because initializing a broken driver can cause a crash.
+result as JSON, and for several devices the worst one. It runs as a separate process because initializing a
+broken driver can cause a crash.
 """
 
 from __future__ import annotations
@@ -13,6 +14,7 @@ import msgspec
 import torch
 
 from gossamer.common.errors import GossamerError
+from gossamer.training.devices.several import candidate_devices
 from gossamer.training.inner.trainer import resolve_device, unused_gpu
 
 ROWS, INNER, COLUMNS = 64, 256, 96
@@ -50,7 +52,9 @@ def _product_and_gradients(left: torch.Tensor, right: torch.Tensor) -> list[torc
 
 def main() -> None:
     try:
-        result = self_test(resolve_device(sys.argv[1]))
+        resolve_device(sys.argv[1])
+        results = [self_test(resolve_device(name)) for name in candidate_devices(sys.argv[1])[0]]
+        result = max(results, key=lambda each: each.error)
         outcome: object = {"result": result, "unused": unused_gpu(sys.argv[1])}
     except GossamerError as error:
         outcome = {"error": {"what": error.what, "why": error.why, "fix": error.fix}}
