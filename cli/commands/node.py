@@ -260,8 +260,8 @@ def resolve_base_model(
         return spec
     # Imported late, because a rendezvous must not load torch.
     from gossamer.node.daemon.context import run_with_status
+    from gossamer.node.daemon.fit_check import check_fits
     from gossamer.node.model.base import spec_based_on
-    from gossamer.node.model.inspection import check_fits
     from gossamer.node.trainer.building import check_data
 
     def has_run(run: bytes) -> bool:

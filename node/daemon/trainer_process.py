@@ -54,8 +54,8 @@ class TrainerProcess:
 
     link: TrainerLink
 
-    def __init__(self, context: DaemonContext) -> None:
-        self._context = context
+    def __init__(self, adapt_commands: Callable[[str], str] = str) -> None:
+        self._adapt_commands = adapt_commands
         self._token = trio.lowlevel.current_trio_token()
         self._ended = trio.Event()
         self._crash: GossamerError | None = None
@@ -115,7 +115,7 @@ class TrainerProcess:
         match event:
             case Log(level=level, event=text, fields=fields):
                 if "fix" in fields:
-                    fields["fix"] = self._context.home.adapt_commands(fields["fix"])
+                    fields["fix"] = self._adapt_commands(fields["fix"])
                 getattr(log, level)(text, **fields)
             case Doing(text=text) if ACTIVITY.follows_log:
                 ACTIVITY.set(text)
@@ -143,7 +143,7 @@ class TrainerSupervisor:
         self._context = context
         self._load = load
         self._initial_weights = initial_weights
-        self._process = TrainerProcess(context)
+        self._process = TrainerProcess(context.home.adapt_commands)
 
     async def start(self) -> BuiltinLearner:
         """Return the learner of a trainer that has the run's initial weights. Raises GossamerError."""
@@ -193,7 +193,7 @@ class TrainerSupervisor:
     async def _restart(self, mode: WeightsMode) -> None:
         """Restore the optimizer from the checkpoint, and the weights from the last merge if that is newer."""
         self._process.kill()
-        process = self._process = TrainerProcess(self._context)
+        process = self._process = TrainerProcess(self._context.home.adapt_commands)
         await process.connect()
         await self._load(process)
         based_on = await self._restore_checkpoint()

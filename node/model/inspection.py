@@ -9,14 +9,11 @@ import structlog
 import trio
 from msgspec import UNSET
 
-from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import hub
 from gossamer.node.model.base import download_metadata
-from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.run_spec import RunSpec
 
 CONTEXT_MIN = 8
 
@@ -73,12 +70,3 @@ async def _inspect_folder(
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:
     return huggingface.inspect_config(config, CONTEXT_MIN)
-
-
-async def check_fits(spec: RunSpec, config: NodeConfig) -> None:
-    """Raise FitError if this machine cannot train the hub model in ``spec``, before its weights are downloaded."""
-    model = spec.model
-    if isinstance(model, HuggingFaceSpec) and model.name is not UNSET and spec.one_byte is UNSET:
-        revision = None if model.revision is UNSET else model.revision
-        hub_model = await inspect_model(model.name, revision)
-        await trio.to_thread.run_sync(plan_execution, config, spec, hub_model.pretrained.config)

@@ -49,7 +49,7 @@ class TrainerBuilder:
         self,
         setup: Prepare,
         set_activity: Callable[[str], None],
-        on_rank_failure: Callable[[GossamerError], None],
+        on_rank_failure: Callable[[GossamerError], None] = lambda _: None,
     ) -> None:
         self.spec = spec_from_bytes(setup.spec)
         self._setup = setup

@@ -15,6 +15,7 @@ from torch import Tensor
 from gossamer.common.buffers import Data, release_unused, use_scratch_folder
 from gossamer.common.errors import GossamerError
 from gossamer.node.heap import keep_freed_memory
+from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
@@ -27,6 +28,7 @@ from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.learner import NO_STEPS, HeldOutSample, SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.run_spec import spec_from_bytes
 
 UNATTENDED_S = 5.0
 """Training stops if the node has not asked for a report for this long, for example because it is suspended."""
@@ -153,6 +155,8 @@ class TrainerServer:
         """Return the result of ``command``. A memoryview becomes the reply's payload."""
         endpoint = self._endpoint
         match command:
+            case protocol.CheckFit():
+                plan_execution(command.config, spec_from_bytes(command.spec), command.model)
             case protocol.Prepare():
                 use_scratch_folder(command.run_folder)
                 self._builder = TrainerBuilder(

@@ -103,6 +103,14 @@ class Prepare(BetweenSteps, frozen=True):
     peer: str
 
 
+class CheckFit(BetweenSteps, frozen=True):
+    """Fail unless the Hugging Face model with the config text ``model`` fits on the first device."""
+
+    spec: bytes
+    config: NodeConfig
+    model: str
+
+
 class Plan(BetweenSteps, frozen=True):
     """Decide how the model fits into memory. The payload is a Hugging Face model's ``Pretrained``, or empty."""
 
@@ -216,7 +224,7 @@ class Goodbye(Message, frozen=True):
 
 Command = (
     MapBuffer | Read | Write | Add | Withdraw | Train | Pause
-    | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
+    | CheckFit | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
     | BeginCheckpoint | NextPart | Restore | UseModel
     | News | Resume | Goodbye
 )  # fmt: skip

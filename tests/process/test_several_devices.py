@@ -9,7 +9,6 @@ import pytest
 import torch
 import torch.distributed as dist
 import trio
-from structlog.testing import capture_logs
 
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer import building, device_team, other_ranks
@@ -91,7 +90,7 @@ def train_with_commands(trainer):
     return history
 
 
-def assert_trains_alike(several, one, tolerance=1e-4):
+def assert_same_results(several, one, tolerance=1e-4):
     for (report, weights), (expected, expected_weights) in zip(
         train_with_commands(several), train_with_commands(one), strict=True
     ):
@@ -112,7 +111,7 @@ def test_ranks_train_like_one_device_until_one_dies(build, train, ranks):
     spec = parse_run_spec(GPT.format(train=train))
     several = build(spec, ",".join(["cpu"] * ranks))
     assert dist.get_world_size() == ranks
-    assert_trains_alike(several, build(spec, "cpu"))
+    assert_same_results(several, build(spec, "cpu"))
 
     processes = [psutil.Process(other._process.pid) for other in build.others()]
     assert {each.laddr.ip for process in processes for each in process.net_connections()} == {"127.0.0.1"}
@@ -131,43 +130,40 @@ def test_ranks_tune_adapters_on_masked_conversations(build, tmp_path, monkeypatc
     monkeypatch.setattr(building, "plan_execution", lambda *_: replace(FP32, **changes))
     several, one = (build(run.spec, device, run.data, run.base) for device in ("cpu,cpu", "cpu"))
     several.precision.loss_scale = one.precision.loss_scale = 1 << 24
-    assert_trains_alike(several, one, tolerance)
+    assert_same_results(several, one, tolerance)
     if "autocast" in changes:
         assert several.precision.dtype == "fp16"
         assert several.precision.loss_scale < 1 << 24, "steps have overflowed, and were repeated"
 
 
-def test_a_step_of_one_sequence_uses_one_device_and_says_so(build):
-    with capture_logs() as logs:
-        trainer = build(parse_run_spec(GPT.format(train="batch = 1")), "cpu,cpu")
+def test_a_step_of_one_sequence_uses_one_device_and_says_so(build, log_entries):
+    trainer = build(parse_run_spec(GPT.format(train="batch = 1")), "cpu,cpu")
     assert type(trainer) is Trainer
-    (line,) = (entry for entry in logs if entry["event"] == "training on")
+    (line,) = (entry for entry in log_entries if entry["event"] == "training on")
     assert (line["devices"], line["unused"]) == ("cpu", "cpu: the run's steps have too few sequences (1)")
 
 
-def test_a_rank_that_cannot_start_is_an_error_only_if_it_is_listed(build, monkeypatch):
+def test_a_rank_that_cannot_start_is_an_error_only_if_it_is_listed(build, monkeypatch, log_entries):
     spec = parse_run_spec(GPT.format(train="batch = 2"))
     monkeypatch.setattr(other_ranks, "COMMAND", [sys.executable, "-c", "exit(3)"])
     with pytest.raises(RankError, match=r"process for cpu died \(exit code 3\)"):
         build(spec, "cpu,cpu")
     monkeypatch.setattr(device_team, "candidate_devices", lambda _: (["cpu", "cpu"], {}))
-    with capture_logs() as logs:
-        assert type(build(spec, "auto")) is Trainer
-    assert any("exit code 3" in entry.get("unused", "") for entry in logs)
+    assert type(build(spec, "auto")) is Trainer
+    assert any("exit code 3" in entry.get("unused", "") for entry in log_entries)
 
 
 @pytest.mark.slow
-def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch):
+def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch, log_entries):
     def refuse(*_):
         raise RuntimeError("no shared memory")
 
     monkeypatch.setattr(device_team, "candidate_devices", lambda _: (["cpu", "cpu"], {}))
     monkeypatch.setattr(device_team, "is_busy", lambda *_: False)
     monkeypatch.setattr(other_ranks, "join_group", refuse)
-    with capture_logs() as logs:
-        trainer = build(parse_run_spec(GPT.format(train="batch = 2")), "auto")
+    trainer = build(parse_run_spec(GPT.format(train="batch = 2")), "auto")
     assert trainer.run_slice(1).steps == 1
-    assert [entry["why"] for entry in logs if "one GPU" in entry["event"]] == ["no shared memory"]
+    assert [entry["why"] for entry in log_entries if "one GPU" in entry["event"]] == ["no shared memory"]
     assert not [child for child in psutil.Process().children() if "--follower" in child.cmdline()]
 
 
