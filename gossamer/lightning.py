@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callback import BaseCallback, deepspeed_error, report_finished, unsupported, xla_error
 from gossamer.loop.errors import log
 
 try:
@@ -30,8 +30,9 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
 
     `fit()` starts with the swarm's weights, at the swarm's step and epoch and with their learning rate. To restore the
     optimizer's state after a restart too, pass `ckpt_path`. After the last step, the member waits for the others, so
-    the last validation and the last checkpoint have the final merged weights. If training raises an exception, the
-    member leaves at once. With `fast_dev_run`, it does not join.
+    the last validation and the last checkpoint have the final merged weights. With early stopping, it waits after the
+    validation that stops it. If training raises an exception, the member leaves at once. With `fast_dev_run`, it does
+    not join.
 
     With manual optimization, a step is complete when the last optimizer has stepped. A member that joins late assumes
     that every optimizer steps once per batch, and does not advance the schedulers.
@@ -70,6 +71,8 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
         swarm, loop = self._join(pl_module, trainer.optimizers), trainer.fit_loop
         own_step = trainer.global_step // _counts_per_step(trainer)
         step = int(min(swarm.step, _last_step(trainer)))
+        if step == _last_step(trainer):
+            report_finished(step)
         self._batches_to_skip = _skip_steps(trainer, own_step, step) if step > own_step else 0
         is_varied = self._vary_data(swarm, loop._combined_loader.flattened, has_skipped=step > own_step)
         if is_varied:

@@ -9,9 +9,8 @@ from functools import partial
 from typing import Any
 
 from transformers import Trainer, TrainerCallback
-from transformers.optimization import GreedyLR
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
+from gossamer.loop.callback import BaseCallback, deepspeed_error, report_finished, unsupported, xla_error
 from gossamer.loop.errors import SwarmError, log
 
 __all__ = ["SwarmCallback"]
@@ -30,8 +29,8 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
     `train()` starts with the swarm's weights, at the swarm's step and with that step's learning rate. To restore the
     optimizer's state after a restart too, pass `resume_from_checkpoint`. After the last step, the member waits for
     the others, so the last evaluation, the last checkpoint and `save_model()` have the final merged weights.
-    `load_best_model_at_end` may then load an earlier checkpoint, which affects only this member. If training raises
-    an exception, the member leaves at once.
+    With early stopping, the member waits after the evaluation that stops it. `load_best_model_at_end` may then load
+    an earlier checkpoint, which affects only this member. If training raises an exception, the member leaves at once.
 
     The trainer's loggers receive `swarm/merges`, `swarm/peers`, `swarm/bytes_sent` and `swarm/bytes_received`, and
     Gossamer's dashboard shows the trainer's loss.
@@ -61,7 +60,7 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         trainer, scheduler = _calling_trainer(), objects["lr_scheduler"]
         _check_supported(trainer)
         self._unwrap()
-        follows_metric = isinstance(scheduler, GreedyLR)
+        follows_metric = type(scheduler).__name__ == "GreedyLR"
         swarm = self._join(objects["model"], objects["optimizer"], None if follows_metric else scheduler)
         self._wrap(trainer)
         loader = objects["train_dataloader"]
@@ -69,7 +68,7 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         self._skip(skipped, loader)
         self._vary_data(swarm, [loader], has_skipped=skipped > 0)
         if state.global_step >= state.max_steps:
-            log.info("the swarm has already taken the trainer's %s steps", f"{state.max_steps:,}")
+            report_finished(state.max_steps)
             control.should_training_stop = True
             self._leave()
 
@@ -175,6 +174,11 @@ def _calling_trainer() -> Any:
 
 
 def _check_supported(trainer: Any) -> None:
+    if not hasattr(trainer, "_run_epoch"):
+        raise SwarmError(
+            "SwarmCallback does not work with this version of transformers",
+            fix="install one that it supports: pip install 'transformers>=5.23,<6'",
+        )
     if trainer.is_deepspeed_enabled:
         raise deepspeed_error()
     if trainer.args.device.type == "xla":

@@ -8,7 +8,7 @@ from typing import Any
 import torch.distributed as dist
 from torch import nn
 
-from gossamer.loop.errors import SwarmError
+from gossamer.loop.errors import SwarmError, log
 from gossamer.loop.reseeding import reseed
 from gossamer.loop.swarm import Swarm
 
@@ -56,6 +56,14 @@ class BaseCallback:
     def _stats(self) -> dict[str, float]:
         stats = {} if self.swarm is None else self.swarm.stats()
         return {f"swarm/{name}": value for name, value in stats.items()}
+
+
+def report_finished(steps: int) -> None:
+    log.warning(
+        "nothing is trained, because the run has already reached step %s. The model gets the run's weights."
+        " To start over, give SwarmCallback a new name",
+        f"{steps:,}",
+    )
 
 
 def unsupported(what: str, why: str) -> SwarmError:

@@ -41,3 +41,11 @@ def swarm(monkeypatch):
 
     monkeypatch.setattr(callback, "Swarm", FakeSwarm)
     return FakeSwarm
+
+
+@pytest.fixture
+def warnings(monkeypatch):
+    """The warnings that Gossamer logs."""
+    texts = []
+    monkeypatch.setattr(callback.log, "warning", lambda text, *values: texts.append(text % values))
+    return texts

@@ -126,9 +126,10 @@ def test_late_member_with_manual_optimization_counts_every_optimizer(swarm, fit)
     assert swarm.closes == [(15, True)]
 
 
-def test_member_of_a_finished_run_takes_no_step(swarm, fit):
+def test_member_of_a_finished_run_takes_no_step(swarm, fit, warnings):
     swarm.first_step, swarm.final = 16, FINAL
     module = fit()
+    assert "already reached step 15" in warnings[0]
     assert (module.batches, module.weight.item(), module.trainer.global_step) == ([], FINAL, 15)
 
 

@@ -10,7 +10,6 @@ from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, Traini
 from transformers import trainer as trainer_module
 
 from gossamer import SwarmError
-from gossamer.loop import reseeding
 from gossamer.transformers import SwarmCallback
 
 EXAMPLES = [{"input_ids": torch.tensor([float(index)]), "labels": torch.ones(1)} for index in range(20)]
@@ -78,13 +77,11 @@ def test_members_read_all_of_their_data_in_different_orders(swarm, build, order)
     assert trained(kept).model.batches == orders[0]
 
 
-def test_stream_that_cannot_be_reordered_gets_a_warning(swarm, build, monkeypatch):
+def test_stream_that_cannot_be_reordered_gets_a_warning(swarm, build, warnings):
     class Stream(torch.utils.data.IterableDataset):
         def __iter__(self):
             return iter(EXAMPLES)
 
-    warnings = []
-    monkeypatch.setattr(reseeding.log, "warning", warnings.append)
     swarm.first_step = 4
     trained(build(data=Stream(), max_steps=6))
     assert swarm.closes == [(6, True)]
@@ -106,9 +103,10 @@ def test_late_member_continues_at_the_swarms_step(swarm, build, tmp_path, resume
     assert history(late, "loss")[8] == pytest.approx(sum(swarm.losses[:batches]) / batches)
 
 
-def test_member_of_a_finished_run_takes_no_step(swarm, build):
+def test_member_of_a_finished_run_takes_no_step(swarm, build, warnings):
     swarm.first_step, swarm.final = 16, FINAL
     trainer = trained(build(lr_scheduler_type="constant"))
+    assert "already reached step 15" in warnings[0]
     assert (trainer.model.batches, trainer.model.weight.item(), trainer.state.global_step) == ([], FINAL, 15)
 
 
@@ -181,6 +179,12 @@ def test_unsupported_setups_are_refused_before_joining(swarm, build, name):
     with pytest.raises(SwarmError, match=name):
         trainer.train()
     assert callback.swarm is None
+
+
+def test_old_transformers_is_refused(swarm, build, monkeypatch):
+    monkeypatch.delattr(Trainer, "_run_epoch")
+    with pytest.raises(SwarmError, match="pip install"):
+        build().train()
 
 
 def test_wrong_arguments_are_refused_at_once():
