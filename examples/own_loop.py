@@ -11,7 +11,7 @@ from torch import nn
 
 import gossamer
 
-STEPS = 2000
+STEPS = 500
 
 
 def examples(count: int) -> tuple[torch.Tensor, torch.Tensor]:

@@ -43,7 +43,7 @@ class Classifier(lightning.LightningModule):
 
 
 lightning.seed_everything(0)
-loader, held_out = DataLoader(bars(3200), batch_size=32, shuffle=True), bars(1000)
+loader, held_out = DataLoader(bars(1600), batch_size=32, shuffle=True), bars(1000)
 model = Classifier()
 
 where = sys.argv[1] if len(sys.argv) > 1 else "bars"

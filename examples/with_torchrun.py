@@ -16,7 +16,7 @@ from torch.utils.data import DataLoader, TensorDataset
 
 import gossamer
 
-STEPS = 300
+STEPS = 150
 
 device = torch.device("cpu")
 if torch.cuda.is_available():

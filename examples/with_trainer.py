@@ -26,7 +26,7 @@ config = GPT2Config(
     vocab_size=256, n_positions=CONTEXT, n_embd=32, n_layer=1, n_head=2, bos_token_id=0, eos_token_id=0
 )
 arguments = TrainingArguments(
-    output_dir="tiny-gpt", max_steps=150, learning_rate=1e-2, logging_steps=50, dataloader_pin_memory=False
+    output_dir="tiny-gpt", max_steps=80, learning_rate=1e-2, logging_steps=20, dataloader_pin_memory=False
 )
 where = sys.argv[1] if len(sys.argv) > 1 else "tiny-gpt"
 trainer = Trainer(
