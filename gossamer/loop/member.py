@@ -113,10 +113,12 @@ class Member:
     def merge(self) -> None:
         self._together(self._weights.check_unchanged)
         self._together(self._connection.merge)
+        self._weights.share_buffers()
 
     def leave(self, wait_s: float) -> None:
         self._together(self._weights.check_unchanged)
         self._together(partial(self._connection.leave, wait_s))
+        self._weights.share_buffers()
 
     def abandon(self) -> None:
         """Leave without the other ranks, which may have died or be elsewhere in the program."""

@@ -91,6 +91,13 @@ class ModelWeights:
             if order != Order.READ:
                 self._ranks.store(tensor, values)
 
+    @torch.no_grad()
+    def share_buffers(self) -> None:
+        """Give all ranks the buffers of rank 0, which a merge that changes nothing does not do. All must call this."""
+        for each in self.merged:
+            if each.kind == "buffer" and not is_sharded(tensor := _data_of(each.tensor)):
+                self._ranks.store(tensor, tensor)
+
     def _views_of(self, flat: Tensor) -> list[Tensor]:
         if self._views is None or self._views[0] is not flat:
             entries = [each.entry for each in self.merged]
