@@ -53,7 +53,7 @@ class Traffic:
 
     async def pull(self) -> None:
         """Fetch at the limited rate until cancelled."""
-        limiter = RateLimiter(RATE_BYTES_PER_S, late_s_max=0.25)
+        limiter = RateLimiter(RATE_BYTES_PER_S, late_s_max=0.05)
         while True:
             with contextlib.suppress(GossamerError):  # Both ends are suspended now and then.
                 await self._fetcher.fetch_blob(self._blob, [self._peer.peer], timeout_s=60, limiter=limiter)

@@ -1,21 +1,23 @@
 """How much of its speed a trainer keeps while its node merges, with a core to spare. Needs root and two cores.
 
-    python -m benchmarks.throughput.overlap [--pairs 20] [--only program|built-in]
+    python -m benchmarks.throughput.overlap [--pairs 100] [--only program|built-in]
 
 Two members in network namespaces merge the default run's model as often as their 20 Mbit/s lines allow. The measured
 member's training thread has one core, and everything else shares the other. In a second run, its node also sends and
-receives 100 MB/s. Windows alternate with windows in which both nodes are suspended, so that the same process trains
-undisturbed. The held-out curve is off, because it has a time budget of its own.
+receives 100 MB/s. The held-out curve is off, because it has a time budget of its own.
+
+A virtual machine's speed changes from second to second. Short windows therefore alternate with windows in which both
+nodes are suspended, so that the same process trains undisturbed. The first figure compares their steps per second.
+The second compares the share of the time that went into the steps' arithmetic, which is far less noisy, but does not
+see a step that is slower because of the other core. A control without Gossamer shows how much that can be. The exit
+code is 1 if the first figure is below 0.99, or below 0.97 with the traffic.
 """
 
 from __future__ import annotations
 
 import argparse
-import bisect
 import contextlib
-import math
 import os
-import statistics
 import subprocess
 import sys
 import tempfile
@@ -24,9 +26,9 @@ from collections.abc import Iterator, Sequence
 from pathlib import Path
 from unittest import mock
 
+import numpy as np
 import psutil
 import torch
-from msgspec.structs import replace
 
 from benchmarks.shaped_links import Daemon, ShapedHost, shaped_hosts
 from benchmarks.throughput.timed_trainer import SPEC
@@ -42,17 +44,19 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 from gossamer.training.spec.tensor_table import pack_table
 
 MBIT_PER_S = 20
-SUSPENDED_S, SETTLE_S, MERGING_S = 1.5, 0.7, 2.0
-"""A suspension must be shorter than the time after which a node takes its program for stalled."""
+MERGING_S, SUSPENDED_S = 0.3, 0.25
+SPILL_S = 0.05
+"""The start of a suspension counts as merging, because the trainer may still be serving a command."""
 START_S_MAX = 120.0
 KEPT_MIN = {False: 0.99, True: 0.97}
 """The targets, without and with the traffic."""
+BUSY_PROGRAM = "import numpy\nvalues = numpy.ones(4_000_000, 'f')\nwhile True: values += sum(range(100_000))"
 TRAINER = "benchmarks.throughput.timed_trainer"
 
 
 def spec_of(kind: str) -> RunSpec:
     if kind == "built-in":
-        return replace(SPEC, train=replace(SPEC.train, steps=20_000))
+        return SPEC
     entries = [each.entry for each in find_tensors(GPT(SPEC.model, torch.Generator()), ()).merged]
     size = sum(entry.size for entry in entries)
     return custom_run(
@@ -96,23 +100,41 @@ def member(
         yield daemon
 
 
-def steps_per_s(times: Sequence[float], start_s: float, end_s: float) -> float:
-    """Return the rate of the steps that began and ended within the window."""
-    inside = times[bisect.bisect(times, start_s) : bisect.bisect(times, end_s)]
-    return (len(inside) - 1) / (inside[-1] - inside[0])
+class Steps:
+    def __init__(self, file: Path) -> None:
+        self._ends_s, cpu_s = np.loadtxt(file).T
+        self._totals = {"steps per second": np.arange(len(cpu_s)), "share in arithmetic": cpu_s.cumsum()}
+
+    def report(self, edges_s: Sequence[float]) -> float:
+        """Print both figures and return the first. ``edges_s`` divide the windows: quiet, merging, ..., quiet."""
+        ratios = []
+        for name, total in self._totals.items():
+            rates = np.diff(np.interp(edges_s, self._ends_s, total)) / np.diff(edges_s)
+            merging, quiet = rates[1::2], (rates[:-1:2] + rates[2::2]) / 2
+            error = np.std(merging - quiet, ddof=1) / np.sqrt(len(merging)) / quiet.mean()
+            ratios.append(merging.mean() / quiet.mean())
+            print(f"  {name:<20} {ratios[-1]:.4f} ± {error:.4f} (standard error)", flush=True)
+        return ratios[0]
 
 
-def window(seconds: float) -> tuple[float, float]:
-    began_s = time.perf_counter()
-    time.sleep(seconds)
-    return began_s, time.perf_counter()
+def alternate(processes: Sequence[psutil.Process], pairs: int) -> list[float]:
+    edges_s = [*suspend(processes)]
+    for _ in range(pairs):
+        time.sleep(MERGING_S)
+        edges_s += suspend(processes)
+    time.sleep(MERGING_S)
+    return edges_s
 
 
-def suspended_window(processes: Sequence[psutil.Process]) -> tuple[float, float]:
+def suspend(processes: Sequence[psutil.Process]) -> tuple[float, float]:
+    """Suspend ``processes`` briefly, and return the start and end of the time in which they had no effect."""
     for process in processes:
         process.suspend()
     try:
-        return window(SUSPENDED_S)
+        time.sleep(SPILL_S)
+        began_s = time.perf_counter()
+        time.sleep(SUSPENDED_S - SPILL_S)
+        return began_s, time.perf_counter()
     finally:
         for process in processes:
             process.resume()
@@ -136,40 +158,40 @@ def measure(kind: str, pairs: int, *, with_traffic: bool) -> bool:
                 time.sleep(0.5)
             traffic = [child for child in ours.process.children() if TRAINER not in child.cmdline()]
             others = [ours.process, *traffic, other.process, *other.process.children()]
-            before, quiet, merging, moved = status_of(ours), [suspended_window(others)], [], 0
-            for _ in range(pairs):
-                time.sleep(SETTLE_S)
-                moved -= bytes_moved(traffic_file)
-                merging.append(window(MERGING_S))
-                moved += bytes_moved(traffic_file)
-                quiet.append(suspended_window(others))
-            after = status_of(ours)
-            times = list(map(float, steps_file.read_text().split()))
-            node_mb = ours.process.memory_full_info().uss / 1e6, ours.process.memory_info().rss / 1e6
-    alone = [steps_per_s(times, *each) for each in quiet]
-    kept = [steps_per_s(times, *each) / statistics.fmean(alone[n : n + 2]) for n, each in enumerate(merging)]
-    mean, error, active_s = (
-        statistics.fmean(kept),
-        statistics.stdev(kept) / math.sqrt(pairs),
-        pairs * (SETTLE_S + MERGING_S),
-    )
+            before, moved = status_of(ours), bytes_moved(traffic_file)
+            edges_s = alternate(others, pairs)
+            after, moved = status_of(ours), bytes_moved(traffic_file) - moved
+        steps, active_s = Steps(steps_file), (pairs + 1) * MERGING_S
     print(
-        f"{kind:<8} keeps {mean:.4f} ± {error:.4f} (standard error; median {statistics.median(kept):.4f};"
-        f" at least {KEPT_MIN[with_traffic]}) of {statistics.median(alone):.1f} steps/s, with"
-        f" {(after.merges - before.merges) / active_s:.1f} merges/s,"
-        f" {8e-6 * (after.bytes_sent - before.bytes_sent) / active_s:.1f} Mbit/s up"
-        f" and {1e-6 * moved / pairs / MERGING_S:.0f} MB/s besides;"
-        f" node {node_mb[1]:.0f} MB ({node_mb[0]:.0f} private)",
-        flush=True,
+        f"{kind}, per second that the nodes ran: {(after.merges - before.merges) / active_s:.1f} merges,"
+        f" {8e-6 * (after.bytes_sent - before.bytes_sent) / active_s:.1f} Mbit up, {1e-6 * moved / active_s:.0f} MB"
+        f" besides. {(after.step - before.step) / (edges_s[-1] - edges_s[0]):.0f} steps/s"
     )
-    return mean >= KEPT_MIN[with_traffic]
+    return steps.report(edges_s) >= KEPT_MIN[with_traffic]
+
+
+def control(pairs: int) -> None:
+    """Print what a loop without Gossamer keeps while an unrelated process works on the other core."""
+    with tempfile.TemporaryDirectory() as name, contextlib.ExitStack() as stack:
+        environment = os.environ | {"STEPS_FILE": str(file := Path(name) / "steps"), "OMP_NUM_THREADS": "1"}
+        loop = subprocess.Popen(
+            [sys.executable, "-m", TRAINER, "alone"], stdout=subprocess.PIPE, env=environment
+        )
+        stack.callback(loop.kill)
+        loop.stdout.readline()
+        busy = psutil.Popen([sys.executable, "-c", BUSY_PROGRAM])
+        stack.callback(busy.kill)
+        time.sleep(2.0)
+        print("control: no Gossamer, and an unrelated busy process on the other core")
+        edges_s = alternate([busy], pairs)
+        Steps(file).report(edges_s)
 
 
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--pairs", type=int, default=20)
+    parser.add_argument("--pairs", type=int, default=100)
     parser.add_argument("--only", choices=("program", "built-in"))
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {1})
@@ -177,6 +199,7 @@ def main() -> int:
     met = [
         measure(kind, arguments.pairs, with_traffic=traffic) for kind in kinds for traffic in (False, True)
     ]
+    control(arguments.pairs)
     return int(not all(met))
 
 
