@@ -61,7 +61,7 @@ MEMORY_BYTES_PER_VALUE = 11
 """The buffer pool's budget. It fits the state, one partition of the next state, and compressed pseudo-gradients."""
 SPILLED_RESIDUALS_VALUES = 1 << 26
 """In a model with more values, the error-feedback residuals do not fit in that budget and are kept in files."""
-SNAPSHOT_VALUES_MAX = 1 << 25
+SNAPSHOT_VALUES_MAX = 1 << 22
 """A model with more values is encoded straight from its live weights if possible, because a copy is too costly."""
 VALIDATED_MAX = 256
 """Limit on the results cached as valid in one round. It is reached only if many proposals fail."""
