@@ -41,13 +41,11 @@ def capture_logged_errors(report: Callable[[str], None]) -> Iterator[None]:
     structlog.configure(
         processors=[intercept], wrapper_class=structlog.make_filtering_bound_logger(logging.ERROR)
     )
-    handler = Handler(logging.ERROR)
     root = logging.getLogger("gossamer")
-    propagated, root.propagate = root.propagate, False
-    root.addHandler(handler)
+    handlers, propagated = root.handlers, root.propagate
+    root.handlers, root.propagate = [Handler(logging.ERROR)], False
     try:
         yield
     finally:
-        root.removeHandler(handler)
-        root.propagate = propagated
+        root.handlers, root.propagate = handlers, propagated
         structlog.configure(**before)

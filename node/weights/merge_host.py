@@ -210,9 +210,7 @@ class NodeMergeHost:
         # Any tensor of a user's model may be near zero here and not elsewhere, such as a gate or a single bias.
         is_no_reference = self._is_mostly_idle() or self._trainer.spec.is_custom
         far_ahead = frozenset(
-            peer
-            for peer, _, _ in inputs
-            if is_no_reference or (warming_up and self._is_far_ahead(peer))
+            peer for peer, _, _ in inputs if is_no_reference or (warming_up and self._is_far_ahead(peer))
         )
         self._results.track_attempt(parent, (ref for _, ref, _ in inputs))
         result = await self.values.sum(

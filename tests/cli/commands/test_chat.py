@@ -170,7 +170,7 @@ def test_released_node_is_explained(gossamer, home, pipe):
 )
 def test_built_in_models_cannot_chat(model, why):
     with pytest.raises(GossamerError, match="cannot chat") as refused:
-        check_model_kind(SimpleNamespace(model=model))
+        check_model_kind(SimpleNamespace(model=model, is_custom=False))
     assert why in refused.value.why
 
 

@@ -9,12 +9,13 @@ import pytest
 import torch
 import trio
 
+from gossamer.netsim.learners.quadratic import QuadraticLearner
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.messages import PairReceipt
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.pairs import MEETING_S_MAX, RECEIPTS_MAX, PairExchanger
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner, SliceReport
+from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.sections import ExchangeSpec, PairsSpec
 from tests.netsim.checked_world import SPEC, simulate
 
@@ -61,13 +62,12 @@ def test_all_members_meet_and_converge(machines: int) -> None:
 
 
 @pytest.mark.parametrize("seed", [1, 2, 3])
-def test_meetings_preserve_the_swarm_mean(seed: int) -> None:
+def test_meetings_preserve_the_swarm_mean(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without training, the mean of the members' momentum limits is constant, however they are paired."""
+    monkeypatch.setattr(QuadraticLearner, "run_slice", run_idle_slice)
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
-        for node in nodes:
-            node.mode.trainer.run_slice = idle_run_slice(node.mode.trainer)  # type: ignore[method-assign]
         await trio.sleep(1)
         pairs = [pairs_of(node) for node in nodes]
         for each in pairs:
@@ -88,14 +88,10 @@ def momentum_limit(pairs: PairExchanger) -> torch.Tensor:
     return pairs._start + pairs._momentum * decay / (1 - decay)
 
 
-def idle_run_slice(learner: Learner) -> Callable[[int], SliceReport]:
-    """Return a ``run_slice`` that counts steps without changing the weights."""
-
-    def run_slice(steps: int) -> SliceReport:
-        learner.step += steps  # type: ignore[misc]
-        return SliceReport(steps, steps, 1.0)
-
-    return run_slice
+def run_idle_slice(learner: QuadraticLearner, steps: int) -> SliceReport:
+    """Count steps without changing the weights."""
+    learner.step += steps
+    return SliceReport(steps, steps, 1.0)
 
 
 def test_partner_crash_costs_only_the_current_meeting() -> None:

@@ -14,6 +14,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import World, open_world
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.model.requests import ModelFacts
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
@@ -162,17 +163,18 @@ async def test_restarted_node_reports_its_last_merge_in_full(
     autojump_clock: MockClock,
 ) -> None:
     """This includes the loss before the merge, which cannot be measured again."""
+    facts = ModelFacts(device="cpu", parameters=0, unit="byte")
     async with open_small_world(SPEC, machines=3, seed=7) as world:
         nodes = await world.start_all()
         await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
-        before = describe(nodes[1], device="cpu", parameters=0, unit="byte", name="").last_merge
+        before = describe(nodes[1], facts, name="").last_merge
         assert before is not None
         assert before.contributed
         assert before.loss_before is not None
         world.kill(1)
         again = await world.start(1, bootstrap=0)
         await until(lambda: again.mode.merge_host.global_weights is not None, seconds=1)
-        assert describe(again, device="cpu", parameters=0, unit="byte", name="").last_merge == before
+        assert describe(again, facts, name="").last_merge == before
         assert weights_hash(again.mode.trainer.read()) == weights_hash(nodes[0].mode.trainer.read())
 
 

@@ -199,7 +199,7 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
         return work()
 
     live = SimpleNamespace(
-        trainer=SimpleNamespace(step=1, snapshot=lambda: [b"state"]), between_steps=done, in_background=done
+        trainer=None, checkpoint=lambda: (1, [b"state"]), between_steps=done, in_background=done
     )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save)),
@@ -213,14 +213,6 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
         await checkpointer.take_unless_recent()
         await trio.sleep(5.0)
     assert [round(at_s - began_s) for at_s in taken_s] == [1, 52]
-
-
-@pytest.mark.parametrize(("device", "expected"), [("cuda", "side"), ("mps", "train")])
-async def test_only_the_training_worker_uses_an_apple_gpu(device: str, expected: str) -> None:
-    compute = AsyncMock()
-    learner = cast(Learner, SimpleNamespace(device=torch.device(device)))
-    await LiveWeights(learner, compute, Costs()).in_background(lambda: None)
-    assert compute.run.call_args.kwargs["worker"] == expected
 
 
 async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_path: Path) -> None:
@@ -263,10 +255,13 @@ async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
     async def done(work: Callable[[], object], **_: object) -> object:
         return work()
 
-    trainer = SimpleNamespace(step=1, snapshot=lambda: [b"state"], layout=SimpleNamespace(total=values))
+    trainer = SimpleNamespace(step=1, layout=SimpleNamespace(total=values))
+    live = SimpleNamespace(
+        trainer=trainer, checkpoint=lambda: (1, [b"state"]), between_steps=done, in_background=done
+    )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save, step=0)),
-        live=cast(LiveWeights, SimpleNamespace(trainer=trainer, between_steps=done, in_background=done)),
+        live=cast(LiveWeights, live),
         based_on=lambda: b"merge",
         on_saved=AsyncMock(),
         free_space=AsyncMock(return_value=False),

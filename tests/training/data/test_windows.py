@@ -31,6 +31,7 @@ def test_only_cuda_copies_are_non_blocking(monkeypatch: pytest.MonkeyPatch, kind
 def test_no_other_module_uses_non_blocking_copies() -> None:
     packages = ("training", "node", "netsim", "cli", "gossip", "benchmarks")
     files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
-    assert [str(file.relative_to(ROOT)) for file in files if "non_blocking" in file.read_text("utf-8")] == [
-        "training/data/windows.py"
-    ]
+    assert {str(file.relative_to(ROOT)) for file in files if "non_blocking" in file.read_text("utf-8")} == {
+        "training/data/windows.py",
+        "training/models/streaming/transfer.py",  # Only on a CUDA stream, which it synchronizes.
+    }

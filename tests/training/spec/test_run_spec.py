@@ -87,7 +87,7 @@ MLP = '[model]\nkind = "mlp"\ninputs = 64\nclasses = 10\n'
         (MLP + "layers = 3", "there is no key model.layers", "kind, inputs, hidden, classes, activation"),
         (MLP + "hidden = [4, 0]", "model.hidden[1] = 0", "from 1 to 8,192"),
         (MLP + "hidden = 4", "model.hidden", "a list of up to 127"),
-        (MLP + "hidden = [8192, 8192, 8192, 8192, 8192]", "parameters", "[model]"),
+        (MLP + f"hidden = {[8192] * 40}", "parameters", "[model]"),
         (MLP, "data.source = npz", "correct"),
         ("[data]\nsource = 'npz'", "data.source = npz", "correct"),
         ("[data]\nsource = 'npz'\nheld_out_bytes = 4096", "no key data.held_out_bytes", "held_out_examples"),
