@@ -9,7 +9,7 @@ import pytest
 import torch
 import trio
 
-from gossamer.netsim.learners.quadratic import QuadraticLearner
+from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.messages import PairReceipt
 from gossamer.node.weights.mode import WeightsNode
@@ -64,7 +64,7 @@ def test_all_members_meet_and_converge(machines: int) -> None:
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_meetings_preserve_the_swarm_mean(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without training, the mean of the members' momentum limits is constant, however they are paired."""
-    monkeypatch.setattr(QuadraticLearner, "run_slice", run_idle_slice)
+    monkeypatch.setattr(Quadratic, "run_slice", run_idle_slice)
 
     async def script(world: World) -> None:
         nodes = await world.start_all()
@@ -88,7 +88,7 @@ def momentum_limit(pairs: PairExchanger) -> torch.Tensor:
     return pairs._start + pairs._momentum * decay / (1 - decay)
 
 
-def run_idle_slice(learner: QuadraticLearner, steps: int) -> SliceReport:
+def run_idle_slice(learner: Quadratic, steps: int) -> SliceReport:
     """Count steps without changing the weights."""
     learner.step += steps
     return SliceReport(steps, steps, 1.0)
