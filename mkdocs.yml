@@ -53,7 +53,8 @@ nav:
       - GPUs: GPU.md
       - Large models: LARGE-MODELS.md
       - Operating a node: OPERATING.md
-      - Privacy and security: PRIVACY.md
+      - Privacy: PRIVACY.md
+      - Threat model: THREATS.md
       - One-byte mode: ONE-BYTE.md
       - Simulator: SIMULATOR.md
       - Troubleshooting: TROUBLESHOOTING.md

@@ -188,10 +188,13 @@ _COMMON_PARAMETERS = [
 ]
 
 
-def command(app: typer.Typer, name: str | None = None, **settings: Any) -> Callable[[T], T]:
+def command(
+    app: typer.Typer, name: str | None = None, *, is_default: bool = False, **settings: Any
+) -> Callable[[T], T]:
     """Register ``function(common, ...)`` as a command, and pass it the global options as ``common``.
 
-    A parameter whose type is a dataclass is a group of options: each of its fields becomes one option.
+    A parameter whose type is a dataclass is a group of options: each of its fields becomes one option. With
+    ``is_default``, the function runs if ``app`` is called without a subcommand.
     """
 
     def register(function: Any) -> Any:
@@ -211,12 +214,15 @@ def command(app: typer.Typer, name: str | None = None, **settings: Any) -> Calla
             merged = {key: value or getattr(before, key) for key, value in after.items()}
             for key, group in groups.items():
                 values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
-            function(CommandContext(**merged), **values)
+            if is_default and ctx.invoked_subcommand is not None:
+                ctx.find_root().obj = CommandContext(**merged)
+            else:
+                function(CommandContext(**merged), **values)
 
         context = inspect.Parameter("ctx", inspect.Parameter.POSITIONAL_OR_KEYWORD, annotation=typer.Context)
         run.__signature__ = inspect.Signature([context, *own, *_COMMON_PARAMETERS])  # type: ignore[attr-defined]
         run.__annotations__ = {p.name: p.annotation for p in [context, *own, *_COMMON_PARAMETERS]}
-        app.command(name, **settings)(run)
+        (app.callback(invoke_without_command=True) if is_default else app.command(name, **settings))(run)
         return function
 
     return register

@@ -28,6 +28,7 @@ from gossamer.cli.commands import (
     home,
     invite,
     log,
+    moderation,
     node,
     swarms,
     top,
@@ -59,7 +60,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "status": control.status,
         "top": top.top,
         "dashboard": dashboard.dashboard,
-        "peers": control.peers,
+        "peers": moderation.peers_app,
         "invite": invite.invite,
         "start": control.start,
         "merge": control.merge_app,
@@ -116,6 +117,7 @@ for panel, entries in _PANELS.items():
         else:
             command(app, name, rich_help_panel=panel)(entry)
 command(sim_app, "compare")(compare)
+command(control.merge_app, "rollback")(moderation.rollback)
 
 _UsageError: Any = typer.BadParameter.__base__
 """The base class of typer's usage errors, which typer does not export."""

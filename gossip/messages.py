@@ -24,6 +24,8 @@ Label = Annotated[str, Meta(max_length=64)]
 
 BLOB_BYTES_MAX = 1 << 33
 """Fits the largest model in fp32. Earlier releases accept 1 GiB, which is enough for the runs that they support."""
+BLOCKED_MAX = 128
+"""The most peers that a node blocks. Its heartbeat lists them."""
 
 
 class GossipMessage(WireMessage, frozen=True):

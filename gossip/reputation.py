@@ -10,13 +10,15 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from types import MappingProxyType
 
 import structlog
 import trio
 
 from gossamer.common.errors import CallRefused
+from gossamer.gossip.messages import BLOCKED_MAX
+from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 SCORE_MAX = 100.0
@@ -39,6 +41,7 @@ COSTS: Mapping[str, float] = MappingProxyType(
         "late": 0.0,  # more training since the last merge than one contribution may contain
         "opposed": 10.0,  # weights or differences that point away from those of all other members
         "unusual": 0.0,  # one outlier among frequent merges, which may be chance
+        "false-evidence": 34.0,  # an accusation of a wrong sum that turned out to be right
         "oversized": 25.0,
         "clock-fell": 34.0,  # an invalid probe batch, which no honest peer forwards
         "flood": 34.0,
@@ -61,6 +64,8 @@ COSTS: Mapping[str, float] = MappingProxyType(
     }
 )
 DEFAULT_COST = 5.0
+MISHAP_COST = 4.0
+"""Offences up to this cost happen to honest peers too, and are not listed against them."""
 ROUTINE = frozenset({"not-held"})
 """Logged only at debug level: a newcomer that asks for a merge just as it is replaced gets this from everyone."""
 NOT_ALLOWED = "not on this node's allow-list"
@@ -74,6 +79,7 @@ class _PeerScore:
     updated_s: float = 0.0
     banned_until_s: float = 0.0
     last_problem: str = ""
+    offences: Counter[str] = field(default_factory=Counter)
 
 
 class PeerReputation:
@@ -82,7 +88,11 @@ class PeerReputation:
     def __init__(self, allowed: Collection[PeerId] = ()) -> None:
         self._allowed = frozenset(allowed)
         self._scores: dict[PeerId, _PeerScore] = {}
+        self._expelled: Mapping[PeerId, str] = {}
         self._on_ban: list[Callable[[PeerId, str], None]] = []
+        self.block_list: dict[PeerId, str] = {}
+        """The peers that this node blocks, with the reasons. They are banned only once they are passed to ``expel``."""
+        self.block_list_changed = ChangeNotifier()
         self.refusals: Counter[str] = Counter()
         """Offences since startup by reason, summed over all peers."""
         self.pause_reason = ""
@@ -92,6 +102,31 @@ class PeerReputation:
         """Register ``callback(peer, problem)`` to be called when a peer is banned. It must not block."""
         self._on_ban.append(callback)
 
+    def block(self, peer: PeerId, reason: str) -> bool:
+        """Add ``peer`` to the block list. Return False if the list is full."""
+        if peer not in self.block_list and len(self.block_list) >= BLOCKED_MAX:
+            return False
+        self.block_list.setdefault(peer, reason)
+        self.block_list_changed.notify()
+        return True
+
+    def unblock(self, peer: PeerId) -> None:
+        """Remove ``peer`` from the block list, and forget its offences."""
+        self.block_list.pop(peer, None)
+        self._scores.pop(peer, None)
+        self.block_list_changed.notify()
+
+    def expel(self, reasons: Mapping[PeerId, str]) -> None:
+        """Ban exactly these peers, besides those with too low a score, until the next call."""
+        added, self._expelled = reasons.keys() - self._expelled.keys(), dict(reasons)
+        for peer in sorted(added):
+            log.warning("blocked", peer=peer, problem=reasons[peer])
+            for callback in self._on_ban:
+                callback(peer, reasons[peer])
+
+    def is_expelled(self, peer: PeerId) -> bool:
+        return peer in self._expelled
+
     def penalize(self, peer: PeerId, reason: str, detail: str = "") -> None:
         """Record an offence, reduce the peer's score, and ban the peer if the score reaches 0.
 
@@ -99,7 +134,9 @@ class PeerReputation:
         """
         self.refusals[reason] += 1
         entry = self.entry_for(peer)
-        entry.lost_points += COSTS.get(reason, DEFAULT_COST)
+        entry.lost_points += (cost := COSTS.get(reason, DEFAULT_COST))
+        if cost > MISHAP_COST:
+            entry.offences[reason] += 1
         entry.last_problem = f"{reason}: {detail}"[:REASON_CHARS_MAX] if detail else reason
         report = log.debug if reason in ROUTINE else log.info
         report("refused", peer=peer, reason=reason, detail=detail[:REASON_CHARS_MAX])
@@ -115,13 +152,15 @@ class PeerReputation:
 
     def check_not_blocked(self, peer: PeerId) -> None:
         """Raise CallRefused if ``peer`` is blocked. The reason is sent to the peer."""
+        if self.is_expelled(peer):
+            raise CallRefused("banned", self.last_problem(peer))
         if self.is_banned(peer):
             raise CallRefused("banned", f"for a while: {self.last_problem(peer)}")
         if self.pause_reason:
             raise CallRefused("resting", "it has paused its network traffic and will resume by itself")
 
     def is_banned(self, peer: PeerId) -> bool:
-        if not self._allows(peer):
+        if not self._allows(peer) or peer in self._expelled:
             return True
         entry = self._scores.get(peer)
         return entry is not None and trio.current_time() < entry.banned_until_s
@@ -138,8 +177,13 @@ class PeerReputation:
     def last_problem(self, peer: PeerId) -> str:
         if not self._allows(peer):
             return NOT_ALLOWED
+        if peer in self._expelled:
+            return self._expelled[peer]
         entry = self._scores.get(peer)
         return entry.last_problem if entry is not None else ""
+
+    def offences(self, peer: PeerId) -> dict[str, int]:
+        return dict(self._scores[peer].offences) if peer in self._scores else {}
 
     def __len__(self) -> int:
         return len(self._scores)

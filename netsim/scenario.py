@@ -13,7 +13,7 @@ import msgspec
 from msgspec import Meta
 
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import Init, OuterSpec
+from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
 
 NODES_MAX = 1024
 """The largest allowed swarm (``Limits.members_max``)."""
@@ -296,6 +296,8 @@ class Scenario(_Section, frozen=True, kw_only=True):
     """Outer optimizers from which each seed picks one. If empty, the run's own is used."""
     inits: Annotated[tuple[Init, ...], Meta(max_length=2)] = ()
     """Initialization modes from which each seed picks one. If empty, the run's own is used."""
+    merges: Annotated[tuple[MergeSpec, ...], Meta(max_length=16)] = ()
+    """``[merge]`` sections from which each seed picks one. If empty, the run's own is used."""
     network: NetworkSpec = NetworkSpec()
     machines: MachinesSpec = MachinesSpec()
     learner: LearnerSpec = LearnerSpec()

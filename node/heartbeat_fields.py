@@ -18,5 +18,6 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
         and (body.wants_stop is UNSET or spec.train.patience is not UNSET or spec.is_custom)
+        and (body.votes is UNSET or spec.merge.robust is True)
         and (body.loss >= 0 or spec.is_custom)
     )

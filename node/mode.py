@@ -96,6 +96,9 @@ class Mode(Protocol):
 
     async def merge_now(self, timeout_s: float) -> MergeReport: ...
 
+    async def vote_rollback(self, height: int | None) -> None:
+        """Vote to return to the merge at ``height``, or withdraw the vote."""
+
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         """Evaluate what a merge would yield now, without adopting it."""
 

@@ -28,6 +28,7 @@ from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, heartbeat_interv
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.block_list import BlockList
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact, Membership
 from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
@@ -108,6 +109,7 @@ class Node(Generic[M]):
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""
         self.checkpoints = Checkpoints(disk)
+        self.block_list = BlockList(disk, contact.reputation)
         self.blob_server = blobs or open_blobs(transport, disk, options)
         self.blob_server.reputation = contact.reputation
         self.store = self.blob_server.store
@@ -172,12 +174,14 @@ class Node(Generic[M]):
         await self.store.load()
         await self.contact.book.load()
         await self.mode.restore()
+        await self.block_list.load()
         self.publish_heartbeat()
         self.blob_server.serve()
         self.contact.reachability.on_change(self.publish_heartbeat)
         async with trio.open_nursery() as nursery:
             self.contact.start(nursery, self.mode.on_heartbeat)
             nursery.start_soon(self._beat)
+            nursery.start_soon(self.block_list.run)
             nursery.start_soon(self._announce_address_changes)
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
             self.mode.start(nursery)

@@ -7,6 +7,7 @@ from typing import Literal
 
 import msgspec
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.version import VERSION
 
 PHASES = (
@@ -202,6 +203,44 @@ class LogVerification(msgspec.Struct, frozen=True, kw_only=True):
     """Damaged probe files, relative to the run folder."""
 
 
+class MemberStanding(msgspec.Struct, frozen=True, kw_only=True):
+    """A member's standing in a run with ``merge.robust``."""
+
+    agreement: float
+    """From -1 to 1: how well its recent pseudo-gradients point the same way as the others'."""
+    accepted: int
+    rejected: int
+    """Its contributions that robust aggregation has left out."""
+    accepted_to_vote: int | None
+    """The accepted contributions that it needs to get a vote; None if it has one, or need not earn it."""
+    blocks: int
+    """The members with a vote that block it."""
+    blocks_needed: int
+
+
+class KeptMerge(msgspec.Struct, frozen=True, kw_only=True):
+    height: int
+    step: int | None
+    """This node's step at that merge; None if only other members have kept it."""
+    voters: list[str]
+    """The members that vote to return to it."""
+
+
+class RollbackStatus(msgspec.Struct, frozen=True, kw_only=True):
+    merges: list[KeptMerge]
+    votes_needed: int
+    last_height: int
+    """The merge that carried out the last rollback; 0 for none."""
+
+
+def cannot_roll_back() -> GossamerError:
+    return GossamerError(
+        "this run keeps no earlier merges to return to",
+        why="its spec does not set merge.robust",
+        fix="export the best merge, and start a new run from it: gossamer export --which best --out PATH",
+    )
+
+
 class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     peer: str
     state: str
@@ -220,6 +259,10 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     head_height: int
     standing: float
     last_problem: str
+    offences: dict[str, int] = {}
+    """What this node has refused from the member since it started, counted by reason."""
+    in_merges: MemberStanding | None = None
+    """None unless the run sets ``merge.robust``."""
     bytes_pulled: int
     tokens: int = 0
     """The bytes, tokens or examples that the member has trained on, by its own report."""
@@ -369,6 +412,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Since 00:00 UTC, including earlier processes."""
     bytes_received_today: int = 0
     peers: list[PeerStatus]
+    blocked: dict[str, str] = {}
+    """The peers that this node blocks, and why."""
+    in_merges: MemberStanding | None = None
+    """This and ``rollback`` are None unless the run sets ``merge.robust``."""
+    rollback: RollbackStatus | None = None
     refusals: dict[str, int]
     """Rejections by reason: malformed, signature, wrong-run, hash, non-finite, norm and so on."""
     checkpoint_step: int

@@ -141,7 +141,8 @@ def probe(scenario: Scenario) -> list[object]:
 
     for number, outer in enumerate(scenario.outers):
         init = scenario.inits[number % len(scenario.inits)]
-        run_seed(replace(small, outers=(outer,), inits=(init,)), number, emit=record)
+        merges = scenario.merges[number : number + 1]
+        run_seed(replace(small, outers=(outer,), inits=(init,), merges=merges), number, emit=record)
     return history
 
 

@@ -170,7 +170,8 @@ def run(folder: Path, kills: int, rng: random.Random, cleanup: contextlib.ExitSt
         f"{done} kills; merging again after {statistics.median(absences_s):.1f} s (at most {max(absences_s):.1f})\n"
         f"{sum(entry['hash'] in merged for entry in entries)} of {len(entries)} restarts had exactly a merge's weights;"
         f" the highest loss at entry was {loss:.2f} (untrained: {first['loss']:.2f})\n"
-        f"at entry, at most {lag} steps behind the other member at the kill, and {lead} ahead of it now\n"
+        f"at entry, {-lag:+} steps or more from the other member's step at the kill,"
+        f" and {lead:+} or less from its current one\n"
         f"the other member: longest step {ends[0]['pause_s']:.2f} s, refusals {status.refusals}\n"
         f"final hashes: {ends[0]['hash']} and {ends[1]['hash']}"
     )

@@ -8,16 +8,14 @@ from typing import TYPE_CHECKING, Annotated, Any, Literal
 
 import typer
 from msgspec.structs import replace
-from rich.console import Group, RenderableType
 from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
-from gossamer.cli.views.contributions import contributions_table
 from gossamer.cli.views.model_text import model_text
-from gossamer.cli.views.status import peers_table, status_text
+from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.status import MergePreview, MergeReport, NodeStatus, pluralize
 
@@ -37,7 +35,8 @@ POLL_S = 0.1
 WEIGHTS_NAMES = {"anchor": "merged weights", "best": "best merge", "live": "live weights"}
 
 merge_app = typer.Typer(
-    help="Start or preview a merge, which averages the progress of all members.", no_args_is_help=True
+    help="Start, preview or roll back a merge, which averages the progress of all members.",
+    no_args_is_help=True,
 )
 
 Which = Annotated[
@@ -83,19 +82,6 @@ def status(
         while True:
             live.update(render(fetch()), refresh=True)
             pause.wait(REFRESH_S)
-
-
-def peers(common: CommandContext) -> None:
-    """List the known members with their progress, last contact, last problem and contribution."""
-    current = common.request("status", result_type=NodeStatus)
-    table = peers_table(current.peers, current.newcomers, steps_total=current.steps_total)
-    contributions = current.contributions
-    has_former = contributions is not None and contributions.member_count > 1
-    empty = "no other members are online" if has_former else "no other members are known yet"
-    parts: list[RenderableType] = [table if table.row_count else empty]
-    if contributions is not None:
-        parts += ["", f"contributions to {contributions.scope}:", contributions_table(current, contributions)]
-    common.print(current.peers, Group(*parts))
 
 
 def start(common: CommandContext) -> None:

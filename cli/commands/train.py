@@ -145,7 +145,8 @@ def new(
         bool,
         typer.Option(
             "--public",
-            help="Prepare the run for untrusted members: newcomers get a low weight in their first merges.",
+            help="Prepare the run for untrusted members: two members compute each sum, and newcomers must earn their"
+            " weight and their vote.",
         ),
     ] = False,
 ) -> None:
@@ -358,10 +359,11 @@ def check_not_exists(file: Path) -> None:
 
 def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
     """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
+    from gossamer.training.spec.defaults import for_strangers
     from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 
-    if public:  # Anyone can join, so newcomers get a low weight.
-        spec = msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, newcomers="light"))
+    if public:
+        spec = for_strangers(spec)
     text = add_comments(spec_as_toml(spec), section_comments(spec))
     parse_run_spec(text, origin=f"called {spec.name}")
     try:

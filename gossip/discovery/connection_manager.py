@@ -52,7 +52,7 @@ EXPLORE_S, EXPLORE_MANY_S = 20.0, 100.0
 HELLO_WAIT_S = 15.0
 """A connection without a handshake is closed after this long. Until then, a newcomer may be fetching the spec."""
 PAUSED_HELLO_WAIT_S = 2.0
-"""The same timeout while this node is paused: just long enough to receive and refuse a hello."""
+"""The same timeout while this node is paused, or for a blocked peer: long enough to receive and refuse a hello."""
 PEER_EXCHANGE_DELAY_S = 0.5
 HIGH_WATER_SHARE, LOW_WATER_SHARE = 0.75, 0.5
 """Above the first share of ``peers_max``, idle connections are closed until only the second share remains."""
@@ -303,6 +303,11 @@ class ConnectionManager:
         wait_s = PAUSED_HELLO_WAIT_S if self._reputation.pause_reason else HELLO_WAIT_S
         known = self._neighbour_events.connected | self._transport.relays()
         for peer in sorted(self._transport.peers()):
+            if (
+                self._reputation.is_expelled(peer)
+                and now_s - self._connected_s.get(peer, now_s) <= PAUSED_HELLO_WAIT_S
+            ):
+                continue  # The refusal of its handshake tells it that it is blocked.
             if self._reputation.is_banned(peer):
                 await self._transport.disconnect(peer, f"banned: {self._reputation.last_problem(peer)}")
             elif peer not in known and now_s - self._connected_s.get(peer, now_s) > wait_s:

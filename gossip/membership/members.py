@@ -12,6 +12,7 @@ offset, and from that the age of the others.
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 from typing import Literal
 
@@ -92,6 +93,8 @@ class MemberTable:
     def __init__(self, *, local: PeerId, pace: float = 1.0) -> None:
         self._local = local
         self._pace = pace
+        self.is_established: Callable[[PeerId], bool] = lambda peer: True
+        """Selects the members whose reports of their progress count."""
         self._entries: dict[PeerId, _Entry] = {}
         self._absent = 0
         """The cached number of members that are gone or have left. Counting them scans the whole table."""
@@ -156,11 +159,11 @@ class MemberTable:
         return sorted([peer for peer, entry in self._entries.items() if _state(entry, now_s) == "alive"])
 
     def latest_heartbeats(self, now_s: float) -> list[tuple[PeerId, Heartbeat, float]]:
-        """Return each live member with its latest heartbeat and that heartbeat's age in seconds, in any order."""
+        """Return each live, established member with its latest heartbeat and its age in seconds, in any order."""
         return [
             (peer, entry.heartbeat, now_s - entry.heard_s + entry.late_s)
             for peer, entry in self._entries.items()
-            if _state(entry, now_s) == "alive"
+            if _state(entry, now_s) == "alive" and self.is_established(peer)
         ]
 
     def __len__(self) -> int:

@@ -8,6 +8,7 @@ import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.gossip.messages import (
+    BLOCKED_MAX,
     Address,
     BlobRef,
     Count,
@@ -25,6 +26,7 @@ RegisterKind = Annotated[str, Meta(min_length=1, max_length=16)]
 """The name of a register. REGISTER_BODIES lists the kinds in use."""
 
 MERGE_INTERVAL_S_MAX = 86_400
+RESULTS_VOTED_MAX = 64
 REGISTER_BODY_BYTES_MAX = 12 << 10
 RegisterBody = Annotated[bytes, Meta(max_length=REGISTER_BODY_BYTES_MAX)]
 
@@ -78,6 +80,25 @@ class DataClaim(GossipMessage, frozen=True):
     """For each stripe of the data, the number of sequences that its holders are known to have read from it."""
 
 
+class RollbackVote(GossipMessage, frozen=True):
+    """A vote to return to the merge at ``height``, which had these ``results``."""
+
+    height: Annotated[int, Meta(ge=1, le=2**53)]
+    results: Annotated[tuple[BlobRef, ...], Meta(min_length=1, max_length=RESULTS_VOTED_MAX)]
+    after: Count
+    """The height of the last rollback that the voter knows. The vote lapses with the next one."""
+
+
+class Votes(GossipMessage, frozen=True):
+    """A member's votes in a run with ``merge.robust``."""
+
+    blocked: Annotated[
+        list[Annotated[bytes, Meta(min_length=16, max_length=16)]], Meta(max_length=BLOCKED_MAX)
+    ]
+    """The peers that it blocks, each as the first 16 bytes of the BLAKE3 of its id."""
+    rollback: RollbackVote | None
+
+
 class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Body of kind ``heartbeat``: a member's liveness, addresses and training progress."""
 
@@ -113,6 +134,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
 
     In a run of users' programs, it says that the member has no program that is training.
     """
+    votes: Votes | UnsetType = UNSET
+    """Present only with ``merge.robust``, and only while the member votes for something."""
 
 
 def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:

@@ -13,6 +13,7 @@ from gossamer.gossip.merge.host import MergeHost
 from gossamer.gossip.merge.member import MergeMember
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
+from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
@@ -143,6 +144,7 @@ class Adopter:
         finally:
             self.downloading = []
         contributed = any(own in record.contributors for own in self._member.contributions(record.parent))
+        contributed &= not restored_height(record)
         await self._host.adopt(committed, digest, contributed, due_s=self._rotation.began_s)
         self.adopted, self.height = digest, record.height
         self._member.adopted(digest)

@@ -22,9 +22,11 @@ from gossamer.gossip.merge.messages import (
     MergeResults,
     PartitionResult,
     SignedContribution,
+    Verdict,
 )
 from gossamer.gossip.merge.push import MergePush
-from gossamer.gossip.merge.record import RecordRefused, capped_weights, owners
+from gossamer.gossip.merge.record import MergeRound, RecordRefused, capped_weights, owners_in, restored_height
+from gossamer.gossip.merge.standings import Trust, trust_in
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
@@ -32,8 +34,7 @@ from gossamer.p2p.transport import PeerId
 class AllReduce:
     """One node's share of the all-reduce.
 
-    ``members(parent)`` returns the established members in the round after ``parent``. If it returns any, all
-    other contributors are newcomers and get a reduced weight. With ``push``, small blobs are sent without a request.
+    ``round_after(parent)`` returns None if that record is not held. With ``push``, small blobs are sent unasked.
     """
 
     def __init__(
@@ -43,15 +44,14 @@ class AllReduce:
         host: MergeHost,
         rules: MergeRules,
         limits: Limits,
-        members: Callable[[bytes], Collection[str]],
+        round_after: Callable[[bytes], MergeRound | None],
         push: MergePush | None = None,
     ) -> None:
         self._push = push
         self._local = local
         self._host = host
-        self._replicas = rules.replicas
-        self._ignore_idle = rules.ignore_idle
-        self._members = members
+        self._rules = rules
+        self._round_after = round_after
         self._fetches = trio.CapacityLimiter(limits.fetches_max)
         self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
         """Sums computed in the current round, keyed by partition and the signatures of the contributions."""
@@ -96,9 +96,27 @@ class AllReduce:
         """Sum ``partition`` locally, whichever member owns it. Return None if an input is unavailable."""
         return await self._sum(parent, partition, contributors, timeout_s, set())
 
+    async def recompute_update(
+        self,
+        round_: MergeRound,
+        partition: int,
+        contributors: Sequence[SignedContribution],
+        holders: Sequence[PeerId],
+        timeout_s: float,
+    ) -> tuple[BlobRef, Verdict]:
+        """Return the correct update and verdict of a partition in any round. Raises GossamerError.
+
+        The inputs are fetched from ``holders`` or from their authors.
+        """
+        inputs, trust = self._inputs(round_, partition, contributors)
+        for author, ref, _ in inputs:
+            sources = [peer for peer in dict.fromkeys([*holders, author]) if peer != self._local]
+            await self._fetch(ref, sources, timeout_s, volatile=True, pushed=False)
+        return await self._host.judge.recompute(partition, inputs, trust)
+
     async def obtain(self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float) -> None:
         """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError."""
-        owners_of = self._owners(record.parent, record.contributors)
+        owners_of = {} if restored_height(record) else self._owners(record.parent, record.contributors)
         failures: list[GossamerError] = []
 
         async def obtain_one(partition: int) -> None:
@@ -147,6 +165,8 @@ class AllReduce:
 
         Raises RecordRefused for a wrong result and GossamerError for an unavailable one.
         """
+        if restored_height(record):
+            return await self.obtain(record, holders, timeout_s)
         for partition in disputed:
             await self._sum(record.parent, partition, record.contributors, timeout_s, set())
         for partition in record.moved:
@@ -183,9 +203,36 @@ class AllReduce:
         return faults
 
     def _owners(self, parent: bytes, contributors: Sequence[SignedContribution]) -> dict[int, list[PeerId]]:
-        """Map each partition that ``contributors`` cover to the members that sum it."""
+        """Map each partition that ``contributors`` cover to the members that sum it.
+
+        Without the parent's record this is a guess, which only affects whom a newcomer asks first for results.
+        """
+        round_ = self._round_after(parent) or MergeRound(b"", parent, 0, 0, (), 0)
         moved, names = contributors[0].moved, [contribution.peer for contribution in contributors]
-        return dict(zip(moved, owners(parent, names, len(moved), self._replicas), strict=True))
+        return owners_in(round_, names, moved, self._rules.replicas, self._rules.shape)
+
+    def _inputs(
+        self, round_: MergeRound, partition: int, contributors: Sequence[SignedContribution]
+    ) -> tuple[list[tuple[PeerId, BlobRef, int]], list[Trust]]:
+        """Return the (author, blob, capped weight) inputs of a sum and, in a robust run, the trust in their authors."""
+        rules, shape = self._rules, self._rules.shape
+        established = round_.members if rules.downweight_newcomers else frozenset()
+        # Robust aggregation applies the share that a newcomer has earned, but only to pseudo-gradients.
+        is_earned = shape.earns_vote and shape.uses_updates(first=round_.is_genesis)
+        weights = capped_weights(
+            [contribution.weight for contribution in contributors],
+            [i for i, entry in enumerate(contributors) if established and entry.peer not in established],
+            ignore_idle=rules.ignore_idle,
+            light=not is_earned,
+        )
+        index = contributors[0].moved.index(partition)
+        inputs = [
+            (PeerId(contribution.peer), contribution.inputs[index], weight)
+            for contribution, weight in zip(contributors, weights, strict=True)
+        ]
+        if shape.robust is None:
+            return inputs, []
+        return inputs, trust_in(contributors, round_.standings, established if is_earned else ())
 
     async def _obtain(
         self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float
@@ -197,6 +244,7 @@ class AllReduce:
         result, update = record.results[partition], _update(record, partition)
         holders = [peer for peer in dict.fromkeys(holders) if peer != self._local]
         pushed = self._push is not None and self._push.expects_sums(record.contributors)
+        pushed &= not restored_height(record)
         async with self._result_locks.setdefault(result, trio.Lock()):
             applied = None
             if update is not None and self._host.holds_global_weights(record.parent):
@@ -243,20 +291,10 @@ class AllReduce:
             for contribution in contributors:
                 if contribution.peer != self._local:
                     nursery.start_soon(pull, contribution)
-        if not unusable:
-            members = self._members(parent)
-            newcomers = [i for i, entry in enumerate(contributors) if members and entry.peer not in members]
-            weights = capped_weights(
-                [contribution.weight for contribution in contributors],
-                newcomers,
-                ignore_idle=self._ignore_idle,
-            )
-            inputs = [
-                (PeerId(contribution.peer), contribution.inputs[index], weight)
-                for contribution, weight in zip(contributors, weights, strict=True)
-            ]
+        if not unusable and (round_ := self._round_after(parent)) is not None:
+            inputs, trust = self._inputs(round_, partition, contributors)
             try:
-                self._sums[key] = await self._host.sum_partition(parent, partition, inputs)
+                self._sums[key] = await self._host.sum_partition(parent, partition, inputs, trust)
             except InputRefused as refused:
                 unusable.add(refused.peer)
             except (GossamerError, OSError):

@@ -10,6 +10,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from gossamer.gossip.messages import BlobRef
+
 
 @dataclass(frozen=True, slots=True)
 class MergeRules:
@@ -24,6 +26,16 @@ class MergeRules:
     """True if members that contributed to no recent merge get a reduced weight."""
     ignore_idle: bool = False
     """True if members may skip steps. See ``gossip.merge.record.capped_weights``."""
+
+
+@dataclass(frozen=True, slots=True)
+class RobustRules:
+    """What the records of a run with ``merge.robust`` are checked against."""
+
+    replicas: int = 1
+    """Number of members that must sign the sum of each partition."""
+    earns_vote: bool = False
+    """True if newcomers must earn their weight and their place on the roster."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -43,6 +55,15 @@ class MergeShape:
     turns: tuple[tuple[int, ...], ...] = ()
     points: int = 0
     is_frequent: bool = False
+    robust: RobustRules | None = None
+
+    @property
+    def earns_vote(self) -> bool:
+        return self.robust is not None and self.robust.earns_vote
+
+    @property
+    def checks_sums(self) -> bool:
+        return self.robust is not None and self.robust.replicas > 1
 
     @property
     def partitions(self) -> int:
@@ -69,6 +90,13 @@ class MergeShape:
     def update_size(self, partition: int, *, first: bool) -> int | None:
         """Return the size of a partition's update, or None if the merge exchanges weights."""
         return self.updates[partition] if self.uses_updates(first=first) else None
+
+    def are_results(self, refs: Sequence[BlobRef]) -> bool:
+        """Return whether ``refs`` have the sizes of the results of some merge."""
+        sizes = zip(self.weights, self.states or self.weights, strict=True)
+        return len(refs) == self.partitions and all(
+            ref.size in fit for ref, fit in zip(refs, sizes, strict=True)
+        )
 
     def result_size(self, partition: int, *, first: bool) -> int:
         return self.states[partition] if self.uses_updates(first=first) else self.weights[partition]

@@ -118,7 +118,7 @@ class Departures:
         if self.own is None:
             departed = self.departed(round_)
             others = set(alive) - departed - {self._local}
-            is_last = others.isdisjoint(round_.voters(absent=()))
+            is_last = others.isdisjoint(round_.members)
             self.own = OwnDeparture(
                 height=height,
                 earlier=tuple(sorted(departed)),
@@ -131,7 +131,7 @@ class Departures:
         """Return the members that may have relied on this node's departure and must confirm its return."""
         if self.own is None:
             return frozenset()
-        roster = round_.voters(absent=())
+        roster = round_.members
         if self._local not in roster and round_.height > self.own.height:
             return frozenset()  # No electorate includes this node until it contributes again.
         still_away = self.departed(round_).intersection(self.own.earlier)

@@ -13,6 +13,7 @@ from gossamer.gossip.merge.messages import (
     MergeRecord,
     PrefetchResults,
     SignedContribution,
+    WrongSum,
 )
 from gossamer.p2p.transport import PeerId
 
@@ -57,6 +58,11 @@ class ReportPeer:
 
 
 @dataclass(frozen=True, slots=True)
+class PublishEvidence:
+    evidence: WrongSum
+
+
+@dataclass(frozen=True, slots=True)
 class RoundDecided:
     committed: CommittedRecord
 
@@ -70,5 +76,12 @@ class AttemptFailed:
 
 
 ProposerEffect = (
-    SendRequest | StartTimer | RecomputeSum | InspectResults | ReportPeer | RoundDecided | AttemptFailed
+    SendRequest
+    | StartTimer
+    | RecomputeSum
+    | InspectResults
+    | ReportPeer
+    | PublishEvidence
+    | RoundDecided
+    | AttemptFailed
 )

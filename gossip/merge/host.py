@@ -3,10 +3,22 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
+from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, PartitionResult
+from gossamer.gossip.merge.messages import (
+    Ballot,
+    CommittedRecord,
+    Contribution,
+    MergeAccept,
+    MergeRecord,
+    PartitionResult,
+    Verdict,
+    WrongSum,
+)
+from gossamer.gossip.merge.record import MergeRound
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
@@ -30,6 +42,10 @@ class ResultRefused(GossamerError):
 class MergeHost(Protocol):
     """The operations on weights and blobs that the merge protocol needs from a node."""
 
+    @property
+    def judge(self) -> MergeJudge:
+        """Used only in a robust run."""
+
     async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
         """Snapshot the given partitions of the live weights, and store and pin them.
 
@@ -37,9 +53,15 @@ class MergeHost(Protocol):
         """
 
     async def sum_partition(
-        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+        self,
+        parent: bytes,
+        partition: int,
+        inputs: Sequence[tuple[PeerId, BlobRef, int]],
+        trust: Sequence[Trust] = (),
     ) -> PartitionResult:
         """Average the stored (peer, blob, weight) inputs in the given order, and store the result.
+
+        In a robust run, ``trust`` has an entry for each input, and the result has a verdict.
 
         Raises InputRefused naming a peer that must be left out, and GossamerError or OSError for other failures.
         """
@@ -74,6 +96,27 @@ class MergeHost(Protocol):
 
         ``contributed`` is true if this node's snapshot is in the average. ``due_s`` is the time at which the
         merge became due here, if it did.
+        """
+
+
+class MergeJudge(Protocol):
+    """The further operations that a robust run needs from a node."""
+
+    async def recompute(
+        self, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust: Sequence[Trust]
+    ) -> tuple[BlobRef, Verdict]:
+        """Return the update and the verdict that stored pseudo-gradients of any round yield. Raises GossamerError."""
+
+    async def release_inputs(self, refs: Sequence[BlobRef], *, are_evidence: bool) -> None:
+        """Delete inputs that were fetched to check a sum. Those that are evidence stay available for a while."""
+
+    async def is_plausible(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
+        """Return whether a stored update resembles this node's stored input, as an average that includes it does."""
+
+    async def worsens_loss(self, record: MergeRecord, *, keep_own: bool) -> bool:
+        """Return whether the stored results of ``record`` clearly worsen this node's held-out loss.
+
+        If they do and ``keep_own`` is set, adopting the record leaves the live weights as they are.
         """
 
 
@@ -121,6 +164,21 @@ class BlobPush(Protocol):
         """Store ``ref`` if one of ``holders`` has pushed it or is pushing it. Raises GossamerError or OSError."""
 
 
+class MergeGuard(Protocol):
+    """The checks that a robust run adds to a member's handling of requests."""
+
+    def check_proposal(
+        self, round_: MergeRound, request: MergeAccept, *, lists_present: bool
+    ) -> AbstractAsyncContextManager[None]:
+        """Return a context in which to obtain the results. Raises CallRefused if this member objects to the record.
+
+        ``lists_present`` is true if the record lists a member as absent that is not.
+        """
+
+    def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
+        """Queue ``evidence`` for verification. Raises RecordRefused if it is malformed."""
+
+
 class MemberCallbacks(Protocol):
     """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
 
@@ -133,6 +191,10 @@ class MemberCallbacks(Protocol):
 
     def heard(self, ballot: Ballot) -> None:
         """Note that the proposer of ``ballot`` is alive."""
+
+    @property
+    def guard(self) -> MergeGuard | None:
+        """None unless the run is robust."""
 
     def may_call(self, ballot: Ballot) -> bool:
         """Return whether the proposer of ``ballot`` may take its turn now."""

@@ -11,10 +11,12 @@ Every request is validated before it has any effect. The invariants are:
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Collection
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
@@ -44,8 +46,10 @@ from gossamer.gossip.merge.messages import (
     RecordNotHeld,
     Rejoin,
     SignedContribution,
+    WantOffer,
     WantRecord,
     WrongParent,
+    WrongSum,
 )
 from gossamer.gossip.merge.record import (
     MergeRound,
@@ -60,6 +64,7 @@ from gossamer.gossip.merge.record import (
     require,
     sign_acknowledgement,
     sign_contribution,
+    sign_sums,
 )
 from gossamer.gossip.messages import Ack, GossipMessage
 from gossamer.gossip.notifier import ChangeNotifier
@@ -113,6 +118,8 @@ class MergeMember:
         self._contribution_lock = trio.Lock()
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
         """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
+        self._called_after = b""
+        """The parent of the last round in which this node has contributed, or has declined to."""
         self._adopted = chain.head
         self._adoption = ChangeNotifier()
         self._started_s = math.inf
@@ -176,9 +183,13 @@ class MergeMember:
         return {peer for peer in members if peer != self._local and self.silent_s(peer) > silence_s}
 
     def absent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
-        """Return the ``members`` that may be left out of the electorate: departed or silent ones."""
+        """Return the ``members`` that may be left out of the electorate: departed, expelled or silent ones."""
         departed = self._departures.departed(self._chain.current_round)
-        return self.silent(members, periods) | departed.intersection(members)
+        return self.silent(members, periods) | self.expelled(members) | departed.intersection(members)
+
+    def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
+        """Return the ``members`` that a majority blocks."""
+        return set(filter(self._swarm.reputation.is_expelled, members)) if self._shape.robust else set()
 
     async def depart(self) -> None:
         """Stop voting, and write the departure to disk. Raises OSError."""
@@ -224,6 +235,11 @@ class MergeMember:
                     return Ack()
                 case WantRecord():
                     return self._chain.get(request.record) or RecordNotHeld()
+                case WantOffer() if self._shape.robust:
+                    return self._on_want_offer(request.parent)
+                case WrongSum() if self._merger.guard:
+                    self._merger.guard.on_evidence(peer, request)
+                    return Ack()
         except RecordRefused as refused:
             if peer != self._local:
                 self._swarm.report(peer, refused.code, refused.what)
@@ -246,6 +262,7 @@ class MergeMember:
         if request.parent != round_.parent:
             return self._wrong_parent(peer, request.parent)
         if self._is_catching_up():
+            self._called_after = round_.parent
             raise CallRefused("behind", "this member is still catching up with earlier merges")
         require(peer == request.ballot.proposer, "malformed", "a call under another peer's ballot")
         require(
@@ -262,7 +279,13 @@ class MergeMember:
         self._merger.heard(request.ballot)
         if isinstance(reply, Nack):
             return reply
+        self._called_after = round_.parent
         return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=reply)
+
+    def _on_want_offer(self, parent: bytes) -> MergeOffer | Ack:
+        if parent != self._called_after:
+            return Ack()
+        return MergeOffer(contribution=next(iter(self.contributions(parent)), None), accepted=None)
 
     async def _await_parent(self, peer: PeerId, call: MergeCall) -> None:
         """Wait briefly for the parent of ``call`` if only that record is missing, so as not to miss the merge."""
@@ -297,7 +320,10 @@ class MergeMember:
             round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
         )
         self._merger.heard(request.ballot)
-        return await self._all_reduce.sum_owned(request)
+        sums = await self._all_reduce.sum_owned(request)
+        if self._shape.robust is None:
+            return sums
+        return replace(sums, signature=sign_sums(self._signer, round_, request.contributors, sums.results))
 
     async def _on_prefetch(self, peer: PeerId, request: PrefetchResults) -> Ack | Nack | WrongParent:
         round_, record = self._chain.current_round, request.record
@@ -340,7 +366,8 @@ class MergeMember:
             self._check_abandoned(round_, record)
         self._merger.heard(request.ballot)
         holders = [peer, *map(PeerId, request.holders)]
-        await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
+        async with self._guarded(round_, request):
+            await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
         async with self._acceptor_lock:
@@ -350,6 +377,15 @@ class MergeMember:
             state, nack = accept(self._acceptor(round_), proposal)
             await self.write(round_, state)
         return nack or sign_acknowledgement(self._signer, record, request.ballot)
+
+    def _guarded(
+        self, round_: MergeRound, request: MergeAccept
+    ) -> contextlib.AbstractAsyncContextManager[None]:
+        if self._merger.guard is None:
+            return contextlib.nullcontext()
+        return self._merger.guard.check_proposal(
+            round_, request, lists_present=bool(self._present(request.record.absent))
+        )
 
     async def _on_commit(self, peer: PeerId, committed: CommittedRecord) -> None:
         round_, record = self._chain.current_round, committed.record
@@ -396,9 +432,12 @@ class MergeMember:
 
     def _check_absent(self, absent: list[str]) -> None:
         """Raise CallRefused if ``absent`` lists a member that has a recent heartbeat and has not departed."""
-        peers = [PeerId(peer) for peer in absent]
-        if present := set(peers) - self.absent(peers, ABSENT_PERIODS_CONFIRMED):
+        if present := self._present(absent):
             raise CallRefused("present", f"{min(present)} is listed as absent but sent a heartbeat recently")
+
+    def _present(self, absent: list[str]) -> set[PeerId]:
+        peers = [PeerId(peer) for peer in absent]
+        return set(peers) - self.absent(peers, ABSENT_PERIODS_CONFIRMED)
 
     def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
         alive = set(self._swarm.alive())

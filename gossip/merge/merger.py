@@ -27,12 +27,14 @@ from gossamer.gossip.merge.effects import (
     AttemptFailed,
     InspectResults,
     ProposerEffect,
+    PublishEvidence,
     RecomputeSum,
     ReportPeer,
     RoundDecided,
     SendRequest,
     StartTimer,
 )
+from gossamer.gossip.merge.guard import Guard
 from gossamer.gossip.merge.host import BlobPush, FullParticipation, MergeHost, Participation, ResultRefused
 from gossamer.gossip.merge.member import ABSENT_PERIODS, MergeMember
 from gossamer.gossip.merge.messages import (
@@ -51,7 +53,7 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
-from gossamer.gossip.merge.record import can_decide, outranks
+from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
 from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
@@ -63,7 +65,7 @@ TICK_S = 0.5
 """How often a node that waits for its turn checks whether the proposer is still alive."""
 DEPARTURE_TIMEOUT_S = 2.0
 """Timeout for writing a departure to disk. Without a departure, the others treat this node as crashed."""
-NOT_READY = frozenset({"early", "turn", "departed", "present", "behind"})
+NOT_READY = frozenset({"early", "turn", "departed", "present", "behind", "objection"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
 
 EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
@@ -128,17 +130,17 @@ class Merger:
             shape=rules.shape,
             ask=partial(self._request, timeout_s=limits.call_timeout_s),
             extend=self.extend,
-            abstaining=self.departures.abstaining,
+            abstaining=self._without_say,
         )
         self._push: MergePush | None = None
         if pusher is not None:
-            self._push = MergePush(pusher, local=self._local, chain=self.chain, replicas=rules.replicas)
+            self._push = MergePush(pusher, local=self._local, chain=self.chain, rules=rules)
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
             rules=rules,
             limits=limits,
-            members=self._established_members,
+            round_after=self.chain.round_after,
             push=self._push,
         )
         self.member = MergeMember(
@@ -151,6 +153,18 @@ class Merger:
             rules=rules,
             merger=self,
         )
+        self.guard: Guard | None = None
+        if rules.shape.robust is not None:
+            self.guard = Guard(
+                swarm,
+                chain=self.chain,
+                all_reduce=self._all_reduce,
+                judge=host.judge,
+                shape=rules.shape,
+                ask=self._request,
+                sitting_out=self.participation.slow_members,
+                objected=self._objected,
+            )
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
@@ -235,10 +249,23 @@ class Merger:
             pending_hints=self._catch_up.pending_hints,
         )
 
-    def _established_members(self, parent: bytes) -> frozenset[str]:
-        """Return the established members in the round after ``parent``; empty if newcomers get full weight."""
-        round_ = self.chain.round_after(parent) if self._rules.downweight_newcomers else None
-        return round_.voters(absent=()) if round_ is not None else frozenset()
+    def is_established(self, peer: str) -> bool:
+        """Return False for a newcomer that has yet to earn its vote, unless no voter is alive to act in its place."""
+        if not self._rules.shape.earns_vote:
+            return True
+        voters, now_s = self.chain.current_round.members, trio.current_time()
+        if peer in voters or self._local in voters:
+            return peer in voters
+        return all(self._swarm.members.state(voter, now_s) != "alive" for voter in voters)
+
+    def _without_say(self) -> set[PeerId]:
+        """Return the members whose heads count neither for nor against a branch.
+
+        These include newcomers while another voter is alive, or a crowd of them could vouch for a forged branch.
+        """
+        abstaining, voters = self.departures.abstaining(), self.chain.current_round.members
+        heads = self._swarm.heads().keys() if self._rules.shape.earns_vote else {}.keys()
+        return abstaining | (heads - voters) if (heads & voters) - abstaining else abstaining
 
     def due(self, point: int, *, this_round_only: bool = False) -> None:
         """Request the scheduled merge for ``point``. Idempotent. See ``ProposerRotation.due``."""
@@ -274,6 +301,8 @@ class Merger:
         """Load the chain, the acceptor state and the departures from disk. Call this before ``run``."""
         await self.chain.load()
         await self.member.load()
+        if self.guard is not None:
+            self.guard.votes.recount()
         await self.departures.load(self.chain.current_round)
         self._adopter.resume()
 
@@ -294,6 +323,8 @@ class Merger:
             self._nursery.start_soon(self._watch_proposer)
             if self._push is not None:
                 self._nursery.start_soon(self._push.run)
+            if self.guard is not None:
+                self._nursery.start_soon(self.guard.auditor.run)
 
     async def _answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         began_s = trio.current_time()
@@ -332,6 +363,8 @@ class Merger:
             behind, slow = self._adopter.is_behind, self._last_to_propose()
             at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=behind, slow=slow)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
+            if wait_s <= 0 and not self.is_established(self._local):
+                wait_s = TICK_S
             if wait_s <= 0:
                 await self._propose()
             else:
@@ -340,8 +373,9 @@ class Merger:
 
     def _last_to_propose(self) -> frozenset[PeerId]:
         """Return the slow members and, if a wasted turn would cost several merges, those that may be catching up."""
-        slow, roster = self.participation.slow_members(), self.chain.current_round.voters(absent=())
-        return slow | (self._alive() - roster) if self._rules.shape.is_frequent and roster else slow
+        slow, roster = self.participation.slow_members(), self.chain.current_round.members
+        shape = self._rules.shape
+        return slow | (self._alive() - roster) if (shape.is_frequent or shape.earns_vote) and roster else slow
 
     async def _propose(self) -> None:
         """Run one attempt at the current round, with a ballot above every ballot seen."""
@@ -357,6 +391,7 @@ class Merger:
             rules=self._rules,
             timeouts=self._timeouts,
             signer=self._swarm.signer,
+            restore=self.guard.wanted_restore(round_) if self.guard else None,
         )
         self._attempts += 1
         self._refusals.clear()
@@ -387,17 +422,24 @@ class Merger:
 
     def _alive(self) -> frozenset[PeerId]:
         """Return the members that are alive and may vote, including this node."""
-        return frozenset(self._swarm.alive()) - self.departures.abstaining()
+        alive = frozenset(self._swarm.alive())
+        return alive - self.departures.abstaining() - self.member.expelled(alive)
 
     def _attendance(self) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
         """Return the members that are alive, and those that a proposal leaves out of the electorate.
 
         Departed members are left out only if there is no quorum otherwise, because a member that has missed
-        the departure, or runs an older version, refuses a proposal that relies on it.
+        the departure, or runs an older version, refuses a proposal that relies on it. In a robust run,
+        they are also left out once they have missed a few merges, which removes them from the roster.
         """
         round_, alive = self.chain.current_round, self._alive()
-        missing = round_.voters(absent=()) - alive
-        absent = self.member.silent(missing)
+        missing = round_.members - alive
+        absent = self.member.silent(missing) | self.member.expelled(missing)
+        if self.guard is not None:
+            idle = {
+                entry.peer for entry in round_.roster if round_.height - entry.last_height > ROSTER_ROUNDS
+            }
+            absent |= self.member.absent([peer for peer in missing if peer in idle])
         if not can_decide(round_.voters(absent), missing):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
@@ -420,6 +462,8 @@ class Merger:
                             nursery.start_soon(self._inspect, proposal, effect, events_in)
                         case ReportPeer():
                             self._swarm.report(effect.peer, effect.code, effect.what)
+                        case PublishEvidence() if self.guard is not None:
+                            self.guard.auditor.accuse(effect.evidence)
                         case RoundDecided() | AttemptFailed():
                             nursery.cancel_scope.cancel()
                             return effect
@@ -498,7 +542,11 @@ class Merger:
         self._changed.notify()
 
     def may_call(self, ballot: Ballot) -> bool:
-        return self._rotation.may_call(ballot, trio.current_time())
+        return self.is_established(ballot.proposer) and self._rotation.may_call(ballot, trio.current_time())
+
+    def _objected(self, proposer: PeerId) -> None:
+        self._rotation.objected(proposer, trio.current_time())
+        self._changed.notify()
 
     def hint(self, peer: PeerId, head: bytes) -> None:
         self._catch_up.hint(peer, head)
@@ -508,6 +556,8 @@ class Merger:
         if not await self.chain.add_branch(branch):
             return
         self._all_reduce.clear_sums()
+        if self.guard is not None:
+            self.guard.decided(branch)
         self._failed_with = None
         self._rotation.decided(self.chain.current_round, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""

@@ -9,7 +9,7 @@ from __future__ import annotations
 from typing import Annotated
 
 import msgspec
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.common.cbor import Broadcast
 from gossamer.common.limits import DEFAULT_LIMITS
@@ -67,7 +67,59 @@ class RosterEntry(GossipMessage, frozen=True):
     last_height: Count
 
 
-class MergeRecord(GossipMessage, frozen=True, dict=True):
+Agreement = Annotated[int, Meta(ge=-1000, le=1000)]
+"""How well a member's recent pseudo-gradients point the same way as the others', in thousandths."""
+_Indices = Annotated[
+    tuple[Annotated[int, Meta(ge=0, le=_PARTICIPANTS_MAX)], ...], Meta(max_length=_PARTICIPANTS_MAX)
+]
+
+
+class Verdict(GossipMessage, frozen=True):
+    """What robust aggregation found in one partition. All fields are empty if it did not compare the inputs."""
+
+    agreements: Annotated[tuple[Agreement, ...], Meta(max_length=_PARTICIPANTS_MAX)] = ()
+    """One for each contributor."""
+    too_long: _Indices = ()
+    """This and ``opposed`` are the contributors that the sum leaves out, by index."""
+    opposed: _Indices = ()
+
+
+class SumsSignature(GossipMessage, frozen=True):
+    """An owner's signature for the purpose ``gossamer/sums/1``, over a SumsClaim."""
+
+    peer: PeerText
+    signature: Signature
+
+
+class Standing(GossipMessage, frozen=True):
+    """A member's record as a contributor."""
+
+    peer: PeerText
+    agreement: Agreement
+    accepted: Count
+    """This and ``rejected`` count its contributions. One is rejected if at least half of the sums leave it out."""
+    rejected: Count
+    streak: Count
+    """The contributions that were accepted since the last rejected one."""
+    last_height: Count
+
+
+class Review(GossipMessage, frozen=True):
+    """The part of a record that exists only with ``merge.robust``."""
+
+    verdicts: Annotated[list[Verdict], Meta(max_length=_PARTITIONS_MAX)]
+    """One for each averaged partition."""
+    signatures: Annotated[list[SumsSignature], Meta(max_length=_PARTICIPANTS_MAX)]
+    """One for each owner, sorted by peer."""
+    standings: Annotated[list[Standing], Meta(max_length=_PARTICIPANTS_MAX)]
+    """The standings after this merge, sorted by peer."""
+    rollback_height: Count
+    """The height of the latest record that carried out a rollback; 0 for none."""
+    restores: Count
+    """The height of the earlier merge whose results this record repeats instead of averaging; normally 0."""
+
+
+class MergeRecord(GossipMessage, frozen=True, kw_only=True, dict=True):
     """The value that a round decides: the contributors and results. Its hash is BLAKE3 over its canonical bytes."""
 
     run: Hash
@@ -92,6 +144,7 @@ class MergeRecord(GossipMessage, frozen=True, dict=True):
     """Members of the parent's roster that are left out of this round as departed or long silent, sorted."""
     participants_total: Count
     """Total number of contributions in this record and its ancestors."""
+    review: Review | UnsetType = UNSET
 
 
 class Acknowledgement(GossipMessage, frozen=True):
@@ -168,20 +221,34 @@ class MergePlan(GossipMessage, Broadcast, frozen=True):
     timeout_s: Annotated[float, Meta(gt=0, le=3600)]
 
 
-class PartitionResult(GossipMessage, frozen=True, tag="PieceResult"):
+class PartitionResult(GossipMessage, frozen=True, kw_only=True, tag="PieceResult"):
     """The average of one partition, as its owner computed it."""
 
     partition: Count = msgspec.field(name="piece")
     blob: BlobRef = msgspec.field(name="shard")
     update: BlobRef | None
     """The update from the parent's result to this one; None if the merge exchanges weights."""
+    verdict: Verdict | UnsetType = UNSET
+    """Present only with ``merge.robust``."""
 
 
-class MergeResults(GossipMessage, frozen=True):
+class SumsClaim(GossipMessage, frozen=True):
+    """The signed payload of an owner's sums. It binds them to one round and one list of contributions."""
+
+    run: Hash
+    parent: Hash
+    contributions: Hash
+    """BLAKE3 over the contributions' signatures."""
+    results: Annotated[list[PartitionResult], Meta(max_length=_PARTITIONS_MAX)]
+
+
+class MergeResults(GossipMessage, frozen=True, kw_only=True):
     """An owner's sums, and the contributors whose inputs it could not fetch or had to refuse."""
 
     results: Annotated[list[PartitionResult], Meta(max_length=_PARTITIONS_MAX)]
     missing: Annotated[list[PeerText], Meta(max_length=_PARTICIPANTS_MAX)]
+    signature: Signature | UnsetType = UNSET
+    """With ``merge.robust``, the owner's signature over a SumsClaim."""
 
 
 class MergeAccept(GossipMessage, Broadcast, frozen=True):
@@ -223,7 +290,28 @@ class RecordNotHeld(GossipMessage, frozen=True):
     """The member does not hold the requested record."""
 
 
-MergeRequest = MergeCall | MergePlan | PrefetchResults | MergeAccept | MergeCommit | WantRecord
+class WantOffer(GossipMessage, frozen=True):
+    """With ``merge.robust``, asks what a member has offered to the round after ``parent``.
+
+    Answered by MergeOffer, or by Noted if no proposer has called the member.
+    """
+
+    parent: Hash
+
+
+class WrongSum(GossipMessage, Broadcast, frozen=True):
+    """Evidence that ``owner`` signed a wrong sum of ``partition``. The sender serves the inputs. Answered by Noted."""
+
+    parent: Hash
+    contributors: Annotated[list[SignedContribution], Meta(min_length=1, max_length=_PARTICIPANTS_MAX)]
+    owner: SumsSignature
+    results: Annotated[list[PartitionResult], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
+    partition: Count
+
+
+MergeRequest = (
+    MergeCall | MergePlan | PrefetchResults | MergeAccept | MergeCommit | WantRecord | WantOffer | WrongSum
+)
 
 MergeReply = (
     MergeOffer | Nack | WrongParent | MergeResults | Acknowledgement | Ack | CommittedRecord | RecordNotHeld

@@ -14,11 +14,14 @@ from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import Literal
 
+from msgspec.structs import replace
+
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
     InspectResults,
     ProposerEffect,
+    PublishEvidence,
     RecomputeSum,
     ReportPeer,
     RoundDecided,
@@ -41,15 +44,19 @@ from gossamer.gossip.merge.messages import (
     PartitionResult,
     PrefetchResults,
     SignedContribution,
+    SumsSignature,
 )
 from gossamer.gossip.merge.record import (
     MergeRound,
     RecordRefused,
+    Restore,
     can_decide,
     check_acknowledgement,
     check_contributions,
     check_record,
+    check_sums,
     electorate,
+    next_review,
     next_roster,
     quorum,
     record_hash,
@@ -57,6 +64,7 @@ from gossamer.gossip.merge.record import (
 )
 from gossamer.gossip.merge.sums import PlanSums
 from gossamer.gossip.merge.timeouts import MergeTimeouts
+from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
@@ -129,7 +137,10 @@ class Liveness:
 
 
 class Proposal:
-    """One proposer's attempt to decide a round, under one ballot."""
+    """One proposer's attempt to decide a round, under one ballot.
+
+    With ``restore``, it proposes the results of an earlier merge instead of an average.
+    """
 
     def __init__(
         self,
@@ -141,8 +152,10 @@ class Proposal:
         rules: MergeRules,
         timeouts: MergeTimeouts,
         signer: Signer,
+        restore: Restore | None = None,
     ) -> None:
         self.round = round_
+        self._restore = restore
         self._ballot = ballot
         self._point = point
         self._alive = frozenset(liveness.alive)
@@ -196,7 +209,7 @@ class Proposal:
                         self._awaited.add(peer)
                         return self._ask([peer], self._call)
                 case "planning", MergeResults() if self._sums is not None:
-                    self._sums.add_report(peer, reply)
+                    self._take_sums(self._sums, peer, reply)
                 case "accepting", Acknowledgement():
                     self._take_acknowledgement(peer, reply)
                 case _, Nack():
@@ -226,7 +239,11 @@ class Proposal:
             ReportPeer(owner, "equivocation", f"a wrong sum for partition {partition}")
             for owner, partition in sums.wrong_sums()
         ]
-        return [*reports, *self._propose_sums(sums)]
+        if self._shape.robust is None:
+            return [*reports, *self._propose_sums(sums)]
+        # A record needs the signatures of all its owners, so the plan is repeated without those that erred.
+        honest = sums.without({owner for owner, _ in sums.wrong_sums()})
+        return [*reports, *map(PublishEvidence, sums.evidence()), *self._plan(honest)]
 
     def on_inspected(self, record: MergeRecord, faults: Mapping[int, str | None]) -> list[ProposerEffect]:
         """Handle the validation of the results of ``record``.
@@ -285,7 +302,12 @@ class Proposal:
                 )
             holders = sorted(self._promises.acceptors(accepted.record))[:HOLDERS_MAX]
             return self._propose(accepted.record, holders)
-        return self._plan([self._offers[peer] for peer in sorted(self._offers)])
+        offers = [self._offers[peer] for peer in sorted(self._offers)]
+        if self._restore is None or not offers:
+            return self._plan(offers)
+        record = self._new_record(offers, self._restore.results, updates=[])
+        review = next_review(self.round, offers, record.roster, restores=self._restore.height)
+        return self._propose(replace(record, review=review), self._restore.holders[:HOLDERS_MAX])
 
     # --- planning ---------------------------------------------------------------------------------------------
 
@@ -308,6 +330,12 @@ class Proposal:
         )
         return [*self._ask(sorted(self._awaited), plan), StartTimer(self._stage, wait_s)]
 
+    def _take_sums(self, sums: PlanSums, owner: PeerId, reply: MergeResults) -> None:
+        if self._shape.robust is not None:
+            signature = SumsSignature(peer=owner, signature=reply.signature or bytes(64))
+            check_sums(self.round, sums.contributors, reply.results, signature, self._signer)
+        sums.add_report(owner, reply)
+
     def _end_plan(self, sums: PlanSums) -> list[ProposerEffect]:
         if not sums.is_complete():
             return self._plan(sums.next_contributors())
@@ -316,25 +344,40 @@ class Proposal:
             return [RecomputeSum(partition, tuple(sums.contributors)) for partition in disputed]
         return self._propose_sums(sums)
 
-    def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
-        peers = [contribution.peer for contribution in sums.contributors]
-        new_results = sums.results()
-        results = dict(enumerate(self.round.results))
-        results |= {result.partition: result.blob for result in new_results}
-        record = MergeRecord(
+    def _new_record(
+        self, contributors: list[SignedContribution], results: Sequence[BlobRef], *, updates: list[BlobRef]
+    ) -> MergeRecord:
+        peers = [contribution.peer for contribution in contributors]
+        return MergeRecord(
             run=self.round.run,
             parent=self.round.parent,
             height=self.round.height,
             point=self._point,
             ballot=self._ballot,
-            contributors=sums.contributors,
-            results=[results[partition] for partition in sorted(results)],
+            contributors=contributors,
+            results=list(results),
             moved=list(self._moved),
-            updates=[result.update for result in new_results if result.update is not None],
-            roster=next_roster(self.round, peers, self._alive, self._absent),
+            updates=updates,
+            roster=next_roster(self.round, peers, self._alive, self._absent, self._shape.robust),
             absent=list(self._absent),
             participants_total=self.round.participants_total + len(peers),
         )
+
+    def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
+        new_results = sums.results()
+        results = dict(enumerate(self.round.results))
+        results |= {result.partition: result.blob for result in new_results}
+        record = self._new_record(
+            sums.contributors,
+            [results[partition] for partition in sorted(results)],
+            updates=[result.update for result in new_results if result.update is not None],
+        )
+        if self._shape.robust is not None:
+            verdicts = [result.verdict for result in new_results if result.verdict]
+            review = next_review(
+                self.round, sums.contributors, record.roster, verdicts=verdicts, signatures=sums.signatures()
+            )
+            record = replace(record, review=review)
         self._stage += 1
         self._inspected = record
         # The others prefetch during validation, so that their transfers overlap with the proposer's.

@@ -112,11 +112,19 @@ class ProposerRotation:
             return
         if highest is None or ballot.proposer != highest.proposer:
             if highest is not None and self._proposer_lost_s is None and now_s >= self._turn_end_s():
-                self._expired_turns[highest.proposer] += 1
-                if len(self._expired_turns) > self._limits.members_max:
-                    del self._expired_turns[next(iter(self._expired_turns))]
+                self._count_expired(highest.proposer)
             self._turn_began_s = now_s
         self._highest, self._proposer_heard_s, self._proposer_lost_s = ballot, now_s, None
+
+    def objected(self, proposer: PeerId, now_s: float) -> None:
+        """End the turn of a proposer whose record this node objects to, as if it had let the turn expire."""
+        if self.lost(proposer, now_s):
+            self._count_expired(proposer)
+
+    def _count_expired(self, proposer: str) -> None:
+        self._expired_turns[proposer] += 1
+        if len(self._expired_turns) > self._limits.members_max:
+            del self._expired_turns[next(iter(self._expired_turns))]
 
     def may_call(self, ballot: Ballot, now_s: float) -> bool:
         """Return whether the proposer of ``ballot`` may continue or take its turn now.

@@ -10,16 +10,18 @@ branch when the two sides meet.
 from __future__ import annotations
 
 import itertools
-from collections import Counter
+from collections import Counter, defaultdict
 from collections.abc import Collection, Sequence
 from dataclasses import dataclass
+from functools import cached_property
 
 from blake3 import blake3
+from msgspec import UNSET
 from msgspec.structs import asdict
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
     AcknowledgementClaim,
@@ -28,9 +30,16 @@ from gossamer.gossip.merge.messages import (
     Contribution,
     ContributionClaim,
     MergeRecord,
+    PartitionResult,
+    Review,
     RosterEntry,
     SignedContribution,
+    Standing,
+    SumsClaim,
+    SumsSignature,
+    Verdict,
 )
+from gossamer.gossip.merge.standings import admitted, next_standings
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -39,7 +48,9 @@ ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
 NEWCOMER_WEIGHT_DIVISOR = 8
 """Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
+FIXED_OWNERS_BYTES = 1 << 28
 CONTRIBUTION_PURPOSE = "gossamer/contribution/1"
+SUMS_PURPOSE = "gossamer/sums/1"
 ACKNOWLEDGEMENT_PURPOSE = "gossamer/merge-acknowledgement/1"
 
 
@@ -64,7 +75,7 @@ def record_hash(record: MergeRecord) -> bytes:
     return cache["hash"]  # type: ignore[no-any-return]
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True)
 class MergeRound:
     """One slot of consensus: the facts from the parent record that the next record must build on."""
 
@@ -79,6 +90,8 @@ class MergeRound:
     participants_total: int
     results: tuple[BlobRef, ...] = ()
     """The parent's results; empty at genesis."""
+    standings: tuple[Standing, ...] = ()
+    rollback_height: int = 0
 
     @classmethod
     def genesis(cls, run: bytes) -> MergeRound:
@@ -94,21 +107,42 @@ class MergeRound:
             tuple(record.roster),
             record.participants_total,
             tuple(record.results),
+            tuple(record.review.standings) if record.review else (),
+            record.review.rollback_height if record.review else 0,
         )
 
     @property
     def is_genesis(self) -> bool:
         return self.height == 1
 
+    @cached_property
+    def members(self) -> frozenset[PeerId]:
+        """The whole roster."""
+        return self.voters(absent=())
+
     def voters(self, absent: Collection[str]) -> frozenset[PeerId]:
         """Return the roster without ``absent``. If this is empty, the record has to name its own electorate."""
         return frozenset(PeerId(entry.peer) for entry in self.roster if entry.peer not in absent)
+
+
+@dataclass(frozen=True, slots=True)
+class Restore:
+    """An earlier merge to return to, and the members that have its results."""
+
+    height: int
+    results: tuple[BlobRef, ...]
+    holders: tuple[PeerId, ...]
 
 
 def electorate(record: MergeRecord, round_: MergeRound) -> frozenset[PeerId]:
     """Return the members whose acknowledgements decide ``record``."""
     named = (PeerId(entry.peer) for entry in record.roster)
     return round_.voters(record.absent) or frozenset(named).difference(map(PeerId, record.absent))
+
+
+def restored_height(record: MergeRecord) -> int:
+    """Return the height of the merge whose results ``record`` repeats, or 0 if it averages its contributions."""
+    return record.review.restores if record.review else 0
 
 
 def quorum(members: Collection[PeerId]) -> int:
@@ -124,20 +158,48 @@ def next_roster(
     contributors: Collection[str],
     founders: Collection[str] = (),
     absent: Collection[str] = (),
+    robust: RobustRules | None = None,
 ) -> list[RosterEntry]:
     """Return the roster for the round after ``round_``: the members that contributed recently.
 
     Normally it depends only on the parent's roster and the contributors. If no voter is left, at genesis or because all
     are ``absent``, the ``founders`` (the live members) join it too, whether or not they contribute.
+
+    Under ``robust`` rules, a member must also be absent to leave the roster, so that a proposer cannot shrink the
+    electorate by ignoring members.
     """
     last_height = {} if round_.voters(absent) else dict.fromkeys(founders, round_.height - 1)
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
+    if robust is not None and robust.earns_vote:
+        newcomers = set(contributors).difference(last_height)
+        entering = admitted(round_.standings, newcomers, height=round_.height)
+        contributors = set(contributors) - newcomers.difference(entering)
     last_height |= dict.fromkeys(contributors, round_.height)
     return [
         RosterEntry(peer=peer, last_height=height)
         for peer, height in sorted(last_height.items())
-        if round_.height - height <= ROSTER_ROUNDS
+        if round_.height - height <= ROSTER_ROUNDS or (robust is not None and peer not in absent)
     ]
+
+
+def next_review(
+    round_: MergeRound,
+    contributors: Sequence[SignedContribution],
+    roster: Sequence[RosterEntry],
+    *,
+    verdicts: Sequence[Verdict] = (),
+    signatures: Sequence[SumsSignature] = (),
+    restores: int = 0,
+) -> Review:
+    """Return the review of a record. Restoring the parent rejects this merge, and is not a rollback."""
+    averaged, voters = () if restores else contributors, {entry.peer for entry in roster}
+    return Review(
+        verdicts=list(verdicts),
+        signatures=list(signatures),
+        standings=next_standings(round_.standings, averaged, verdicts, height=round_.height, roster=voters),
+        rollback_height=round_.height if 0 < restores < round_.height - 1 else round_.rollback_height,
+        restores=restores,
+    )
 
 
 def ranking(parent: bytes, members: Collection[PeerId]) -> list[PeerId]:
@@ -164,13 +226,32 @@ def owners(parent: bytes, contributors: Sequence[str], partitions: int, replicas
     return chosen
 
 
+def owners_in(
+    round_: MergeRound, contributors: Sequence[str], moved: Sequence[int], replicas: int, shape: MergeShape
+) -> dict[int, list[PeerId]]:
+    """Map each of the ``moved`` partitions to the contributors that sum it in ``round_``.
+
+    In a robust run, the choice depends on the height instead of the parent's hash, which its proposer could vary
+    until its accomplices own a partition. Newcomers that have yet to earn their vote own nothing. A large model's
+    unchecked sums keep their owners, so that each member holds the error feedback of its own partitions only.
+    """
+    salt = round_.parent
+    if shape.robust is not None:
+        is_fixed = replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
+        salt = round_.run + (0 if is_fixed else round_.height).to_bytes(8, "big")
+    if shape.earns_vote:
+        voters = round_.members
+        contributors = [peer for peer in contributors if peer in voters] or contributors
+    return dict(zip(moved, owners(salt, contributors, len(moved), replicas), strict=True))
+
+
 def capped_weights(
-    weights: Sequence[int], newcomers: Collection[int] = (), *, ignore_idle: bool = False
+    weights: Sequence[int], newcomers: Collection[int] = (), *, ignore_idle: bool = False, light: bool = True
 ) -> list[int]:
     """Cap self-declared averaging weights at twice their median, so that no member can dominate the average.
 
-    ``newcomers`` are indices into ``weights``. They do not count toward the median and are capped at an
-    eighth of it, unless every contributor is a newcomer. With ``ignore_idle``, members that have not trained,
+    ``newcomers`` are indices into ``weights``. Unless every contributor is one, they do not count toward the median
+    and, with ``light``, are capped at an eighth of it. With ``ignore_idle``, members that have not trained,
     whose weight is 1, do not count toward the median either: a majority of them would dilute everyone else.
     """
     ordered = sorted(weight for index, weight in enumerate(weights) if index not in newcomers)
@@ -180,7 +261,7 @@ def capped_weights(
         ordered = [weight for weight in ordered if weight > 1] or ordered
     # The sum of the two middle elements (the same one for an odd count) is exactly twice the median.
     cap = ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]
-    newcomer_cap = max(1, cap // (2 * NEWCOMER_WEIGHT_DIVISOR))
+    newcomer_cap = max(1, cap // (2 * NEWCOMER_WEIGHT_DIVISOR)) if light else cap
     return [min(weight, newcomer_cap if index in newcomers else cap) for index, weight in enumerate(weights)]
 
 
@@ -201,6 +282,59 @@ def sign_contribution(signer: Signer, round_: MergeRound, contribution: Contribu
 def sign_acknowledgement(signer: Signer, record: MergeRecord, ballot: Ballot) -> Acknowledgement:
     claim = _acknowledgement_claim(record.run, record_hash(record), ballot)
     return Acknowledgement(peer=signer.peer, signature=signer.sign(ACKNOWLEDGEMENT_PURPOSE, claim))
+
+
+def sign_sums(
+    signer: Signer,
+    round_: MergeRound,
+    contributors: Sequence[SignedContribution],
+    results: Sequence[PartitionResult],
+) -> bytes:
+    return signer.sign(SUMS_PURPOSE, _sums_claim(round_.run, round_.parent, contributors, results))
+
+
+def check_sums(
+    round_: MergeRound,
+    contributors: Sequence[SignedContribution],
+    results: Sequence[PartitionResult],
+    owner: SumsSignature,
+    signer: Signer,
+) -> None:
+    """Raise RecordRefused unless ``owner`` signed exactly these ``results`` as sums over ``contributors``."""
+    claim = _sums_claim(round_.run, round_.parent, contributors, results)
+    is_valid = signer.verify(PeerId(owner.peer), SUMS_PURPOSE, claim, owner.signature)
+    require(is_valid, "signature", f"sums that {owner.peer} did not sign")
+    for result in results:
+        require(_is_well_formed(result, len(contributors)), "malformed", "a sum without a valid verdict")
+
+
+def _is_well_formed(result: PartitionResult, contributors: int) -> bool:
+    if (verdict := result.verdict) is UNSET or len(verdict.agreements) not in (0, contributors):
+        return False
+    return all(index < len(verdict.agreements) for index in (*verdict.too_long, *verdict.opposed))
+
+
+def signed_sums(
+    record: MergeRecord, round_: MergeRound, shape: MergeShape
+) -> list[tuple[SumsSignature, list[PartitionResult]]]:
+    """Return each owner of a robust ``record`` with its sums. Raises RecordRefused if one is missing."""
+    review, peers = record.review, [contribution.peer for contribution in record.contributors]
+    assert review is not UNSET
+    assert shape.robust is not None
+    require(
+        len(review.verdicts) == len(record.moved), "malformed", "a record with too few or too many verdicts"
+    )
+    owners_of = owners_in(round_, peers, record.moved, shape.robust.replicas, shape)
+    sums: defaultdict[str, list[PartitionResult]] = defaultdict(list)
+    for partition, update, verdict in itertools.zip_longest(record.moved, record.updates, review.verdicts):
+        blob = record.results[partition]
+        for owner in owners_of[partition]:
+            sums[owner].append(
+                PartitionResult(partition=partition, blob=blob, update=update, verdict=verdict)
+            )
+    is_complete = [owner.peer for owner in review.signatures] == sorted(sums)
+    require(is_complete, "signature", "a record that lacks the signature of an owner")
+    return [(owner, sums[owner.peer]) for owner in review.signatures]
 
 
 def check_contributions(
@@ -232,7 +366,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     has_turn = record.moved == list(moved)
     require(has_turn, "malformed", "a record that merges the wrong partitions")
     _check_results(record, shape)
-    skipped = set(range(len(round_.results))).difference(moved)
+    skipped = set() if restored_height(record) else set(range(len(round_.results))).difference(moved)
     unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
     require(unchanged, "malformed", "a record that changes partitions without averaging them")
     contributors = [contribution.peer for contribution in record.contributors]
@@ -243,9 +377,28 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(roster.issuperset(record.absent), "malformed", "an absent member that is not in the roster")
     require(not set(contributors) & set(record.absent), "malformed", "an absent member that contributes")
     founders = [entry.peer for entry in record.roster]
-    expected_roster = next_roster(round_, contributors, founders, record.absent)
+    expected_roster = next_roster(round_, contributors, founders, record.absent, shape.robust)
     require(record.roster == expected_roster, "malformed", "a record with a wrong roster")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
+    if record.review is not UNSET:
+        _check_review(record, record.review, round_, shape, signer)
+
+
+def _check_review(
+    record: MergeRecord, review: Review, round_: MergeRound, shape: MergeShape, signer: Signer
+) -> None:
+    if review.restores:
+        is_parent = review.restores == round_.height - 1
+        fits = tuple(record.results) == round_.results if is_parent else review.restores < round_.height
+        require(fits, "malformed", "a record that restores no earlier merge")
+        expected = next_review(round_, record.contributors, record.roster, restores=review.restores)
+    else:
+        for owner, results in signed_sums(record, round_, shape):
+            check_sums(round_, record.contributors, results, owner, signer)
+        expected = next_review(
+            round_, record.contributors, record.roster, verdicts=review.verdicts, signatures=review.signatures
+        )
+    require(review == expected, "malformed", "a record with wrong standings")
 
 
 def check_committed(
@@ -271,7 +424,7 @@ def has_majority(committed: CommittedRecord, round_: MergeRound) -> bool:
     If not, the quorum depends on the record's own list of absent members (at genesis, of voters). A single
     member could forge and decide such a record.
     """
-    voters = round_.voters(absent=())
+    voters = round_.members
     return bool(voters) and sum(ack.peer in voters for ack in committed.acknowledgements) >= quorum(voters)
 
 
@@ -317,6 +470,13 @@ def _contribution_claim(run: bytes, parent: bytes, contribution: Contribution) -
     return encode(ContributionClaim(run=run, parent=parent, contribution=bare))
 
 
+def _sums_claim(
+    run: bytes, parent: bytes, contributors: Sequence[SignedContribution], results: Sequence[PartitionResult]
+) -> bytes:
+    contributions = blake3(b"".join(contribution.signature for contribution in contributors)).digest()
+    return encode(SumsClaim(run=run, parent=parent, contributions=contributions, results=list(results)))
+
+
 def _acknowledgement_claim(run: bytes, record: bytes, ballot: Ballot) -> bytes:
     return encode(AcknowledgementClaim(run=run, record=record, ballot=ballot))
 
@@ -326,6 +486,11 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     first, moved = record.height == 1, record.moved
     in_order = moved == sorted(set(moved)) and moved[-1] < shape.partitions == len(record.results)
     require(in_order, "malformed", "partitions that are unknown or out of order")
+    has_review = record.review is not UNSET
+    require(has_review == (shape.robust is not None), "malformed", "a record under the rules of another run")
+    if restored_height(record):
+        fits = not record.updates and shape.are_results(record.results)
+        return require(fits, "shape", "a record that does not fit the model's shape")
     updates = [size for partition in moved if (size := shape.update_size(partition, first=first)) is not None]
     fits = [record.results[p].size for p in moved] == [shape.result_size(p, first=first) for p in moved]
     fits &= [ref.size for ref in record.updates] == updates

@@ -10,8 +10,14 @@ from collections import Counter
 from collections.abc import Iterable, Sequence
 
 from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.messages import MergeResults, PartitionResult, SignedContribution
-from gossamer.gossip.merge.record import MergeRound, owners, require
+from gossamer.gossip.merge.messages import (
+    MergeResults,
+    PartitionResult,
+    SignedContribution,
+    SumsSignature,
+    WrongSum,
+)
+from gossamer.gossip.merge.record import MergeRound, owners_in, require
 from gossamer.p2p.transport import PeerId
 
 
@@ -30,12 +36,14 @@ class PlanSums:
         self.contributors = list(contributors)
         self._shape = shape
         self._first = round_.is_genesis
+        self._parent = round_.parent
         peers = [PeerId(contribution.peer) for contribution in contributors]
-        self._owners = dict(zip(moved, owners(round_.parent, peers, len(moved), replicas), strict=True))
+        self._owners = owners_in(round_, peers, moved, replicas, shape)
         self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
         self._resolved: dict[int, PartitionResult] = {}
+        self._reports: dict[PeerId, MergeResults] = {}
 
     def owners(self) -> set[PeerId]:
         return {owner for peers in self._owners.values() for owner in peers}
@@ -44,6 +52,9 @@ class PlanSums:
         """Add the report of ``owner``. Raises RecordRefused if it does not match the plan."""
         contributors = {contribution.peer for contribution in self.contributors}
         require(contributors.issuperset(results.missing), "malformed", "a non-contributor reported missing")
+        partitions = [result.partition for result in results.results]
+        is_ordered = self._shape.robust is None or partitions == sorted(set(partitions))
+        require(is_ordered, "malformed", "sums that are unsorted or duplicated")
         for result in results.results:
             owned = owner in self._owners.get(result.partition, [])
             require(owned, "malformed", "a result for another owner's partition")
@@ -51,6 +62,7 @@ class PlanSums:
             update_bytes = result.update.size if result.update is not None else None
             fits &= update_bytes == self._shape.update_size(result.partition, first=self._first)
             require(fits, "shape", f"a sum of the wrong size for partition {result.partition}")
+        self._reports[owner] = results
         self._missing |= {(owner, PeerId(peer)) for peer in results.missing if peer != owner}
         for result in results.results:
             self._sums[result.partition][owner] = result
@@ -59,7 +71,10 @@ class PlanSums:
         """Return whether every partition has a usable sum.
 
         A sum is unusable if another owner of the partition lacks its author's inputs, and so could not cross-check it.
+        A robust run needs the sums of all owners.
         """
+        if self._shape.robust is not None:
+            return all(len(self._sums[partition]) == len(peers) for partition, peers in self._owners.items())
         for partition, sums in self._sums.items():
             lacked = {peer for owner, peer in self._missing if owner in self._owners[partition]}
             if lacked.issuperset(sums):
@@ -84,6 +99,35 @@ class PlanSums:
             if result != correct
         ]
 
+    def signatures(self) -> list[SumsSignature]:
+        return [
+            SumsSignature(peer=owner, signature=report.signature)
+            for owner, report in sorted(self._reports.items())
+            if report.signature
+        ]
+
+    def evidence(self) -> list[WrongSum]:
+        """Return the evidence against each owner that signed a wrong update or verdict."""
+        partitions = {}
+        for owner, partition in self.wrong_sums():
+            signed, correct = self._sums[partition][owner], self._resolved[partition]
+            if signed.update is not None and (signed.update, signed.verdict) != (
+                correct.update,
+                correct.verdict,
+            ):
+                partitions[owner] = partition
+        return [
+            WrongSum(
+                parent=self._parent,
+                contributors=self.contributors,
+                owner=signature,
+                results=self._reports[owner].results,
+                partition=partitions[owner],
+            )
+            for signature in self.signatures()
+            if (owner := PeerId(signature.peer)) in partitions
+        ]
+
     def results(self) -> list[PartitionResult]:
         return [
             self._resolved.get(partition) or next(iter(sums.values()))
@@ -105,7 +149,25 @@ class PlanSums:
             for owner in peers
             if owner not in self._sums[partition] and owner not in reporters
         }
-        return self.without(silent | vertex_cover(edge for edge in self._missing if silent.isdisjoint(edge)))
+        complaints = {edge for edge in self._missing if silent.isdisjoint(edge)}
+        dropped = vertex_cover(complaints)
+        if self._shape.checks_sums:
+            dropped |= self._doubtful_reporters(complaints, dropped)
+        return self.without(silent | dropped)
+
+    def _doubtful_reporters(
+        self, complaints: set[tuple[PeerId, PeerId]], dropped: set[PeerId]
+    ) -> set[PeerId]:
+        """Return one reporter for each peer that is dropped on the word of a minority of the owners.
+
+        Either side may be lying. If both go, liars cannot remove honest contributors until they outnumber them.
+        """
+        doubtful: set[PeerId] = set()
+        for peer in sorted(dropped):
+            reporters = {reporter for reporter, missing in complaints if missing == peer}
+            if 2 * len(reporters) <= len(self.owners() - {peer}):
+                doubtful.update(sorted(reporters - dropped - doubtful)[:1])
+        return doubtful
 
     def without(self, dropped: set[PeerId]) -> list[SignedContribution]:
         return [contribution for contribution in self.contributors if contribution.peer not in dropped]

@@ -14,8 +14,10 @@ from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.membership.messages import REGISTER_BODIES
 from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
+from gossamer.node.weights.merge_judge import EVIDENCE_KEPT
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
+from gossamer.node.weights.rollback import KEPT_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
 """The task budget of a process: a fixed part, a part per connected peer, and a part per member for merges."""
@@ -97,6 +99,8 @@ class Bounded(BaseChecker):
         yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
         yield "global weights pinned", pins["anchor"], MERGES_RETAINED_MAX + 1
         yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
+        yield "earlier merges pinned", pins["kept"], KEPT_MAX + 2
+        yield "evidence pinned", pins["evidence"], EVIDENCE_KEPT + 1
         snapshots = node.mode.snapshots.retained_max * node.mode.trainer.layout.fragments
         yield "snapshots pinned", pins["snapshot"], snapshots + 1
         yield "snapshots kept", node.mode.snapshots.retained, snapshots + 1

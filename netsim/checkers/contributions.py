@@ -69,7 +69,7 @@ def sends_full_weights(spec: RunSpec, parent: bytes) -> bool:
 
 def newcomers_among(spec: RunSpec, contributors: Sequence[str], round_: MergeRound | None) -> list[bool]:
     """Return, for each contributor, whether it is a newcomer and gets a reduced weight."""
-    members = {entry.peer for entry in round_.roster} if round_ and spec.merge.newcomers == "light" else set()
+    members = {entry.peer for entry in round_.roster} if round_ and spec.merge.newcomers else set()
     new = [bool(members) and peer not in members for peer in contributors]
     return [False] * len(new) if all(new) else new
 

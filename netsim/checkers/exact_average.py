@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
-from gossamer.gossip.merge.record import MergeRound, owners
+from gossamer.gossip.merge.record import MergeRound, owners_in, restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import (
@@ -27,6 +27,7 @@ from gossamer.netsim.checkers.contributions import (
     split_partitions,
 )
 from gossamer.node.outer_stage import stage_after
+from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
@@ -52,6 +53,7 @@ class ExactAverage(BaseChecker):
         self._updates = outer_optimizer_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
+        self._form = MergeFormat.of(world.spec)
         self._initial: Values | None = None
         self._stages: dict[bytes, OuterStage] = {}
         """The outer optimizer's stage after each record in ``_states``."""
@@ -142,9 +144,23 @@ class ExactAverage(BaseChecker):
                     f"record {short_hash(name)} has a contribution that {contribution.peer} never made",
                     machine.number,
                 )
+        if restored_height(record):
+            stored = [self._bytes_of(ref) for ref in record.results]
+            sized = zip(stored, partitions.sizes, strict=True)
+            states = [
+                split_state(data) if data is not None and len(data) == 8 * size else None
+                for data, size in sized
+            ]
+            return self._remember_state(name, record, states)
         if self._updates is not None and record.updates:
             return self._check_updates(machine, partitions, record, name)
-        summed_by = owners(record.parent, names, len(partitions), self.world.spec.merge.replicas)
+        if before is None and self.world.spec.merge.robust:
+            return None  # The owners depend on the parent. The members that held it have checked the record.
+        shape, round_ = (
+            self._form.shape(partitions),
+            before or MergeRound(record.run, record.parent, 0, 0, (), 0),
+        )
+        summed_by = owners_in(round_, names, range(len(partitions)), self.world.spec.merge.replicas, shape)
         new = newcomers_among(self.world.spec, names, before)
         for partition, result in enumerate(record.results):
             # Honest members cannot refute a sum that only Byzantine members computed.
@@ -220,7 +236,7 @@ class ExactAverage(BaseChecker):
 
     def _check_adoption(self, machine: MachineView, partitions: Partitions, adoption: Adoption) -> None:
         parts = split_partitions(partitions, adoption.global_weights.numpy())
-        if adoption.record.updates:
+        if adoption.record.updates or restored_height(adoption.record):
             known = self._states.get(adoption.record_hash, [None] * len(parts))
             wrong = any(
                 state is not None and not np.array_equal(state[0], part)

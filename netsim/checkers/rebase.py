@@ -7,6 +7,7 @@ from collections.abc import Callable, Sequence
 import torch
 
 from gossamer.gossip.merge.messages import Contribution, MergeRecord
+from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
@@ -53,7 +54,8 @@ class Rebase(BaseChecker):
             observed = self._contributions.find(record.parent, own[0]) if own else None
             if pending is None:
                 # An earlier incarnation's contribution does not apply to weights resumed from a checkpoint.
-                if rebase and observed is not None and own_inputs.get(record.parent) == own[0].inputs:
+                is_averaged = observed is not None and not restored_height(record)
+                if rebase and is_averaged and own_inputs.get(record.parent) == own[0].inputs:
                     self.fail(
                         f"forgot its own contribution to record {short_hash(record_hash)}", machine.number
                     )
@@ -77,7 +79,7 @@ class Rebase(BaseChecker):
                 own_values.append(self._as_decoded(node, partitions, record, observed, last=last))
 
             def done(_: None) -> None:
-                if rebase and not moved:
+                if rebase and not moved and not host.backstop.keeps_own(record):
                     self.fail("adopted global weights without rebasing its live weights", machine.number)
 
             return done

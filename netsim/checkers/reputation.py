@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
+from gossamer.node.block_list import BY_OPERATOR
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 
@@ -16,6 +17,7 @@ BYZANTINE_OFFENCES = (
     "equivocation",
     "non-finite",
     "shape",
+    "false-evidence",
     "oversized",
     "wrong-run",
 )
@@ -53,6 +55,10 @@ class HonestNotBanned(BaseChecker):
     def check(self, now_s: float) -> None:
         for flush in self._flushers.values():
             flush()
+        for machine, node in self.running():
+            for peer, reason in node.contact.reputation.block_list.items():
+                if self.is_honest(peer) and reason != BY_OPERATOR:
+                    self.fail(f"blocks honest {peer}: {reason}", machine.number)
 
     def _check(self, machine: MachineView, peer: PeerId, problem: str) -> None:
         if self.is_honest(peer) and problem.partition(":")[0] in BYZANTINE_OFFENCES:

@@ -239,5 +239,5 @@ def with_best_head(nodes: list[WeightsNode]) -> WeightsNode:
 def has_quorum(nodes: list[WeightsNode]) -> bool:
     """Return whether ``nodes`` include a quorum of the round after the best head."""
     running = {node.contact.local for node in nodes}
-    voters: frozenset[PeerId] = with_best_head(nodes).mode.merger.chain.current_round.voters(absent=())
+    voters: frozenset[PeerId] = with_best_head(nodes).mode.merger.chain.current_round.members
     return not voters or len(voters & running) >= quorum(voters)

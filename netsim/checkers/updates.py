@@ -11,8 +11,10 @@ from collections.abc import Callable, Sequence
 
 import numpy as np
 import torch
+from msgspec import UNSET, UnsetType
 
-from gossamer.gossip.merge.messages import Contribution, MergeRecord, PartitionResult
+from gossamer.gossip.merge.messages import Contribution, MergeRecord, PartitionResult, Verdict
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import (
@@ -27,6 +29,8 @@ from gossamer.netsim.checkers.contributions import (
 )
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
+from gossamer.training.codecs.plain import FP32
+from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.state import is_variance_corrected, outer_optimizer_of
 
@@ -44,6 +48,40 @@ def correct_variance(
         if norm:
             factor = np.average(norms, weights=weights) / norm
             mean[at] *= np.float32(np.clip(factor, 1.0, math.sqrt(len(inputs))))
+
+
+def robust_update(
+    node: WeightsNode,
+    partition: int,
+    inputs: Sequence[tuple[PeerId, BlobRef, int]],
+    trust: Sequence[Trust],
+    decoded: Sequence[Values],
+) -> Values:
+    """Return the robust average of ``decoded``. The weights and factors are the product's, the arithmetic is not."""
+    values, tensors = node.mode.merge_host.values, [memoryview(each.tobytes()) for each in decoded]
+    encoded = [EncodedValues(FP32, data, len(decoded[0])) for data in tensors]
+    recipe = values.robust_recipe(partition, inputs, trust, encoded)
+    total = np.zeros(len(decoded[0]))
+    for each, weight in recipe.inputs:
+        total += decoded[encoded.index(each)].astype(np.float64) * weight
+    mean = (total / sum(weight for _, weight in recipe.inputs)).astype(np.float32)
+    for span, factor in zip(recipe.correction.spans, recipe.correction.factors, strict=True):
+        mean[span.start : span.stop] *= np.float32(factor)
+    return mean
+
+
+def robust_fault(
+    update: Values, inputs: Sequence[Values], trust: Sequence[Trust], verdict: Verdict | UnsetType
+) -> str:
+    """Return which guarantee of robust aggregation ``update`` breaks, or an empty string."""
+    if verdict is UNSET:
+        return "has no verdict"
+    kept = [index for index in range(len(inputs)) if index not in verdict.too_long + verdict.opposed]
+    if not any(trust[index].is_established for index in kept):
+        return "leaves out every established member"
+    # Variance correction gives each tensor at most the norm of its longest input.
+    longest = math.hypot(*(float(np.linalg.norm(inputs[index].astype(np.float64))) for index in kept))
+    return "is longer than its inputs" if np.linalg.norm(update.astype(np.float64)) > 1.001 * longest else ""
 
 
 class ExactUpdates(BaseChecker):
@@ -91,7 +129,10 @@ class ExactUpdates(BaseChecker):
             return contributed
 
         def sum_partition(
-            parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+            parent: bytes,
+            partition: int,
+            inputs: Sequence[tuple[PeerId, BlobRef, int]],
+            trust: Sequence[Trust] = (),
         ) -> Callable[[PartitionResult], None] | None:
             if sends_full_weights(spec, parent):
                 return None
@@ -112,9 +153,14 @@ class ExactUpdates(BaseChecker):
                     spec.train.sampling == "disjoint",
                     is_variance_corrected(spec.outer),
                 )
-                expected = average(decoded, weights, new, ignore_idle=is_disjoint, level=is_corrected)
-                if is_corrected:
+                if trust:
+                    expected = robust_update(node, partition, inputs, trust, decoded)
+                else:
+                    expected = average(decoded, weights, new, ignore_idle=is_disjoint, level=is_corrected)
+                if is_corrected and not trust:
                     correct_variance(expected, decoded, weights, partitions.spans(partition))
+                if trust and (fault := robust_fault(expected, decoded, trust, result.verdict)):
+                    self.fail(f"the update of partition {partition} {fault}", machine.number)
                 expected = expected + before
                 data = codec.encode(torch.from_numpy(expected))
                 if result.update != blob_ref_of(data):

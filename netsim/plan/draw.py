@@ -19,7 +19,7 @@ from gossamer.netsim import scenario as schema
 from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
-from gossamer.training.spec.sections import Init, OuterSpec
+from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,15 +51,21 @@ class SeedPlan:
     """When faults stop and the liveness phase begins, or the end of the run if there is no such phase."""
     outer: OuterSpec | None
     init: Init | None
+    merge: MergeSpec | None
 
     def apply_to(self, scenario: Scenario) -> Scenario:
         run = scenario.run
-        return replace(scenario, run=replace(run, outer=self.outer or run.outer, init=self.init or run.init))
+        run = replace(
+            run, outer=self.outer or run.outer, init=self.init or run.init, merge=self.merge or run.merge
+        )
+        return replace(scenario, run=run)
 
     def summary(self) -> dict[str, Any]:
         run: dict[str, Any] = {} if self.outer is None else {"outer": msgspec.to_builtins(self.outer)}
         if self.init is not None:
             run["init"] = self.init
+        if self.merge is not None:
+            run["merge"] = msgspec.to_builtins(self.merge)
         return {
             "faults": {kind: round(rate, 2) for kind, rate in self.rates.items()},
             "strikes": len(self.faults),
@@ -132,6 +138,7 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         calm_at_s=calm_at_s,
         outer=generator(seed, "outer").choice(scenario.outers) if scenario.outers else None,
         init=generator(seed, "init").choice(scenario.inits) if scenario.inits else None,
+        merge=generator(seed, "merge").choice(scenario.merges) if scenario.merges else None,
     )
 
 

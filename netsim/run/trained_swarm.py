@@ -6,6 +6,7 @@ import random
 from collections import Counter
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from typing import Protocol
 
 import torch
 import trio
@@ -78,6 +79,22 @@ class SwarmResult:
     """
 
 
+class Script(Protocol):
+    """Changes a swarm's world. Machines that it makes faulty are not waited for, and do not count in the result."""
+
+    def prepare(self, world: World) -> None:
+        """Called before any node starts."""
+
+    async def run(self, world: World) -> None:
+        """Runs from the first step until it returns or the honest members have finished."""
+
+
+@dataclass(frozen=True, slots=True)
+class _Hooks:
+    progress: Callable[[int], None]
+    script: Script | None
+
+
 def train_swarm(
     spec: RunSpec,
     trainers: Sequence[MeasuredTrainer],
@@ -87,11 +104,13 @@ def train_swarm(
     step_s: float | Sequence[float],
     start: StartCheckpoint | None = None,
     progress: Callable[[int], None] = lambda steps: None,
+    script: Script | None = None,
 ) -> SwarmResult:
     """Run one node per trainer to the end. ``step_s`` may be per machine, and ``progress`` gets the total steps."""
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
-        return trio.run(_train, spec, trainers, link, seed, steps_s, start, progress, clock=SimClock())
+        hooks = _Hooks(progress, script)
+        return trio.run(_train, spec, trainers, link, seed, steps_s, start, hooks, clock=SimClock())
 
 
 async def _train(
@@ -101,7 +120,7 @@ async def _train(
     seed: int,
     steps_s: Sequence[float],
     start: StartCheckpoint | None,
-    progress: Callable[[int], None],
+    hooks: _Hooks,
 ) -> SwarmResult:
     def learner(machine: SimMachine) -> MeasuredTrainer:
         trainer = trainers[machine.number]
@@ -127,17 +146,21 @@ async def _train(
             )
             if start is not None:
                 await Checkpoints(machine.disk).save(start.step, start.state)
-        result = await _run_to_end(world, trainers, timeout_s, progress)
+        if hooks.script is not None:
+            hooks.script.prepare(world)
+        result = await _run_to_end(world, trainers, timeout_s, hooks)
         nursery.cancel_scope.cancel()
     return result
 
 
 async def _run_to_end(
-    world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, progress: Callable[[int], None]
+    world: World, trainers: Sequence[MeasuredTrainer], timeout_s: float, hooks: _Hooks
 ) -> SwarmResult:
-    nodes = await _assemble(world)
+    everyone, progress = await _assemble(world), hooks.progress
+    honest = [machine for machine in world.machines if machine.honest]
+    nodes = [machine.weights_node for machine in honest if machine.weights_node]
     began_s = trio.current_time()
-    traffic = _PeakTraffic(world.machines)
+    traffic = _PeakTraffic(honest)
     async with trio.open_nursery() as nursery:
 
         async def watch() -> None:
@@ -145,7 +168,9 @@ async def _run_to_end(
             nursery.cancel_scope.cancel()
 
         nursery.start_soon(watch)
-        for node in nodes:
+        if hooks.script is not None:
+            nursery.start_soon(hooks.script.run, world)
+        for node in everyone:
             node.release_training()
         for node in nodes:
             await node.mode.wait_finished()
@@ -178,8 +203,9 @@ class _HoldTraining:
 
 async def _assemble(world: World) -> list[WeightsNode]:
     """Start the nodes with their training held, and wait until they have found each other."""
-    world.observers.append(_HoldTraining())
+    world.observers.append(hold := _HoldTraining())
     await world.start_all()
+    world.observers.remove(hold)
     nodes = [machine.weights_node for machine in world.machines if machine.weights_node]
     with trio.move_on_after(ASSEMBLY_S_MAX):
         while any(len(node.contact.swarm.alive()) < len(nodes) for node in nodes):  # noqa: ASYNC110 - no event

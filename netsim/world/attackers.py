@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from types import MappingProxyType
-from typing import Concatenate, ParamSpec, TypeAlias, TypeVar, cast
+from typing import cast
 
 import torch
 from msgspec.structs import replace
@@ -21,25 +21,19 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.envelopes import OfferResult
 from gossamer.gossip.membership.messages import PACKED_REGISTER_BYTES_MAX, Heartbeat, SignedRegister
 from gossamer.gossip.membership.register_table import TableDifference
-from gossamer.gossip.merge.messages import Contribution, PartitionResult
+from gossamer.gossip.merge.messages import PartitionResult
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef, GossipMessage
-from gossamer.netsim.world.patching import replace_method
+from gossamer.netsim.world import adversaries
+from gossamer.netsim.world.forgery import Forge, contributing_forged_inputs, forged_bytes, override
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.snapshots import SnapshotServer
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.codec import Codec
-from gossamer.training.codecs.plain import FP32
 from gossamer.training.inner.learner import Learner
 from gossamer.training.layout import TensorSpan
-from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
+from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.schedules import Schedule
-
-P = ParamSpec("P")
-R = TypeVar("R")
-Forge: TypeAlias = Callable[[Tensor, Sequence[TensorSpan]], Tensor]
-"""Maps a fragment and its tensor spans to the forged values. May modify the fragment in place."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -108,61 +102,22 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
     return corrupt
 
 
-def _contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
-    def corrupt(node: WeightsNode) -> None:
-        partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
-        updates = outer_optimizer_of(node.spec.outer)
-
-        async def contribute(
-            honest: Callable[[bytes, Sequence[int]], Awaitable[Contribution | None]],
-            parent: bytes,
-            moved: Sequence[int],
-        ) -> Contribution | None:
-            contribution = await honest(parent, moved)
-            if contribution is None:
-                return None
-            await node.store.release("forged")
-            first = node.mode.merger.head_record is None
-            inputs = []
-            for partition, ref in zip(moved, contribution.inputs, strict=True):
-                codec = (
-                    updates.codec
-                    if updates and node.mode.merge_host.shape.uses_updates(first=first)
-                    else FP32
-                )
-                forged = _forged(await node.store.get(ref), forge, partitions, partition, codec)
-                inputs.append(await node.store.put(forged, owner="forged"))
-            return replace(contribution, inputs=inputs)
-
-        _override(node.mode.merge_host.contribute, contribute)
-
-    return corrupt
-
-
-def _forged(data: bytes, forge: Forge, partitions: Partitions, partition: int, codec: Codec = FP32) -> bytes:
-    """Apply ``forge`` to encoded weights, pseudo-gradients or optimizer state."""
-    count = len(data) // 4 if codec is FP32 else partitions.size(partition)
-    forged = forge(codec.decode(data, count), partitions.spans(partition))
-    # Fall back to fp32 for values that the codec cannot encode.
-    fits = codec is not FP32 and len(forged) == count and bool(torch.isfinite(forged).all())
-    return codec.encode(forged) if fits else FP32.encode(forged)
-
-
 def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
         partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
 
         async def sum_partition(
-            honest: Callable[[bytes, int, Sequence[tuple[PeerId, BlobRef, int]]], Awaitable[PartitionResult]],
+            honest: Callable[..., Awaitable[PartitionResult]],
             parent: bytes,
             partition: int,
             inputs: Sequence[tuple[PeerId, BlobRef, int]],
+            trust: Sequence[Trust] = (),
         ) -> PartitionResult:
-            result = await honest(parent, partition, inputs)
-            forged = _forged(await node.store.get(result.blob), forge, partitions, partition)
+            result = await honest(parent, partition, inputs, trust)
+            forged = forged_bytes(await node.store.get(result.blob), forge, partitions, partition)
             return replace(result, blob=await node.store.put(forged))
 
-        _override(node.mode.merge_host.sum_partition, sum_partition)
+        override(node.mode.merge_host.sum_partition, sum_partition)
 
     return corrupt
 
@@ -195,7 +150,7 @@ def _scramble_signatures(node: WeightsNode) -> None:
     def sign(honest: Callable[[str, bytes], bytes], purpose: str, payload: bytes) -> bytes:
         return bytes(len(honest(purpose, payload)))
 
-    _override(node.runtime.signer.sign, sign)
+    override(node.runtime.signer.sign, sign)
 
 
 def _falsifying_heartbeats(**claims: object) -> Callable[[WeightsNode], None]:
@@ -207,7 +162,7 @@ def _falsifying_heartbeats(**claims: object) -> Callable[[WeightsNode], None]:
     ) -> SignedRegister:
         return honest(kind, replace(body, **claims) if isinstance(body, Heartbeat) else body, now_s)
 
-    return lambda node: _override(node.contact.registers.publish, publish)
+    return lambda node: override(node.contact.registers.publish, publish)
 
 
 def _replay_old_registers(node: WeightsNode) -> None:
@@ -231,15 +186,38 @@ def _replay_old_registers(node: WeightsNode) -> None:
     def author_of(packed: bytes) -> PeerId:
         return PeerId(decode(packed, SignedRegister, bytes_max=PACKED_REGISTER_BYTES_MAX).author)
 
-    _override(node.contact.registers.offer, offer)
-    _override(node.contact.registers.packed_for, held)
-    _override(node.contact.registers.compare, compare)
+    override(node.contact.registers.offer, offer)
+    override(node.contact.registers.packed_for, held)
+    override(node.contact.registers.compare, compare)
 
 
-def _override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[P, R], P], R]) -> None:
-    """Make calls of the bound ``method`` run ``replacement(honest, ...)``, where ``honest`` is the original."""
-    replace_method(method, lambda _, /, *args, **kwargs: replacement(method, *args, **kwargs))
+def _in_robust_runs(about: str, corrupt: adversaries.Corrupt) -> Attacker:
+    return Attacker(about, "", lambda node: corrupt(node) if node.spec.merge.robust else None)
 
+
+ROBUST_RUN_ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
+    {
+        "noisy-inputs": _in_robust_runs(
+            "noise in place of its contributions", adversaries.sending_noise(5.0)
+        ),
+        "empty-inputs": _in_robust_runs("zeros with a huge token count", adversaries.boasting_with_zeros),
+        "cautious-inputs": _in_robust_runs(
+            "reversed contributions whenever its standing allows", adversaries.reversing_within_limits
+        ),
+        "wrong-updates": _in_robust_runs("reversed sums with matching results", adversaries.lying_owner()),
+        "dropped-inputs": _in_robust_runs(
+            "proposals without most other contributions", adversaries.dropping_proposer()
+        ),
+        "invented-merges": _in_robust_runs(
+            "proposals whose results it made up", adversaries.inventing_proposer
+        ),
+        "false-votes": _in_robust_runs(
+            "votes to block everybody and to roll back", adversaries.voting_falsely
+        ),
+        "false-evidence": _in_robust_runs("correct sums presented as wrong", adversaries.accusing_falsely),
+    }
+)
+"""Attacks on the rules of ``merge.robust``. In any other run, these members behave honestly."""
 
 ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
     {
@@ -281,20 +259,20 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
             _falsifying_heartbeats(step=0, steps_total=0, steps_per_s=1e9),
         ),
         "nan-inputs": Attacker(
-            "NaN in what it contributes to merges", "non-finite", _contributing_forged_inputs(with_a_nan)
+            "NaN in what it contributes to merges", "non-finite", contributing_forged_inputs(with_a_nan)
         ),
         "short-inputs": Attacker(
-            "contributions to merges that lack an element", "shape", _contributing_forged_inputs(one_short)
+            "contributions to merges that lack an element", "shape", contributing_forged_inputs(one_short)
         ),
         "huge-inputs": Attacker(
             "contributions to merges a million times as large",
             "norm",
-            _contributing_forged_inputs(a_million_times),
+            contributing_forged_inputs(a_million_times),
         ),
         "turned-inputs": Attacker(
             "contributions to merges turned round, as large as may be",
             "opposed",
-            _contributing_forged_inputs(negated),
+            contributing_forged_inputs(negated),
         ),
         "wrong-sums": Attacker(
             "sums of merges one and a half times as large; noticed where merge.replicas is 2 or more",
@@ -312,5 +290,6 @@ ATTACKERS: Mapping[str, Attacker] = MappingProxyType(
             "equivocation",
             _publishing_forged_sums(a_million_times),
         ),
+        **ROBUST_RUN_ATTACKERS,
     }
 )

@@ -7,15 +7,18 @@ from typing import Any
 
 import trio
 
+from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
+    Block,
     Evaluate,
     GetLogs,
     Handler,
     HandOver,
     MergeNow,
     PreviewMerge,
+    Rollback,
     VerifyLogs,
 )
 from gossamer.node.daemon.generation import TextGenerator
@@ -29,6 +32,8 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport
 from gossamer.node.node import Node
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
+from gossamer.p2p.identity.keys import is_peer_id
+from gossamer.p2p.transport import PeerId
 
 MERGE_NOW_TIMEOUT_S = 120.0
 
@@ -60,6 +65,8 @@ class NodeHandlers(ContactHandlers):
         return super().handlers() | {
             "start": self._lobby.start,
             "merge_now": self.merge_now,
+            "block": self.block,
+            "rollback": self.rollback,
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
@@ -83,6 +90,19 @@ class NodeHandlers(ContactHandlers):
 
     async def merge_now(self, _: MergeNow) -> MergeReport:
         return await self._mode.merge_now(MERGE_NOW_TIMEOUT_S)
+
+    async def block(self, request: Block) -> dict[str, Any]:
+        peer, blocks = PeerId(request.peer), self._node.block_list
+        if not is_peer_id(peer) or peer == self._node.contact.local:
+            raise GossamerError(
+                f"{peer!r} is not the id of another peer", fix="list the members: gossamer peers"
+            )
+        await (blocks.block(peer) if request.blocked else blocks.unblock(peer))
+        return {}
+
+    async def rollback(self, request: Rollback) -> dict[str, Any]:
+        await self._mode.vote_rollback(request.height)
+        return {}
 
     async def preview_merge(self, request: PreviewMerge) -> MergePreview:
         return await self._mode.preview_merge(request.bytes_max)

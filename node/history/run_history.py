@@ -55,7 +55,7 @@ class RunHistory(msgspec.Struct):
     def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
         self.counter.follow(
             chain,
-            downweight_newcomers=spec.merge.newcomers == "light",
+            downweight_newcomers=bool(spec.merge.newcomers),
             ignore_idle=spec.train.sampling == "disjoint" or spec.is_custom,
         )
 

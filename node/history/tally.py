@@ -78,7 +78,7 @@ class MergeCounter(msgspec.Struct):
             self._fall_back(position, oldest_height=records[0].record.height)
 
         def established(round_: MergeRound | None) -> frozenset[str]:
-            return round_.voters(absent=()) if round_ is not None and downweight_newcomers else frozenset()
+            return round_.members if round_ is not None and downweight_newcomers else frozenset()
 
         for committed in records[position.get(self.current.head, 0) :]:
             round_ = chain.round_after(committed.record.parent)

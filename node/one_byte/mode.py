@@ -110,6 +110,9 @@ class OneByteMode:
     async def merge_now(self, timeout_s: float) -> MergeReport:
         raise _nothing_to_merge()
 
+    async def vote_rollback(self, height: int | None) -> None:
+        raise _nothing_to_merge()
+
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         raise _nothing_to_merge()
 

@@ -36,8 +36,6 @@ GAP_SHARE = 0.02
 BLOCKS = 16
 LOSS_MAX = 1000.0
 """The loss of a single target is capped at this value, which also stands in for one that is not a number."""
-PIECE_STEPS = 1 / 3
-"""The simulator's cost of one piece, in inner steps: a forward pass without the backward pass."""
 
 
 class TimeBudget:
@@ -74,7 +72,6 @@ class CurveRecorder:
     def __init__(self, live: LiveWeights, runtime: Runtime) -> None:
         self._live = live
         self._disk = runtime.disk
-        self._compute = runtime.compute
         self._is_enabled = "curve" in live.measures
         self._sample: HeldOutSample | None = None
         self._lock = trio.Lock()
@@ -194,10 +191,10 @@ class CurveRecorder:
     async def _measure(self, weights: Tensor | None, *, step: int, height: int) -> tuple[Measurement, float]:
         """Evaluate ``weights`` or the live weights, and also return for how long that occupied the training worker."""
         assert self._sample is not None
-        cost_s, seconds, parts = PIECE_STEPS * self._live.costs.step_s, 0.0, []
+        seconds, parts = 0.0, []
         for piece in self._sample.pieces:
             asked_s = trio.current_time()
-            parts.append(await self._compute.run(partial(piece, weights), worker="train", cost_s=cost_s))
+            parts.append(await self._live.evaluate_piece(piece, weights))
             # Waiting for the running slice of inner steps costs no training time.
             seconds += trio.current_time() - max(asked_s, self._slice_ended_s)
         losses = torch.cat(parts).double().nan_to_num(nan=LOSS_MAX).clamp(max=LOSS_MAX)

@@ -20,6 +20,9 @@ from gossamer.training.outer.rebasing import RebaseBlock
 
 T = TypeVar("T")
 
+PIECE_STEPS = 1 / 3
+"""The simulator's cost of one piece of the held-out sample, in inner steps: it has no backward pass."""
+
 
 class LiveWeights:
     """The model that this node trains. ``measures`` selects the models whose held-out loss is computed."""
@@ -60,6 +63,11 @@ class LiveWeights:
         """Run ``work`` concurrently with training. Weights that it reads may be from the middle of a step."""
         cost_s = self.costs.copy_s if cost_s is None else cost_s
         return await self._compute.run(work, worker="side", cost_s=cost_s)
+
+    async def evaluate_piece(self, piece: Callable[[Tensor | None], Tensor], values: Tensor | None) -> Tensor:
+        """Evaluate one piece of the held-out sample on ``values`` or the live weights."""
+        cost_s = PIECE_STEPS * self.costs.step_s
+        return await self._compute.run(partial(piece, values), worker="train", cost_s=cost_s)
 
     async def held_out_loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of ``values`` or the live weights, on all the data or about ``bytes_max`` of it."""

@@ -4,9 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions
+from gossamer.training.outer.robust import AMONG_FRIENDS, AMONG_STRANGERS, RobustRule
 from gossamer.training.outer.state import (
     OuterOptimizer,
     is_streaming,
@@ -36,6 +37,7 @@ class MergeFormat:
     """True if merges may be less than a second apart."""
     spares_light: bool = False
     """True if members may skip steps or pause, so that a contribution can be a single noisy step."""
+    robust: RobustRules | None = None
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -49,13 +51,25 @@ class MergeFormat:
             variance_correction=is_variance_corrected(spec.outer),
             is_frequent=spec.schedule.preset == "adaptive",
             spares_light=spec.train.sampling == "disjoint" or spec.is_custom,
+            robust=RobustRules(spec.merge.replicas, spec.merge.newcomers == "earned")
+            if spec.merge.robust
+            else None,
+        )
+
+    def robust_rule(self, *, holds_buffers: bool) -> RobustRule:
+        """Return the rule for one partition. Buffers get the plain average, because their scale says nothing."""
+        is_open = self.robust is not None and self.robust.earns_vote
+        return RobustRule(
+            compares=self.outliers == "leave-out" and not holds_buffers,
+            corrects_variance=self.variance_correction and not holds_buffers,
+            limits=AMONG_STRANGERS if is_open else AMONG_FRIENDS,
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:
         sizes, updates = partitions.sizes, self.updates
         weights = tuple(FP32.size_bytes(size) for size in sizes)
         if updates is None:
-            return MergeShape(weights)
+            return MergeShape(weights, robust=self.robust)
         return MergeShape(
             weights,
             updates=tuple(
@@ -67,4 +81,5 @@ class MergeFormat:
             turns=partitions.by_fragment if self.streaming else (),
             points=self.points,
             is_frequent=self.is_frequent,
+            robust=self.robust,
         )

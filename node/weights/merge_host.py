@@ -29,11 +29,14 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
-from gossamer.gossip.merge.record import genesis_hash
+from gossamer.gossip.merge.record import genesis_hash, restored_height
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.status import WeightsDownload
+from gossamer.node.weights.backstop import Backstop
 from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.merge_judge import NodeMergeJudge
 from gossamer.node.weights.merge_values import (
     MergeValues,
     OriginReader,
@@ -124,6 +127,10 @@ class NodeMergeHost:
                 for partition in range(len(values.partitions))
             )
         self._results = ResultRetention(store, values, self.state)
+        self.backstop = Backstop(live, values, self.local)
+        self.judge = NodeMergeJudge(
+            store, values, self.backstop, lambda record: self.state if record == self._head else None
+        )
 
     @property
     def global_weights(self) -> torch.Tensor | None:
@@ -203,7 +210,11 @@ class NodeMergeHost:
             await self._results.write(self._head_record, self._head)
 
     async def sum_partition(
-        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+        self,
+        parent: bytes,
+        partition: int,
+        inputs: Sequence[tuple[PeerId, BlobRef, int]],
+        trust: Sequence[Trust] = (),
     ) -> PartitionResult:
         state, own = self._base_of(parent), self._reference_weights(parent, partition)
         warming_up = self._is_warming_up()
@@ -214,7 +225,7 @@ class NodeMergeHost:
         )
         self._results.track_attempt(parent, (ref for _, ref, _ in inputs))
         result = await self.values.sum(
-            state, SumInputs(partition, inputs, own, self.local, warming_up, far_ahead)
+            state, SumInputs(partition, inputs, own, self.local, warming_up, far_ahead, trust)
         )
         self._results.track_attempt(parent, (result.blob, result.update))
         return result
@@ -246,6 +257,9 @@ class NodeMergeHost:
         pending = self.pending.get(committed.record.parent)
         if contributed:
             self.merges_missed = 0
+        if restored_height(committed.record):
+            pending = None
+            log.warning("returned to an earlier merge", height=restored_height(committed.record))
         if pending is None or contributed:
             self._left_out.clear()
         else:
@@ -258,6 +272,7 @@ class NodeMergeHost:
         if len(self._left_out) == LEFT_OUT_MAX:
             self._left_out.clear()
         self.values.settle(committed.record)
+        self.backstop.adopted(committed.record)
         await self._release_inputs(committed.record)
         await self._results.decided(committed.record.height, record_hash)
 
@@ -325,7 +340,7 @@ class NodeMergeHost:
             # recovery, when the checkpoint may already be based on this very merge.
             keeps_progress = (
                 self._superseded and self._head == record.parent and len(self._left_out) < LEFT_OUT_MAX
-            )
+            ) and not restored_height(record)
             base = _base_from(self.state) if self.state is not None and keeps_progress else None
             moved = range(len(record.results)) if base is None else record.moved
             if pending is not None:
@@ -334,7 +349,8 @@ class NodeMergeHost:
                 # An earlier incarnation contributed, and how much of the progress it covered is unknown.
                 base = None
             # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
-            if not (self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1):
+            is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
+            if not is_alone and not self.backstop.keeps_own(record):
                 await self._rebase_partitions(state, base, moved)
             self.based_on = record_hash
             if pending is None:
@@ -346,7 +362,8 @@ class NodeMergeHost:
                 )
         self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
-        await self._results.retain(record_hash, record)
+        own = [ref for entry in record.contributors if entry.peer == self.local for ref in entry.inputs]
+        await self._results.retain(record_hash, record, own if self.shape.checks_sums else ())
         snapshot = pending.values if pending else None
         self.adopted(
             Adoption(record_hash, record, state, snapshot, duration_s, contributed=pending is not None)

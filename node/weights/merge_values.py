@@ -6,17 +6,22 @@ order. A sum enters this node's error-feedback residual only after ``settle`` re
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
+from blake3 import blake3
+from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.buffers import Data, raise_memory_budget
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
-from gossamer.gossip.merge.messages import MergeRecord, PartitionResult
+from gossamer.gossip.merge.messages import MergeRecord, PartitionResult, Verdict
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.outer_stage import stage_after
@@ -26,7 +31,7 @@ from gossamer.node.weights.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.codecs.streaming import EncodedValues, encode_difference
+from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_difference
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues
 from gossamer.training.outer.partition_sums import (
     AppliedUpdate,
@@ -36,9 +41,11 @@ from gossamer.training.outer.partition_sums import (
     PartitionInput,
     PartitionSum,
     apply_update,
+    encode_robust,
 )
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.rebasing import Difference, RebaseOrigin
+from gossamer.training.outer.rebasing import Difference, RebaseOrigin, materialize
+from gossamer.training.outer.robust import Contributor, RobustAverage, could_include, robust_average
 from gossamer.training.outer.state import (
     LazyOuterState,
     ModelOuterState,
@@ -48,6 +55,7 @@ from gossamer.training.outer.state import (
     encode_state,
     state_bytes,
 )
+from gossamer.training.pooled_tensors import pooled_empty
 
 OriginReader = Callable[[int, slice], RebaseOrigin]
 """Maps a partition and a block of it to the weights that progress is measured from."""
@@ -98,6 +106,8 @@ class SumInputs:
     """True if this node has trained too little for ``own`` to be a reliable reference."""
     far_ahead: frozenset[PeerId]
     """Contributors so far ahead that their values are not checked against ``own``."""
+    trust: Sequence[Trust] = ()
+    """One for each blob in a robust run, and otherwise empty."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -235,17 +245,21 @@ class MergeValues:
             self._reputation.penalize(peer, offence, refused.text)
             raise InputRefused(peer, refused.text)
         if isinstance(outcome, Blob):
+            blob = await self._store.put(outcome)
             return PartitionResult(
-                partition=inputs.partition, blob=await self._store.put(outcome), update=None
+                partition=inputs.partition,
+                blob=blob,
+                update=None,
+                verdict=Verdict() if inputs.trust else UNSET,
             )
         assert base is not None
-        update, total, stored = outcome
+        update, total, stored, verdict = outcome
         ref = await self._store.put(update, volatile=True)
         if self.form.error_feedback and not total.codec.lossless:
             self._remember_sum(inputs.partition, ref, total)
         self._start_from(base)
         blob = await self._store_applied(base, inputs.partition, ref, stored)
-        return PartitionResult(partition=inputs.partition, blob=blob, update=ref)
+        return PartitionResult(partition=inputs.partition, blob=blob, update=ref, verdict=verdict or UNSET)
 
     def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
         sums = self._sums_made.setdefault(partition, {})
@@ -256,21 +270,117 @@ class MergeValues:
 
     def _compute_sum(
         self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]
-    ) -> tuple[Blob, PartitionSum, _Applied] | Blob | InputFault:
-        """Return the update, its sum and the resulting state, or just the average if the merge exchanges weights.
+    ) -> tuple[Blob, PartitionSum, _Applied, Verdict | None] | Blob | InputFault:
+        """Return the update, its sum, the new state and any verdict, or just the average of weights.
 
         This is a single call, because each thread switch costs training more than the arithmetic.
         """
         summing = self._summing(base, inputs, payloads)
         residual = None if base is None else self._residuals[inputs.partition].values()
         corrected = self.form.variance_correction and not self.partitions.holds_buffers(inputs.partition)
-        total = summing.sum(residual, corrected=corrected)
+        total: PartitionSum | InputFault
+        verdict = None
+        if inputs.trust and base is not None and summing.fault is None:
+            total, verdict = self._robust_sum(
+                inputs.partition, inputs.blobs, inputs.trust, payloads, residual
+            )
+        else:
+            total = summing.sum(residual, corrected=corrected)
         if isinstance(total, InputFault):
             return total
         if base is None:
             return Blob.of(total.data)
         stored = self._outer_step(base, inputs.partition, total.data, summing.reference, inputs.warming_up)
-        return Blob.of(total.data), total, stored
+        return Blob.of(total.data), total, stored, verdict
+
+    def _robust_sum(
+        self,
+        partition: int,
+        blobs: Sequence[tuple[PeerId, BlobRef, int]],
+        trust: Sequence[Trust],
+        payloads: Sequence[Data],
+        residual: Tensor | None,
+    ) -> tuple[PartitionSum, Verdict]:
+        """Raises ValueError if a payload is invalid."""
+        codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
+        average = self.robust_recipe(
+            partition, blobs, trust, [EncodedValues(codec, data, count) for data in payloads]
+        )
+        judged = average.judgement
+        verdict = Verdict(agreements=judged.agreements, too_long=judged.too_long, opposed=judged.opposed)
+        return encode_robust(average, codec, count, residual), verdict
+
+    def robust_recipe(
+        self,
+        partition: int,
+        blobs: Sequence[tuple[PeerId, BlobRef, int]],
+        trust: Sequence[Trust],
+        values: Sequence[EncodedValues],
+    ) -> RobustAverage:
+        contributors = [
+            Contributor(weight, each.tokens, each.agreement, each.streak, each.share, each.is_established)
+            for (_, _, weight), each in zip(blobs, trust, strict=True)
+        ]
+        return robust_average(
+            values,
+            contributors,
+            self.partitions.spans(partition),
+            self.form.robust_rule(holds_buffers=self.partitions.holds_buffers(partition)),
+            seed=blake3(b"".join(ref.root for _, ref, _ in blobs)).digest(),
+        )
+
+    async def recompute(
+        self, partition: int, blobs: Sequence[tuple[PeerId, BlobRef, int]], trust: Sequence[Trust]
+    ) -> tuple[BlobRef, Verdict]:
+        """Return the update and verdict of stored pseudo-gradients, without error feedback. Raises GossamerError."""
+        payloads = [await self._store.view(ref) for _, ref, _ in blobs]
+
+        def compute() -> tuple[BlobRef, Verdict]:
+            try:
+                total, verdict = self._robust_sum(partition, blobs, trust, payloads, None)
+            except ValueError as error:
+                raise GossamerError(f"the inputs have no sum: {error}") from error
+            return Blob.of(total.data).ref, verdict
+
+        return await self._live.in_background(compute, cost_s=self._live.costs.mix_s)
+
+    async def resembles(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
+        """Return whether ``update`` could be an average that includes ``own``. Both must be valid."""
+        codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
+        payloads = await self._store.view(update), await self._store.view(own)
+
+        def compare() -> bool:
+            return could_include(
+                *(EncodedValues(codec, data, count) for data in payloads), count=count, seed=update.root
+            )
+
+        return await self._live.in_background(compare, cost_s=0.0)
+
+    async def norms(self, moved: Sequence[int], refs: Sequence[BlobRef]) -> dict[int, float]:
+        """Return the norms of those of a record's updates, or of one member's inputs, that are stored."""
+        stored = [
+            (partition, ref) for partition, ref in zip(moved, refs, strict=False) if self._store.holds(ref)
+        ]
+        payloads = {partition: await self._store.view(ref) for partition, ref in stored}
+
+        def norm(partition: int) -> float:
+            codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
+            try:
+                return EncodedValues(codec, payloads[partition], count).norm()
+            except ValueError:
+                return math.inf
+
+        return await self._live.in_background(
+            lambda: {partition: norm(partition) for partition in payloads}, cost_s=0.0
+        )
+
+    def flat_weights(self, state: ModelOuterState) -> Tensor:
+        """Return a copy of the global weights of ``state``, without materializing its momentum. May block."""
+        weights = pooled_empty(self._total)
+        for partition, part in enumerate(state.partitions):
+            for at in block_slices(self.partitions.size(partition)):
+                self.partitions.cut(weights, partition)[at] = materialize(part.global_weights_at(at))
+        return weights
 
     def _outer_step(
         self, base: ModelOuterState, partition: int, update: Data, reference: MeasuredValues, warming_up: bool
@@ -302,6 +412,7 @@ class MergeValues:
             inputs.own(),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
             compared=self.form.outliers == "leave-out"
+            and not (inputs.trust and base is not None)
             and not self.partitions.holds_buffers(inputs.partition),
             spares_light=self.form.spares_light,
         )

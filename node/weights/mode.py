@@ -18,7 +18,7 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.push import BlobPusher
-from gossamer.gossip.membership.members import Member
+from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.chain import MergeChain
@@ -39,6 +39,7 @@ from gossamer.node.status import (
     MergeReport,
     NodeStatus,
     PeerStatus,
+    cannot_roll_back,
 )
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
@@ -50,6 +51,7 @@ from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merge_values import MergeValues
 from gossamer.node.weights.merges import MergeTracker
+from gossamer.node.weights.moderation import Moderation
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, Pace
@@ -81,6 +83,8 @@ log = structlog.get_logger()
 
 LEFT_OUT_WARNING = 3
 """Warn after this many consecutive merges without this node's contribution. Missing one now and then is normal."""
+FAR_AHEAD_FACTOR = 3.0
+"""A tensor that starts at zero grows with the steps, so its variance may be the square of this factor times ours."""
 FINISH_MERGE_S = 4.0
 """How long a stopping node waits for a merge that it takes part in."""
 RECOVERY_WAIT_S = 60.0
@@ -146,8 +150,13 @@ class WeightsMode:
             live=self.live,
             based_on=lambda: self.merge_host.based_on,
             on_saved=self.merges.remember,
-            free_space=node.store.evict,
+            free_space=self._free_space,
         )
+
+    async def _free_space(self) -> bool:
+        if await self._node.store.evict():
+            return True
+        return self.moderation is not None and await self.moderation.rollbacks.free_space()
 
     def _build_merges(self, spec: RunSpec, state: NodeState) -> None:
         values = MergeValues(
@@ -173,7 +182,7 @@ class WeightsMode:
                 values.shape,
                 spec.merge.replicas,
                 spec.merge.period_s,
-                downweight_newcomers=spec.merge.newcomers == "light",
+                downweight_newcomers=bool(spec.merge.newcomers),
                 ignore_idle=spec.train.sampling == "disjoint",
             ),
             is_near=self._is_near,
@@ -181,6 +190,8 @@ class WeightsMode:
             participation=self.pace,
             pusher=BlobPusher(self._node.blob_server, self._node.fetcher) if is_adaptive else None,
         )
+        guard = self.merger.guard
+        self.moderation = None if guard is None else Moderation(self._node, self.merger, guard.votes)
         self.merges = MergeTracker(
             self.live,
             schedule=self.schedule,
@@ -228,6 +239,11 @@ class WeightsMode:
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         return await self.merges.merge_now(timeout_s)
+
+    async def vote_rollback(self, height: int | None) -> None:
+        if self.moderation is None:
+            raise cannot_roll_back()
+        await self.moderation.rollbacks.vote(height)
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         return await preview_merge(self._contact.swarm, self.live, self._puller, bytes_max=bytes_max)
@@ -308,7 +324,7 @@ class WeightsMode:
         exchanger, merges, head = self.exchanger, self.merges, self.merger.head_record
         is_final = head is not None and head.record.point >= len(self.schedule.merge_points)
         has_final_weights = is_final and merges.arrival is None and not merges.problem
-        return replace(
+        status = replace(
             common,
             measuring=self._node.phase == "merging" and has_final_weights,
             mixing=Schedule.of(self._node.spec).exchanges,
@@ -331,6 +347,7 @@ class WeightsMode:
             tokens_per_s=common.tokens_per_s * (self._sharing.step_share if self._sharing else 1.0),
             peers=list(map(self._peer_status, members, common.peers)),
         )
+        return status if self.moderation is None else self.moderation.annotate(status)
 
     def _peer_status(self, member: Member, common: PeerStatus) -> PeerStatus:
         has_final_merge = self._node.phase == "finished" and member.heartbeat.head == self.merger.head
@@ -347,6 +364,8 @@ class WeightsMode:
         return [
             *self._contact.problems(),
             self.trainer_problem,
+            self.merge_host.backstop.problem,
+            self.moderation.problem() if self.moderation else "",
             self._learning_problem(),
             self._node.stall_problem(),
             self._left_out_problem(),
@@ -384,6 +403,8 @@ class WeightsMode:
             if ref is not None:
                 self._node.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
+        if self.moderation is not None:
+            await self.moderation.rollbacks.restore()
         await self.recorder.restore()
         if await self.checkpointer.resume():
             self.schedule.resume(self.trainer.step)
@@ -397,6 +418,9 @@ class WeightsMode:
         self.snapshots.serve()
         if isinstance(self.exchanger, PairExchanger):
             self.exchanger.serve(nursery)
+        if self.moderation is not None:
+            nursery.start_soon(self.merge_host.backstop.run)
+            nursery.start_soon(self.moderation.rollbacks.run)
         nursery.start_soon(self.merger.run)
         nursery.start_soon(self._train)
         nursery.start_soon(self._exchange)
@@ -437,6 +461,12 @@ class WeightsMode:
             self._swarm_gain.merged(weights_of(head.record, self._node.spec), self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
+        if (
+            self.moderation is not None
+            and (adopted := self.merger.chain.get(self.merge_host.head)) is not None
+        ):
+            self.moderation.merged()
+            self.moderation.rollbacks.offer(adopted.record)
         await self._add_to_curve()
         if self._more_merges_follow():
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
@@ -567,16 +597,29 @@ class WeightsMode:
         if member is None or member.state != "alive":
             return False
         warmed_up = member.heartbeat.tokens >= WARMING_UP_TOKENS_SHARE * self.trainer.tokens
-        return warmed_up and self._eligible(peer) and not self._contact.reputation.is_blocked(peer)
+        reputation = self._contact.reputation
+        is_blocked = reputation.is_blocked(peer) or peer in reputation.block_list
+        return warmed_up and self._eligible(peer) and not is_blocked
 
     def _is_far_ahead(self, peer: PeerId) -> bool:
-        """Return whether ``peer`` reports so much more training that its weights cannot be checked against ours."""
-        beat = self._node.heartbeat_of(peer)
-        return beat is not None and self.trainer.tokens < WARMING_UP_TOKENS_SHARE * beat.tokens
+        """Return whether ``peer`` may have trained so much more that its weights cannot be checked against ours.
+
+        Early in a run, the steps since its last heartbeat can be most of its training.
+        """
+        member, trainer = self._contact.members.get(peer, trio.current_time()), self.trainer
+        if member is None:
+            return False
+        steps = max(member.heartbeat.steps_per_s, self._node.steps_per_s) * (
+            member.unheard_s + HEARTBEAT_S_MIN
+        )
+        tokens = member.heartbeat.tokens + steps * trainer.tokens / max(1, trainer.step)
+        return tokens > FAR_AHEAD_FACTOR * trainer.tokens
 
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if self._sharing:
             self._sharing.on_heartbeat(beat)
+        if self.moderation is not None:
+            self.moderation.votes.on_heartbeat(author, beat.votes)
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
         self.merger.status_changed(author, self._voting_status(author, beat.records))
 
@@ -597,6 +640,7 @@ class WeightsMode:
             head_participants=self.merger.head_participants,
             records=self.merger.departures.announced,
             data=self._sharing.claim() if self._sharing else UNSET,
+            votes=self.moderation.votes.own() if self.moderation else UNSET,
         )
 
 

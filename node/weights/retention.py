@@ -88,14 +88,17 @@ class ResultRetention:
         while self._accepted and self._accepted[0][0] <= height:
             await self.release(self._accepted.popleft()[1])
 
-    async def retain(self, record_hash: bytes, record: MergeRecord) -> None:
-        """Pin the results of an adopted merge for members that are catching up, and release the oldest."""
+    async def retain(self, record_hash: bytes, record: MergeRecord, inputs: Sequence[BlobRef] = ()) -> None:
+        """Pin the results of an adopted merge for members that are catching up, and release the oldest.
+
+        ``inputs`` stay as long as the updates, for members that check the sums.
+        """
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
         self._adoptions += 1
         self._pinned_results.append(
             (self._adoptions, self._pin(f"anchor/{record_hash.hex()}", record.results))
         )
-        self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", record.updates))
+        self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", [*record.updates, *inputs]))
         # Newest first, so that the results that no peer wants make space for a download in progress.
         for entry in reversed(self._pinned_results[: -self._results_retained()]):
             if not self._is_being_fetched(*entry):

@@ -83,7 +83,10 @@ def _shape(shape: shapes.Type) -> str:
             return f"{_span(low, high)} bytes"
         case shapes.StrType(min_length=low, max_length=high):
             return f"text of {_span(low, high)} characters"
-        case shapes.ListType(item_type=item, min_length=low, max_length=high):
+        case (
+            shapes.ListType(item_type=item, min_length=low, max_length=high)
+            | shapes.VarTupleType(item_type=item, min_length=low, max_length=high)
+        ):
             return f"list of {_span(low, high)}: {_shape(item)}"
         case shapes.StructType(cls=message):
             return f"`{message.__struct_config__.tag}`"

@@ -45,7 +45,7 @@ TRAIN_NEW_NOTES = f"""
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
 * `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
   `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.
-* `--public` sets `merge.newcomers = "light"`.
+* `--public` sets `merge.replicas = 2` and `merge.newcomers = "earned"`.
 """
 HEADER = ["Key", "Type", "Default", "Description"]
 

@@ -55,14 +55,14 @@ def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
 
 @asynccontextmanager
 async def small_swarm(
-    folder: Path, *, nodes: int, steps: int, merges: int = 1, first_settings: str = ""
+    folder: Path, *, nodes: int, steps: int, merges: int = 1, first_settings: str = "", spec: str = SPEC
 ) -> AsyncIterator[list[NodeProcess]]:
     """Start ``nodes`` processes that bootstrap from the first one, and kill them when the block ends.
 
     ``first_settings`` is the content of the first node's config.toml.
     """
     spec_file = folder / "run.toml"
-    spec_file.write_text(SPEC.format(steps=steps, merges=merges))
+    spec_file.write_text(spec.format(steps=steps, merges=merges))
     swarm = [
         NodeProcess(
             folder, f"n{number}", port=port, part=f"{number}/{nodes}", spec_file=spec_file, alone=False

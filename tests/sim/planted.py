@@ -196,7 +196,11 @@ def duplicate_counted() -> contextlib.AbstractContextManager[object]:
     original = NodeMergeHost.sum_partition
 
     async def sum_partition(
-        host: NodeMergeHost, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+        host: NodeMergeHost,
+        parent: bytes,
+        partition: int,
+        inputs: Sequence[tuple[PeerId, BlobRef, int]],
+        trust,
     ) -> PartitionResult:
         return await original(host, parent, partition, [*inputs, *inputs[:1]])
 

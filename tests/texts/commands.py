@@ -42,7 +42,7 @@ def command_problem(command: str) -> str:
         node = node.commands[name]
     if words == ["--help"]:
         return ""
-    if hasattr(node, "commands"):
+    if hasattr(node, "commands") and not node.invoke_without_command:
         return "" if not words else f"{words[0]} comes before a command"
     return _argument_problem(node, words)
 

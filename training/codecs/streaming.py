@@ -7,6 +7,7 @@ alone as within the whole tensor.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable, Iterator
 
 import torch
@@ -15,7 +16,7 @@ from torch import Tensor
 from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.codecs.normal import NF2
-from gossamer.training.kernels import Values
+from gossamer.training.kernels import Values, as_tensor
 from gossamer.training.pooled_tensors import pooled_empty
 
 STREAM_BLOCK = 1 << 19
@@ -43,6 +44,12 @@ class EncodedValues:
     def squares(self) -> Tensor | None:
         """Return the sum of squares of each ``kernels.BLOCK`` values, or None if that would require decoding."""
         return None if self._packed is None else self._packed.squares()
+
+    def norm(self) -> float:
+        """Return the Euclidean norm. Its last digits depend on the CPU. Raises ValueError for invalid bytes."""
+        if (squares := self.squares()) is not None:
+            return math.sqrt(squares.sum().item())
+        return math.hypot(*(as_tensor(self.part(at)).norm().item() for at in block_slices(self._count)))
 
     def part(self, at: slice) -> Values:
         """Return one block, read-only. Raises ValueError for errors that only decoding reveals."""

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import cached_property
 
+import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
@@ -22,6 +23,7 @@ from gossamer.training.moments import MomentAccumulator, Moments
 from gossamer.training.outer.averaging import average_with_agreement
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, rejection_of
 from gossamer.training.outer.outliers import DirectionCheck, light_contributions, norm_outliers
+from gossamer.training.outer.robust import RobustAverage
 from gossamer.training.outer.state import LazyOuterState, OuterOptimizer, OuterState
 from gossamer.training.outer.variance_correction import VarianceCorrection, leveled
 from gossamer.training.pooled_tensors import pooled_empty
@@ -58,10 +60,28 @@ class PartitionSum:
     correction: VarianceCorrection | None = None
 
 
+def encode_robust(
+    average: RobustAverage, codec: BlockCodec, count: int, residual: Tensor | None
+) -> PartitionSum:
+    """Compute and encode a robust average of pseudo-gradients, plus the error-feedback ``residual``."""
+
+    def block(at: slice) -> Tensor:
+        values = average_with_agreement([(each.part(at), weight) for each, weight in average.inputs]).values
+        return _plus(average.correction.apply(at, values), residual, at)
+
+    data = encode_blocks(codec, ((at, block(at)) for at in block_slices(count)), count)
+    return PartitionSum(data, codec, average.inputs, average.correction)
+
+
+def _plus(values: Tensor, residual: Tensor | None, at: slice) -> Tensor:
+    # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
+    return values.add_(0.0 if residual is None else residual[at])
+
+
 class ErrorFeedbackResidual:
     """An owner's accumulated compression error for a partition of ``count`` values. It is added to the next sum.
 
-    With ``spill``, it is kept in a memory-mapped file.
+    With ``spill``, it is kept in a memory-mapped file, in bf16, whose rounding is far below a codec's error.
     """
 
     def __init__(self, count: int, *, spill: bool = False) -> None:
@@ -79,16 +99,20 @@ class ErrorFeedbackResidual:
         while self._committed:
             result = self._committed.popleft()
             if self._values is None:
-                self._values = pooled_empty(self._count, spill=self._spill).zero_()
+                self._values = self._allocate().zero_()
             sent = EncodedValues(result.codec, result.data, self._count)
             for at in block_slices(self._count):
                 parts = [(item.part(at), weight) for item, weight in result.inputs]
                 average = average_with_agreement(parts).values
                 if result.correction is not None:
                     result.correction.apply(at, average)
-                residual = self._values[at]
-                subtract(residual.add_(average), sent.part(at), out=residual)
+                self._values[at] = subtract(average.add_(self._values[at]), sent.part(at), out=average)
         return self._values
+
+    def _allocate(self) -> Tensor:
+        if self._spill:
+            return pooled_empty(-(-self._count // 2), spill=True).view(torch.bfloat16)[: self._count]
+        return pooled_empty(self._count)
 
 
 class PartitionAverager:
@@ -202,8 +226,7 @@ class PartitionAverager:
             correction = VarianceCorrection.of(self._weighted(tokens), self.reference.spans, self._count)
             blocks = ((at, correction.apply(at, values)) for at, values in blocks)
         if self._global_weights is not None:
-            # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
-            blocks = ((at, values.add_(0.0 if residual is None else residual[at])) for at, values in blocks)
+            blocks = ((at, _plus(values, residual, at)) for at, values in blocks)
         data = encode_blocks(self._codec, blocks, self._count)
         return self.fault or PartitionSum(data, self._codec, inputs, correction)
 

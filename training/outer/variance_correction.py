@@ -54,18 +54,26 @@ class VarianceCorrection:
         """Compute the factors for the leveled average of ``inputs``, which have ``count`` values each."""
         weights = [weight for _, weight in inputs]
         inputs = [(values, weight) for (values, _), weight in zip(inputs, leveled(weights), strict=True)]
-        squares = np.zeros((len(spans), len(inputs) + 1))
-        for at in block_slices(count):
-            parts = [(values.part(at), weight) for values, weight in inputs]
-            overlaps = dict(_overlaps(spans, at))
-            squares[list(overlaps)] += ordered_squares(parts, list(overlaps.values()))
-        return cls(spans, [_factor(row[:-1], weights, row[-1]) for row in np.sqrt(squares).tolist()])
+        rows = span_norms(inputs, spans, count).tolist()
+        return cls(spans, [correction_factor(row[:-1], weights, row[-1]) for row in rows])
 
     def apply(self, at: slice, average: Tensor) -> Tensor:
         """Rescale the block ``at`` of the average in place, and return it."""
         for row, inside in _overlaps(self.spans, at):
             average[inside].mul_(self.factors[row])
         return average
+
+
+def span_norms(
+    inputs: Sequence[tuple[EncodedValues, int]], spans: Sequence[TensorSpan], count: int
+) -> NDArray[np.float64]:
+    """Return a row for each span: the norm of every input, then of their weighted average."""
+    squares = np.zeros((len(spans), len(inputs) + 1))
+    for at in block_slices(count):
+        parts = [(values.part(at), weight) for values, weight in inputs]
+        overlaps = dict(_overlaps(spans, at))
+        squares[list(overlaps)] += ordered_squares(parts, list(overlaps.values()))
+    return np.sqrt(squares)
 
 
 def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice]) -> NDArray[np.float64]:
@@ -80,11 +88,13 @@ def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice
     return np.reshape(sums, (len(ranges), len(vectors)))
 
 
-def _factor(norms: Sequence[float], weights: Sequence[int], average_norm: float) -> float:
+def correction_factor(norms: Sequence[float], weights: Sequence[float], average_norm: float) -> float:
     """Return the factor as an fp32 value. It is capped, because opposing inputs can average to almost nothing."""
     if average_norm == 0.0:
         return 1.0
-    mean_norm = math.fsum(norm * weight for norm, weight in zip(norms, weights, strict=True)) / sum(weights)
+    mean_norm = math.fsum(norm * weight for norm, weight in zip(norms, weights, strict=True)) / math.fsum(
+        weights
+    )
     return float(np.float32(min(max(mean_norm / average_norm, 1.0), math.sqrt(len(norms)))))
 
 

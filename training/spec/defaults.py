@@ -76,7 +76,7 @@ TUNING_OUTER = NesterovSpec(
 )
 """Variance correction lengthens the averaged step enough. Outer momentum on top of it overshoots."""
 
-MERGE = MergeSpec(period_s=30.0)
+MERGE = MergeSpec(period_s=30.0, robust=True)
 """A crashed member is dropped from the quorum after three periods, so merges resume within two minutes."""
 
 _DATA: dict[str, type[StdlibDataSpec | TextDataSpec | JsonlDataSpec]] = {
@@ -134,6 +134,11 @@ def for_new_run(spec: RunSpec) -> RunSpec:
     if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
         return spec
     return replace(spec, data=replace(spec.data, reader=2))
+
+
+def for_strangers(spec: RunSpec) -> RunSpec:
+    """Return ``spec`` with the rules for a run that anyone can join."""
+    return replace(spec, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
 
 
 def tuning_context(positions: int | None, *, accelerated: bool, short_examples: bool = False) -> int:

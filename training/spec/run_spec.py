@@ -139,6 +139,8 @@ class RunSpec(Section, frozen=True):
             )
         if isinstance(self.outer, PairsSpec):
             self._check_pairs()
+        if self.merge.newcomers == "earned" and self.merge.robust is not True:
+            raise ValueError("merge.newcomers = earned needs merge.robust: set it to true")
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
@@ -341,11 +343,21 @@ def run_id(spec: RunSpec) -> bytes:
     return blake3(canonical_bytes(spec)).digest()
 
 
+_SIGNS_OF_A_LATER_VERSION = ("unknown field", "Invalid enum value", "Invalid value")
+"""How msgspec reports a key, a choice and a section's kind that it does not know."""
+
+
 def spec_from_bytes(data: bytes) -> RunSpec:
     """Decode a spec from untrusted canonical bytes. Raises SpecError."""
     try:
         versioned = cbor.decode(data, _Versioned, bytes_max=SPEC_BYTES_MAX)
     except MalformedMessage as error:
+        if any(sign in error.what for sign in _SIGNS_OF_A_LATER_VERSION):
+            raise SpecError(
+                "this version of Gossamer is too old for the run",
+                why=f"its spec has a key or a value from a later version ({error.what})",
+                fix="update Gossamer on this machine, and try again",
+            ) from error
         raise SpecError(
             f"these bytes are not a run spec: {error.what}",
             why="a spec is accepted only in its canonical form",

@@ -270,9 +270,15 @@ class MergeSpec(Section, frozen=True):
     """Liveness period, in seconds. A member that has been silent for three periods no longer counts towards
     the quorum. Lower it to resume merging sooner after a crash; raise it on unreliable networks.
     """
-    newcomers: Literal["light"] | UnsetType = UNSET
-    """With `light`, a member that took part in none of the recent merges gets one eighth of the normal weight
-    in the average. Set it for runs that strangers can join; otherwise omit it.
+    newcomers: Literal["light", "earned"] | UnsetType = UNSET
+    """How new members count; set it for runs that strangers can join. With `earned`, a new member gains its weight
+    and its vote over 32 accepted contributions. With `light`, it gets one eighth of the normal weight in its first
+    merge. `earned` needs `robust`.
+    """
+    robust: bool | UnsetType = UNSET
+    """Protect merges from faulty members: leave out or clip outlying pseudo-gradients, sign every sum, and let members
+    vote to reject a merge, to block a member and to roll back. Generated specs set it. With `replicas` above 1, every
+    sum also needs the signatures of that many members.
     """
 
 

@@ -47,6 +47,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         bytes_received=traffic.bytes_received,
         bytes_sent_today=contact.bytes_sent_today,
         bytes_received_today=contact.bytes_received_today,
+        blocked={str(peer): reason for peer, reason in contact.reputation.block_list.items()},
         refusals=contact.refusals(),
     )
 
@@ -66,6 +67,7 @@ def describe_member(contact: Contact, member: Member, *, bytes_pulled: int = 0) 
         head_height=beat.head_height,
         standing=contact.reputation.score(member.peer),
         last_problem=contact.reputation.last_problem(member.peer),
+        offences=contact.reputation.offences(member.peer),
         bytes_pulled=bytes_pulled,
         tokens=beat.tokens,
     )

@@ -79,6 +79,19 @@ class MergeNow(Params, frozen=True):
     """``merge_now`` -> MergeReport, once the merge is committed."""
 
 
+class Block(Params, frozen=True):
+    """``block`` -> {}: add a peer to this node's block list, or remove it."""
+
+    peer: Annotated[str, Meta(max_length=64)]
+    blocked: bool = True
+
+
+class Rollback(Params, frozen=True):
+    """``rollback`` -> {}: vote to return to the kept merge at ``height``; without one, withdraw the vote."""
+
+    height: int | None = None
+
+
 class PreviewMerge(Params, frozen=True):
     """``foretell_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
 
@@ -169,6 +182,8 @@ METHODS: Mapping[str, type[Params]] = {
     "stop": Stop,
     "hand_over": HandOver,
     "merge_now": MergeNow,
+    "block": Block,
+    "rollback": Rollback,
     "foretell_merge": PreviewMerge,
     "export": Export,
     "evaluate": Evaluate,

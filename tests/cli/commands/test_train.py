@@ -39,11 +39,15 @@ def test_new_spec_is_the_default_run_named_after_the_file(tmp_path: Path) -> Non
     assert load_run_spec(tmp_path / "b.toml").name == "other"
 
 
-def test_public_flag_changes_only_the_newcomer_weight(tmp_path: Path) -> None:
+def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path) -> None:
     for name, flags in (("for-us", []), ("for-all", ["--public"])):
         assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
     ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
-    assert all_welcome.replace('newcomers = "light"\n', "") == ours != all_welcome
+    assert (
+        all_welcome.replace('newcomers = "earned"\n', "").replace("replicas = 2", "replicas = 1")
+        == ours
+        != all_welcome
+    )
 
 
 def test_every_section_has_a_comment(tmp_path: Path) -> None:

@@ -95,7 +95,7 @@ class IntegerHost:
         )
 
     async def sum_partition(
-        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+        self, parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust=()
     ) -> PartitionResult:
         for peer, _, _ in inputs:
             if peer in self.refuses:

@@ -9,7 +9,7 @@ import trio
 from gossamer.gossip.merge.departures import DEPARTURES
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
 from gossamer.training.spec.defaults import MERGE
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import simulate, with_merge
 from tests.sim.departures import (
     SPEC,
     contributors,
@@ -28,7 +28,8 @@ PROMPTLY_S = 15
 
 
 def run(script, machines, seed=1):
-    assert simulate(script, machines=machines, seed=seed, spec=SPEC) == []
+    for spec in (SPEC, with_merge(SPEC, robust=True)):
+        assert simulate(script, machines=machines, seed=seed, spec=spec) == []
 
 
 @pytest.mark.parametrize(
@@ -113,7 +114,7 @@ def test_majority_returning_behind_a_network_partition_does_not_fork():
 
 @pytest.mark.parametrize("how", ["kill", "power cut", "lost goodbye"])
 def test_merges_resume_without_a_goodbye_and_the_wait_is_reported(how):
-    assert SPEC.merge == MERGE
+    assert SPEC.merge.period_s == MERGE.period_s
 
     async def script(world):
         await start_and_merge(world)

@@ -28,10 +28,10 @@ def capture_weights(node: WeightsNode, weights: Weights) -> None:
     original = host.sum_partition
 
     async def sum_partition(
-        parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]]
+        parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust
     ) -> object:
         weights[node.mode.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
-        return await original(parent, partition, inputs)
+        return await original(parent, partition, inputs, trust)
 
     host.sum_partition = sum_partition  # type: ignore[method-assign, assignment]
 

@@ -17,7 +17,7 @@ from gossamer.common.cbor import decode
 from gossamer.gossip.membership.messages import SignedRegister
 from gossamer.gossip.reputation import SCORE_MAX
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
-from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.attackers import ATTACKERS, ROBUST_RUN_ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
@@ -92,11 +92,14 @@ def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) ->
         trio.run(main, seed, *args, clock=SimClock())
 
 
+GENERAL = [name for name in ATTACKERS if name not in ROBUST_RUN_ATTACKERS]
+
+
 @pytest.mark.parametrize(
     ("name", "spec"),
     [
-        *((name, SPEC) for name in ATTACKERS),
-        *((name, BY_UPDATES) for name in ATTACKERS if name.endswith(("-inputs", "-sums"))),
+        *((name, SPEC) for name in GENERAL),
+        *((name, BY_UPDATES) for name in GENERAL if name.endswith(("-inputs", "-sums"))),
     ],
     ids=lambda value: value if isinstance(value, str) else value.outer.__struct_config__.tag,
 )

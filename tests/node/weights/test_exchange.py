@@ -1,4 +1,4 @@
-"""A due exchange happens with the probability that the run spec sets."""
+"""Exchanges happen as often as the run spec says, and a new node does not refuse honest weights."""
 
 from __future__ import annotations
 
@@ -7,13 +7,20 @@ from types import SimpleNamespace
 from typing import Any
 
 import pytest
+import torch
+import trio
 
+from gossamer.netsim.learners.quadratic import Quadratic
+from gossamer.netsim.world.world import World
+from gossamer.node.costs import Costs
 from gossamer.node.weights.exchange import Exchanger
 from gossamer.node.weights.partners import Partners
 from gossamer.node.weights.schedule import Exchange
 from gossamer.p2p.transport import PeerId
+from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
+from tests.netsim.checked_world import simulate
 
 
 @pytest.mark.parametrize(("probability", "least", "most"), [(1.0, 400, 400), (0.2, 60, 100)])
@@ -45,3 +52,24 @@ async def test_exchange_happens_with_the_configured_probability(
     for step in range(400):
         await exchanger.exchange(Exchange(fragment=0, step=step))
     assert least <= asked <= most
+
+
+def test_a_slower_node_that_has_just_started_accepts_weights_that_have_grown_further(monkeypatch) -> None:
+    """Tensors that start near zero grow with the steps, so six times the steps give 36 times the variance."""
+
+    def grow(learner: Quadratic, steps: int) -> SliceReport:
+        learner.step += steps
+        learner.tokens += steps
+        learner.add(None, torch.linspace(-0.002, 0.002, learner.layout.total) * learner.step - learner.read())
+        return SliceReport(steps, steps, 1.0)
+
+    async def script(world: World) -> None:
+        world.machines[0].costs = Costs(step_s=0.002)
+        world.machines[1].costs = Costs(step_s=0.012)
+        nodes = await world.start_all()
+        await trio.sleep(3.5)
+        assert nodes[1].mode.exchanger.mixes
+        assert not nodes[1].contact.reputation.refusals
+
+    monkeypatch.setattr(Quadratic, "run_slice", grow)
+    assert simulate(script, machines=2, checked=False) == []

@@ -210,6 +210,14 @@ def test_random_bytes_are_rejected(data: bytes) -> None:
         spec_from_bytes(data)
 
 
+@pytest.mark.parametrize(
+    ("known", "later"), [(b"outliers", b"outriers"), (b"per-peer", b"per-pier"), (b"adamw", b"adamx")]
+)
+def test_a_spec_from_a_later_version_says_that_this_one_is_too_old(known: bytes, later: bytes) -> None:
+    with pytest.raises(SpecError, match="too old for the run"):
+        spec_from_bytes(canonical_bytes(RunSpec(name="demo")).replace(known, later))
+
+
 def test_only_canonical_bytes_of_the_current_format_are_accepted() -> None:
     data = canonical_bytes(RunSpec(name="demo"))
     for changed in (data + b"\0", data[:-1], data.replace(b"demo", b"DEMO"), b"\0" * (SPEC_BYTES_MAX + 1)):

@@ -1,0 +1,191 @@
+"""The objections that an acceptor in a robust run can raise against a valid record.
+
+Unlike the rules in ``gossip.merge.record``, they depend on what this member knows, so honest members can disagree. A
+record that some have accepted may have to be proposed again and again, and objecting to it forever would block the run.
+An objection is therefore dropped once a majority of the live voters have each proposed the same thing. Until then, it
+ends the proposer's turn, so that the next member gets to try.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections import defaultdict
+from collections.abc import AsyncIterator, Callable, Collection, Sequence
+
+import structlog
+import trio
+
+from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.merge.all_reduce import AllReduce
+from gossamer.gossip.merge.auditor import Ask, SumAuditor
+from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.host import MergeJudge
+from gossamer.gossip.merge.messages import (
+    CommittedRecord,
+    MergeAccept,
+    MergeOffer,
+    MergeRecord,
+    WantOffer,
+    WrongSum,
+)
+from gossamer.gossip.merge.record import (
+    MergeRound,
+    Restore,
+    electorate,
+    quorum,
+    restored_height,
+)
+from gossamer.gossip.merge.votes import VoteCount
+from gossamer.gossip.messages import BlobRef
+from gossamer.p2p.transport import PeerId
+
+OFFER_TIMEOUT_S = 1.5
+DROPPED_DIVISOR = 4
+"""A record may drop fewer than one in this many voters' contributions, so that one straggler costs no attempt."""
+OBJECTIONS_MAX = 64
+"""Limit on the records of one round whose proposers are remembered."""
+
+log = structlog.get_logger()
+
+
+class Guard:
+    """Implements ``MergeGuard``. ``sitting_out()`` returns the members that are not expected to contribute."""
+
+    def __init__(
+        self,
+        swarm: Swarm,
+        *,
+        chain: MergeChain,
+        all_reduce: AllReduce,
+        judge: MergeJudge,
+        shape: MergeShape,
+        ask: Ask,
+        sitting_out: Callable[[], Collection[PeerId]],
+        objected: Callable[[PeerId], None],
+    ) -> None:
+        self._swarm = swarm
+        self._judge = judge
+        self._shape = shape
+        self._ask = ask
+        self._sitting_out = sitting_out
+        self._objected = objected
+        self.votes = VoteCount(swarm, chain, shape)
+        self.auditor = SumAuditor(
+            swarm, chain=chain, all_reduce=all_reduce, judge=judge, shape=shape, ask=ask
+        )
+        self._proposers: dict[tuple[tuple[BlobRef, ...], tuple[str, ...]], set[PeerId]] = {}
+        """For each record that this member objects to in the current round, those who have proposed it."""
+        self._dropped_by: defaultdict[PeerId, set[PeerId]] = defaultdict(set)
+        """For each voter, the proposers that have dropped its contribution since it was last in a merge."""
+        self._rejects_merge_after = b""
+        """The parent of the last round in which a record would have worsened this node's loss."""
+
+    def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
+        self.auditor.on_evidence(peer, evidence)
+
+    def decided(self, branch: Sequence[CommittedRecord]) -> None:
+        self._proposers.clear()
+        self.votes.recount()
+        included = {entry.peer for committed in branch for entry in committed.record.contributors}
+        voters = self.votes.voters()
+        for peer in [peer for peer in self._dropped_by if peer in included or peer not in voters]:
+            del self._dropped_by[peer]
+        if len(branch) == 1:
+            self.auditor.sample(branch[0].record)
+
+    def wanted_restore(self, round_: MergeRound) -> Restore | None:
+        """Return the merge that a majority votes to return to or, if this node rejects the current one, its parent."""
+        rollback = self.votes.decided_rollback()
+        if rollback is None and self._rejects_merge_after == round_.parent:
+            return Restore(round_.height - 1, round_.results, ())
+        return rollback
+
+    @contextlib.asynccontextmanager
+    async def check_proposal(
+        self, round_: MergeRound, request: MergeAccept, *, lists_present: bool
+    ) -> AsyncIterator[None]:
+        record, proposer = request.record, PeerId(request.ballot.proposer)
+        wanted, restores = self.wanted_restore(round_), restored_height(record)
+        is_wanted = wanted is not None and (wanted.height, list(wanted.results)) == (restores, record.results)
+        if lists_present:
+            self._object(record, proposer, "it lists a live member as absent")
+        if restores and not is_wanted:
+            self._object(record, proposer, f"this member does not want to return to merge {restores}")
+        if any(self._swarm.reputation.is_expelled(PeerId(entry.peer)) for entry in record.contributors):
+            self._object(record, proposer, "it includes a member that a majority blocks")
+        if not restores:
+            await self._check_dropped(round_, record, proposer)
+        yield
+        if await self.auditor.doubts(record, round_):
+            self._object(record, proposer, "one of its sums is wrong, or looks wrong and cannot be checked")
+        # One of two members cannot outvote the other, so it lets the merge pass and keeps its own weights.
+        is_pair = len(electorate(record, round_)) <= 2
+        if not is_wanted and await self._judge.worsens_loss(record, keep_own=is_pair) and not is_pair:
+            if not round_.is_genesis:
+                self._rejects_merge_after = round_.parent
+            self._object(record, proposer, "it worsens this member's held-out loss")
+
+    def _object(self, record: MergeRecord, proposer: PeerId, why: str) -> None:
+        """Raise CallRefused, unless a majority has proposed the same results with the same electorate."""
+        key = tuple(record.results), tuple(record.absent)
+        if key not in self._proposers and len(self._proposers) >= OBJECTIONS_MAX:
+            del self._proposers[min(self._proposers, key=lambda each: len(self._proposers[each]))]
+        proposers = self._proposers.setdefault(key, set())
+        proposers.update({proposer} & self.votes.voters())
+        if not self._is_majority(proposers):
+            self._refuse(record, proposer, why)
+
+    def _is_majority(self, proposers: set[PeerId]) -> bool:
+        live = self.votes.voters().intersection(self._swarm.alive())
+        return len(proposers) >= quorum(
+            [peer for peer in live if not self._swarm.reputation.is_expelled(peer)]
+        )
+
+    def _refuse(self, record: MergeRecord, proposer: PeerId, why: str) -> None:
+        log.info("objected to a merge", height=record.height, proposer=proposer, reason=why)
+        self._objected(proposer)
+        raise CallRefused("objection", f"merge {record.height} is refused: {why}")
+
+    async def _check_dropped(self, round_: MergeRound, record: MergeRecord, proposer: PeerId) -> None:
+        """Raise CallRefused if ``record`` drops the contributions of too many voters that were ready to give one.
+
+        A faulty member could offer to the acceptors and withhold from proposers. So a member is not missed once a
+        majority of proposers has dropped it, or if this node has banned or blocked it.
+        """
+        voters, reputation = round_.voters(record.absent), self._swarm.reputation
+        tolerated = (len(voters) - 1) // DROPPED_DIVISOR
+        missing = voters.difference(PeerId(entry.peer) for entry in record.contributors)
+        if len(missing) <= max(tolerated, 0):
+            return
+        expected = [
+            peer
+            for peer in sorted(missing.intersection(self._swarm.alive()).difference(self._sitting_out()))
+            if not reputation.is_banned(peer) and peer not in reputation.block_list
+        ]
+        if len([peer for peer in expected if not self._is_majority(self._dropped_by[peer])]) <= tolerated:
+            return
+        offered = await self._offered(round_, expected)
+        for peer in offered:
+            self._dropped_by[peer].update({proposer} & voters)
+        dropped = [peer for peer in offered if not self._is_majority(self._dropped_by[peer])]
+        if len(dropped) > tolerated:
+            self._refuse(
+                record, proposer, f"it drops the contributions of {len(dropped)} of {len(voters)} members"
+            )
+
+    async def _offered(self, round_: MergeRound, peers: Sequence[PeerId]) -> list[PeerId]:
+        """Return those of ``peers`` that have contributed to ``round_``, or were not even called."""
+        offered = []
+
+        async def ask(peer: PeerId) -> None:
+            with contextlib.suppress(GossamerError):
+                reply = await self._ask(peer, WantOffer(parent=round_.parent), OFFER_TIMEOUT_S)
+                if not isinstance(reply, MergeOffer) or reply.contribution is not None:
+                    offered.append(peer)
+
+        async with trio.open_nursery() as nursery:
+            for peer in peers:
+                nursery.start_soon(ask, peer)
+        return offered

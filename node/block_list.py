@@ -1,0 +1,92 @@
+"""Stores the peers that this node blocks, and puts the list into effect.
+
+In a run with ``merge.robust``, a block is a vote, which the node's heartbeats carry. In any other run, the node bans
+the peer at once, on its own.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable
+
+import msgspec
+import structlog
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.disk import Disk
+from gossamer.gossip.messages import BLOCKED_MAX
+from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
+from gossamer.p2p.transport import PeerId
+
+PATH = "blocked.json"
+BY_OPERATOR = "blocked by this node's operator"
+
+log = structlog.get_logger()
+
+
+class _Stored(msgspec.Struct, frozen=True):
+    reasons: dict[PeerId, str]
+
+
+class BlockList:
+    def __init__(self, disk: Disk, reputation: PeerReputation) -> None:
+        self._disk = disk
+        self._reputation = reputation
+        self._saved: dict[PeerId, str] = {}
+        self._saving = trio.Lock()
+        self.apply: Callable[[], None] = lambda: reputation.expel(reputation.block_list)
+        """Puts a changed list into effect. A robust run replaces it."""
+
+    async def load(self) -> None:
+        try:
+            self._saved = decode_with_hash(await self._disk.read(PATH), _Stored).reasons
+        except FileNotFoundError:
+            return
+        except (OSError, ValueError) as error:
+            log.warning(
+                "the list of blocked peers is damaged, so no peer is blocked",
+                why=str(error),
+                fix="block them again: gossamer peers block PEER",
+            )
+            return
+        self._reputation.block_list.update(self._saved)
+        self.apply()
+
+    async def run(self) -> None:
+        """Apply and save the blocks that the node adds by itself."""
+        while True:
+            seen = dict(self._reputation.block_list)
+            if seen != self._saved:
+                with contextlib.suppress(GossamerError):
+                    await self._save()
+            if seen == self._reputation.block_list:
+                await self._reputation.block_list_changed.wait()
+
+    async def block(self, peer: PeerId) -> None:
+        """Raises GossamerError if the list is full, or could not be saved."""
+        if not self._reputation.block(peer, BY_OPERATOR):
+            raise GossamerError(
+                f"this node already blocks {BLOCKED_MAX} peers, which is the limit",
+                fix="remove one: gossamer peers unblock PEER    or admit only known peers: gossamer run --allow PEER",
+            )
+        await self._save()
+
+    async def unblock(self, peer: PeerId) -> None:
+        self._reputation.unblock(peer)
+        await self._save()
+
+    async def _save(self) -> None:
+        self.apply()
+        async with self._saving:
+            reasons = dict(self._reputation.block_list)
+            try:
+                await self._disk.write_atomic(PATH, encode_with_hash(_Stored(reasons)))
+            except OSError as error:
+                raise GossamerError(
+                    f"the change applies only until the node stops, because it was not saved: {error.strerror}",
+                    fix=runtime_fix_for(error),
+                ) from error
+            self._saved = reasons

@@ -1,0 +1,85 @@
+"""Connects a robust run's votes and standings to the node: its heartbeats, its status and its operator's commands."""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from gossamer.gossip.merge.merger import Merger
+from gossamer.gossip.merge.messages import Standing
+from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, no_standing
+from gossamer.gossip.merge.votes import VoteCount
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.status import MemberStanding, NodeStatus
+from gossamer.node.weights.rollback import Rollbacks
+from gossamer.p2p.transport import PeerId
+
+REJECTED_WARNING = 5
+"""Warn after this many consecutive merges that have rejected this node's contribution."""
+
+
+class Moderation:
+    def __init__(self, node: Node[Mode], merger: Merger, votes: VoteCount) -> None:
+        self._node = node
+        self._local = node.contact.local
+        self._merger = merger
+        self.votes = votes
+        self.rollbacks = Rollbacks(node, merger, votes)
+        self._own: Standing | None = None
+        self._rejected_in_a_row = 0
+        node.block_list.apply = self._publish_blocks
+        node.contact.members.is_established = merger.is_established
+
+    def _publish_blocks(self) -> None:
+        self.votes.recount()
+        self._node.publish_heartbeat()
+
+    def merged(self) -> None:
+        before, self._own = self._own, self._standings().get(self._local)
+        if before is not None and self._own is not None:
+            is_accepted = self._own.accepted > before.accepted
+            self._rejected_in_a_row = (
+                0 if is_accepted else self._rejected_in_a_row + self._own.rejected - before.rejected
+            )
+
+    def _standings(self) -> dict[str, Standing]:
+        return {standing.peer: standing for standing in self._merger.chain.current_round.standings}
+
+    def problem(self) -> str:
+        if self.votes.is_out(self._local):
+            return (
+                "a majority of the members has blocked this node, so they no longer merge with it. Ask them to run:"
+                f" gossamer peers unblock {self._local}"
+            )
+        if self._rejected_in_a_row >= REJECTED_WARNING:
+            return (
+                f"the last {self._rejected_in_a_row} merges have left out this node's training, because it opposes the"
+                " other members' or is far larger. Check its data, and test its device: gossamer doctor"
+            )
+        return ""
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        describe = partial(self._describe, standings=self._standings(), voters=self.votes.voters())
+        return replace(
+            status,
+            peers=[replace(peer, in_merges=describe(PeerId(peer.peer))) for peer in status.peers],
+            in_merges=describe(self._local),
+            rollback=self.rollbacks.status(),
+        )
+
+    def _describe(
+        self, peer: PeerId, standings: dict[str, Standing], voters: frozenset[PeerId]
+    ) -> MemberStanding:
+        standing = standings.get(peer) or no_standing(peer)
+        blocks, blocks_needed = self.votes.blocks(peer, voters)
+        must_earn = self._node.spec.merge.newcomers == "earned" and peer not in voters
+        return MemberStanding(
+            agreement=standing.agreement / 1000,
+            accepted=standing.accepted,
+            rejected=standing.rejected,
+            accepted_to_vote=ACCEPTED_TO_VOTE if must_earn else None,
+            blocks=blocks,
+            blocks_needed=blocks_needed,
+        )

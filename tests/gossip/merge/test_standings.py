@@ -1,0 +1,143 @@
+"""Standings follow from the records alone, and a robust record is refused unless its owners signed its sums."""
+
+import pytest
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
+from gossamer.gossip.merge.messages import (
+    Ballot,
+    Contribution,
+    MergeRecord,
+    PartitionResult,
+    RosterEntry,
+    SumsSignature,
+    Verdict,
+)
+from gossamer.gossip.merge.record import (
+    MergeRound,
+    RecordRefused,
+    check_record,
+    next_review,
+    next_roster,
+    owners_in,
+    sign_contribution,
+    sign_sums,
+)
+from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, next_standings, no_standing, trust_in
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.world.world import stub_signer
+
+SIGNERS = {signer.peer: signer for signer in (stub_signer(1, number) for number in range(4))}
+PEERS = sorted(SIGNERS)
+SHAPE = MergeShape((16, 16), robust=RobustRules(replicas=2, earns_vote=True))
+REF, OTHER = (BlobRef(root=bytes([n]) * 32, size=16) for n in (1, 2))
+ROSTER = tuple(RosterEntry(peer=peer, last_height=4) for peer in PEERS[:3])
+ROUND = MergeRound(b"r" * 32, b"p" * 32, 5, 0, ROSTER, 12, (REF, REF))
+
+
+def contribution(peer, weight=10):
+    return Contribution(peer=peer, weight=weight, moved=[0, 1], inputs=[REF, REF])
+
+
+def valid_record():
+    contributors = [sign_contribution(SIGNERS[peer], ROUND, contribution(peer)) for peer in PEERS]
+    verdict, owners = (
+        Verdict(agreements=(1, 2, 3, -400), opposed=(3,)),
+        owners_in(ROUND, PEERS, [0, 1], 2, SHAPE),
+    )
+    signatures = []
+    for peer in PEERS:
+        owned = [
+            PartitionResult(partition=p, blob=OTHER, update=None, verdict=verdict)
+            for p in owners
+            if peer in owners[p]
+        ]
+        if owned:
+            signatures.append(
+                SumsSignature(peer=peer, signature=sign_sums(SIGNERS[peer], ROUND, contributors, owned))
+            )
+    roster = next_roster(ROUND, PEERS, robust=SHAPE.robust)
+    return MergeRecord(
+        run=ROUND.run,
+        parent=ROUND.parent,
+        height=5,
+        point=0,
+        ballot=Ballot(attempt=0, proposer=PEERS[0]),
+        contributors=contributors,
+        results=[OTHER, OTHER],
+        moved=[0, 1],
+        updates=[],
+        roster=roster,
+        absent=[],
+        participants_total=16,
+        review=next_review(ROUND, contributors, roster, verdicts=[verdict] * 2, signatures=signatures),
+    )
+
+
+def reviewed(record, **changes):
+    return replace(record, review=replace(record.review, **changes))
+
+
+def test_a_valid_record_passes_and_gives_its_newcomer_no_vote_and_no_partition():
+    record = valid_record()
+    check_record(record, ROUND, SHAPE, SIGNERS[PEERS[0]])
+    assert PEERS[3] not in {entry.peer for entry in (*record.roster, *record.review.signatures)}
+    assert [(each.accepted, each.rejected) for each in record.review.standings] == [(1, 0)] * 3 + [(0, 1)]
+
+
+FORGERIES = {
+    "another result": lambda r: replace(r, results=[REF, OTHER]),
+    "no review": lambda r: replace(r, review=UNSET),
+    "a missing signature": lambda r: reviewed(r, signatures=r.review.signatures[1:]),
+    "another verdict": lambda r: reviewed(r, verdicts=[Verdict(), r.review.verdicts[1]]),
+    "too few verdicts": lambda r: reviewed(r, verdicts=r.review.verdicts[:1]),
+    "better standings": lambda r: reviewed(
+        r, standings=[replace(s, accepted=99) for s in r.review.standings]
+    ),
+    "a vote for the newcomer": lambda r: replace(
+        r, roster=[*r.roster, RosterEntry(peer=PEERS[3], last_height=5)]
+    ),
+    "a smaller roster": lambda r: replace(r, roster=r.roster[:1]),
+    "new results posing as the parent's": lambda r: replace(
+        r, review=next_review(ROUND, r.contributors, r.roster, restores=4)
+    ),
+    "a return to the future": lambda r: replace(
+        r, review=next_review(ROUND, r.contributors, r.roster, restores=5)
+    ),
+}
+
+
+@pytest.mark.parametrize("name", FORGERIES)
+def test_a_forged_record_is_refused(name):
+    with pytest.raises(RecordRefused):
+        check_record(FORGERIES[name](valid_record()), ROUND, SHAPE, SIGNERS[PEERS[0]])
+
+
+def test_a_review_is_refused_in_a_run_that_earlier_releases_can_join():
+    with pytest.raises(RecordRefused, match="rules of another run"):
+        check_record(valid_record(), ROUND, MergeShape((16, 16)), SIGNERS[PEERS[0]])
+
+
+def test_the_previous_proposer_cannot_influence_the_owners():
+    rounds = [MergeRound(ROUND.run, bytes([n]) * 32, 5, 0, ROSTER, 12) for n in range(20)]
+    assert len({str(owners_in(round_, PEERS, [0, 1], 2, SHAPE)) for round_ in rounds}) == 1
+
+
+def test_newcomers_gain_weight_gradually_and_never_more_than_a_quarter_together():
+    established, crowd = [f"old{n}" for n in range(8)], [f"new{n}" for n in range(20)]
+
+    def shares(newcomers, accepted):
+        standings = [replace(no_standing(peer), accepted=accepted) for peer in newcomers]
+        return [
+            each.share
+            for each in trust_in(list(map(contribution, established + newcomers)), standings, established)
+        ]
+
+    assert [shares(crowd[:1], accepted)[-1] for accepted in (0, 16, ACCEPTED_TO_VOTE)] == [1 / 8, 1 / 2, 1]
+    assert sum(shares(crowd, ACCEPTED_TO_VOTE)[8:]) == pytest.approx(8 / 4)
+
+
+def test_a_contribution_without_training_earns_nothing():
+    (standing,) = next_standings([], [contribution(PEERS[0], weight=1)], [], height=1, roster=())
+    assert (standing.accepted, standing.streak) == (0, 0)

@@ -1,0 +1,301 @@
+"""Runs with ``merge.robust`` withstand faulty members, and let honest ones block a member and roll back."""
+
+import msgspec
+import pytest
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.record import restored_height
+from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, ADMISSION_ROUNDS
+from gossamer.netsim.world import adversaries
+from gossamer.netsim.world.attackers import ROBUST_RUN_ATTACKERS
+from gossamer.node.daemon.control.describe import describe
+from gossamer.node.model.requests import ModelFacts
+from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.checked_world import simulate, with_merge
+from tests.sim.departures import until
+
+PRIVATE = parse_run_spec("""
+name = "robust"
+init = "shared"
+[train]
+steps = 6000
+[schedule]
+preset = "every"
+[exchange]
+every_steps = 20
+[merge]
+period_s = 15
+wait_s_max = 5
+robust = true
+[outer]
+kind = "nesterov"
+rate = 1.0
+momentum = 0.0
+variance_correction = true
+""")
+"""A merge every two seconds."""
+PUBLIC = for_strangers(PRIVATE)
+
+
+def run(script, *, spec=PRIVATE, machines=4, seed=1, checked=True):
+    assert simulate(script, spec=spec, machines=machines, seed=seed, checked=checked) == []
+
+
+def head(node):
+    return node.mode.merger.head_record.record
+
+
+def records(node):
+    found, digest = [], node.mode.merger.head
+    while committed := node.mode.merger.chain.get(digest):
+        found.insert(0, committed.record)
+        digest = committed.record.parent
+    return found
+
+
+def peers_in(entries):
+    return {entry.peer for entry in entries}
+
+
+def status(node):
+    return describe(node, ModelFacts(device="cpu", parameters=0, unit="byte"), name="")
+
+
+async def merges(nodes, count, timeout_s=120):
+    height = max(node.mode.merger.head_height for node in nodes) + count
+    await until(
+        lambda: all(node.mode.merger.statistics().adopted_height >= height for node in nodes), timeout_s
+    )
+
+
+async def start(world, corrupt=None, *, faulty=1):
+    """Start all machines, of which the last are faulty, and return the honest nodes."""
+    if corrupt is not None:
+        for machine in world.machines[-faulty:]:
+            machine.corrupt = corrupt
+    await world.start_all()
+    return [machine.node for machine in world.machines if machine.honest]
+
+
+def distance(node):
+    return (node.mode.merge_host.global_weights - node.mode.trainer.optimum).square().mean()
+
+
+@pytest.mark.parametrize("name", ROBUST_RUN_ATTACKERS)
+def test_a_public_run_converges_despite_an_attacker(name):
+    async def script(world):
+        nodes = await start(world, ROBUST_RUN_ATTACKERS[name].corrupt)
+        await merges(nodes, 12)
+        assert all(distance(node) < 0.2 for node in nodes)  # It starts between 1.3 and 2.2.
+        assert peers_in(head(nodes[0]).roster) >= {node.contact.local for node in nodes}
+        assert not any(map(restored_height, records(nodes[0])))
+
+    run(script, spec=PUBLIC)
+
+
+def test_a_member_that_sends_noise_is_left_out_and_told_but_not_banned():
+    async def script(world):
+        nodes = await start(world, adversaries.sending_noise(4.0))
+        await merges(nodes, 14)
+        faulty = world.machines[-1].node
+        (described,) = [peer for peer in status(nodes[0]).peers if peer.peer == faulty.contact.local]
+        assert described.in_merges.rejected >= 6
+        assert described.state == "alive"
+        assert any("left out this node's training" in problem for problem in faulty.problems())
+
+    run(script, machines=3)
+
+
+def test_a_wrong_sum_convicts_its_owner_before_every_member():
+    async def script(world):
+        nodes = await start(world, adversaries.lying_owner())
+        liar = world.machines[-1].peer
+        await until(lambda: all(node.contact.reputation.is_expelled(liar) for node in nodes), 120)
+        assert all("signed a wrong sum" in node.contact.reputation.block_list[liar] for node in nodes)
+        await merges(nodes, 5)
+        assert liar not in peers_in(head(nodes[0]).roster)
+
+    run(script, spec=PUBLIC)
+
+
+def test_owners_that_collude_are_caught_before_their_sum_is_committed():
+    async def script(world):
+        liars = {machine.peer for machine in world.machines[-2:]}
+        nodes = await start(world, adversaries.lying_owner(liars), faulty=2)
+        await until(lambda: all(map(nodes[0].contact.reputation.is_expelled, liars)), 300)
+        await merges(nodes, 2)
+        assert distance(nodes[0]) < 0.2
+
+    run(script, spec=PUBLIC, machines=5)
+
+
+def test_false_evidence_counts_against_the_accuser():
+    async def script(world):
+        nodes = await start(world, adversaries.accusing_falsely)
+        await until(lambda: any(node.contact.reputation.refusals["false-evidence"] for node in nodes), 60)
+        assert not any(node.contact.reputation.block_list for node in nodes)
+
+    run(script, spec=PUBLIC)
+
+
+def test_proposers_cannot_drop_contributions_or_shrink_the_electorate():
+    async def script(world):
+        allies = {machine.peer for machine in world.machines[-2:]}
+        nodes = await start(world, adversaries.dropping_proposer(allies), faulty=2)
+        await merges(nodes, 8)
+        honest = {node.contact.local for node in nodes}
+        assert all(peers_in(record.contributors) >= honest for record in records(nodes[0])[1:])
+        assert len(head(nodes[0]).roster) == 5
+
+    run(script, machines=5)
+
+
+def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_it():
+    async def nothing(parent, moved):
+        return None
+
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        nodes[3].mode.merge_host.contribute = nothing
+        await merges(nodes, 6)
+        assert (len(head(nodes[0]).contributors), len(head(nodes[0]).roster)) == (3, 4)
+        world.kill(3)
+        await until(lambda: len(head(nodes[0]).roster) == 3, 70)
+
+    run(script, checked=False)
+
+
+@pytest.mark.heavy
+def test_newcomers_earn_their_votes_one_at_a_time_and_cannot_outvote_the_founders():
+    async def script(world):
+        founders = [await world.start(0), await world.start(1, bootstrap=0)]
+        await merges(founders, 2)
+        for machine in world.machines[2:]:
+            machine.corrupt = adversaries.voting_falsely
+            await world.start(machine.number, bootstrap=0)
+        await merges(founders, ACCEPTED_TO_VOTE - 2)
+        assert (len(head(founders[0]).contributors), len(head(founders[0]).roster)) == (5, 2)
+        assert not any(map(restored_height, records(founders[0])))
+        assert sum(peer.in_merges.accepted_to_vote is not None for peer in status(founders[0]).peers) == 3
+        await until(lambda: len(head(founders[0]).roster) > 2, 200)
+        assert len(head(founders[0]).roster) == 3
+        assert head(founders[0]).height % ADMISSION_ROUNDS == 0
+
+    run(script, spec=msgspec.structs.replace(PUBLIC, outliers="keep"), machines=5, checked=False)
+
+
+def test_a_majority_of_blocks_expels_a_member_until_they_are_withdrawn():
+    async def script(world):
+        *nodes, target = await start(world)
+        peer = target.contact.local
+        await merges(nodes, 2)
+        await nodes[0].block_list.block(peer)
+        await merges(nodes, 4)
+        assert peer in peers_in(head(nodes[0]).contributors), "one of three is no majority"
+        await nodes[1].block_list.block(peer)
+        await until(lambda: peer not in peers_in(head(nodes[2]).roster), 30)
+        assert nodes[2].contact.reputation.is_expelled(peer)
+        world.kill(1)
+        nodes[1] = await world.start(1, bootstrap=0)
+        await merges(nodes, 4)
+        assert peer not in peers_in(head(nodes[1]).contributors)
+        await nodes[1].block_list.unblock(peer)
+        await until(lambda: peer in peers_in(head(nodes[0]).contributors), 300)
+
+    run(script, checked=False)
+
+
+def test_without_the_robust_rules_a_block_is_a_lasting_local_ban():
+    async def script(world):
+        first, second = await start(world)
+        await merges([first, second], 1)
+        await first.block_list.block(second.contact.local)
+        world.kill(0)
+        first = await world.start(0, bootstrap=1)
+        await trio.sleep(20)
+        assert not first.runtime.transport.peers()
+        assert any("blocked by" in problem for problem in second.problems()), second.problems()
+        with pytest.raises(GossamerError, match="keeps no earlier merges"):
+            await first.mode.vote_rollback(1)
+
+    run(script, spec=with_merge(PRIVATE, robust=msgspec.UNSET), machines=2, checked=False)
+
+
+def test_a_majority_returns_everyone_to_a_kept_merge_once():
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 3)
+        target = head(nodes[0])
+        await merges(nodes, 2)
+        await nodes[0].mode.vote_rollback(target.height)
+        world.kill(0)
+        nodes[0] = await world.start(0, bootstrap=1)
+        await merges(nodes, 4)
+        assert not any(map(restored_height, records(nodes[0]))), "one of three is no majority"
+        await nodes[1].mode.vote_rollback(target.height)
+        await merges(nodes, 8)
+        (rollback,) = filter(restored_height, records(nodes[2]))
+        assert rollback.results == target.results
+        assert not any(merge.voters for node in nodes for merge in status(node).rollback.merges)
+        with pytest.raises(GossamerError, match="has not kept merge 9"):
+            await nodes[0].mode.vote_rollback(9)
+
+    run(script, machines=3)
+
+
+def ruining_sums(node):
+    """Replace every sum after the twelfth merge by a large one, which passes the checks of magnitude."""
+    host = node.mode.merge_host
+    honest = host.sum_partition
+
+    async def sum_partition(parent, partition, inputs, trust):
+        result = await honest(parent, partition, inputs, trust)
+        if node.mode.merger.head_height < 12:
+            return result
+        data = host.values.form.updates.codec.encode(torch.ones(host.values.partitions.size(partition)))
+        update = await node.store.put(data, volatile=True)
+        return msgspec.structs.replace(
+            result, update=update, blob=await host.apply_update(parent, partition, update)
+        )
+
+    host.sum_partition = sum_partition
+
+
+def test_members_vote_down_a_merge_that_worsens_their_loss():
+    async def script(world):
+        world.measures = ["curve"]
+        nodes = await start(world, ruining_sums)
+        await until(lambda: any(restored_height(record) for record in records(nodes[0])), 120)
+        assert any("voted against it" in problem for node in nodes for problem in node.problems())
+        for _ in range(8):
+            await merges(nodes, 1)
+            assert distance(nodes[0]) < 0.3
+
+    run(script)
+
+
+def test_one_of_two_members_keeps_its_own_copy_and_says_so():
+    async def script(world):
+        world.measures = ["curve"]
+        (node,) = await start(world, ruining_sums)
+        await until(lambda: any("keeps training its own copy" in problem for problem in node.problems()), 120)
+        for _ in range(6):
+            await merges([node], 1)
+            assert (node.mode.trainer.read() - node.mode.trainer.optimum).square().mean() < 0.3
+
+    run(script, machines=2)
+
+
+def test_an_honest_swarm_that_evaluates_its_merges_rejects_none():
+    async def script(world):
+        world.measures = ["curve"]
+        nodes = await start(world)
+        await merges(nodes, 15)
+        assert not any(map(restored_height, records(nodes[0])))
+        assert not any(node.problems() for node in nodes)
+
+    run(script, spec=PUBLIC)

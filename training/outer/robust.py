@@ -1,0 +1,286 @@
+"""Robust aggregation of the pseudo-gradients in one partition (``merge.robust``; docs/ALGORITHMS.md).
+
+Each is compared with those of the *judges*: the established members that have trained. One that opposes them or is far
+too long is left out, and the rest are clipped to the median norm. A single merge of a few steps is too noisy to show
+opposition, so each member's *agreement* is smoothed over merges.
+
+Other members must be able to reproduce a sum bit for bit. Squares are therefore added in a fixed order, and cosines
+come from integer dot products, which are exact in any order.
+"""
+
+from __future__ import annotations
+
+import math
+import random
+import statistics
+from collections.abc import Sequence
+from dataclasses import dataclass
+
+import numpy as np
+from numpy.typing import NDArray
+
+from gossamer.training.codecs.streaming import EncodedValues
+from gossamer.training.kernels import as_tensor
+from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.variance_correction import (
+    VarianceCorrection,
+    correction_factor,
+    leveled,
+    span_norms,
+)
+
+JUDGES_MIN = 3
+"""With fewer judges there is no majority, and only newcomers are judged."""
+NORM_MAX = 2.0
+"""Limit on a norm, in medians, for a member that claims no more than the median tokens."""
+TENSOR_NORM_MAX = 4.0
+"""The same for a single tensor, into which an attacker could otherwise put its whole norm."""
+AVERAGE_NORM_MAX = 1.6
+"""An honest average is rarely longer than this, relative to an input with a typical token count."""
+OPPOSED_COSINE = -0.1
+"""A pseudo-gradient is left out at once if its cosine with those of most judges is below this."""
+COSINE_SCALE_MIN = 0.02
+"""Cosines are measured against their typical size in the partition, but against no less than this."""
+SMOOTHING = 0.25
+"""The weight of the current merge in a member's agreement."""
+OPPOSED_AGREEMENT, GOOD_AGREEMENT = -200, 200
+"""In thousandths. Below the first, a member is left out. From the second on, its token count is believed."""
+TURNED_AGREEMENT = 600
+"""A member has turned if its agreement was above this, and is below the negative of it in the current merge."""
+WEIGHT_PER_NORM_MAX = 4.0
+"""Limit on a weight in medians, divided by the norm in medians. It keeps an empty update from diluting the rest."""
+COPY_MARGIN = 0.2
+"""Pseudo-gradients whose cosine exceeds the typical one by more than this begin to count as copies of each other."""
+
+WINDOW, WINDOWS_MAX, SAMPLED_PRODUCTS_MAX = 4096, 16, 1 << 26
+"""Cosines are estimated on windows spread over the partition, and on fewer of them if there are many inputs."""
+WEIGHT_UNIT = 1 << 20
+
+Matrix = NDArray[np.float64]
+
+
+@dataclass(frozen=True, slots=True)
+class Contributor:
+    weight: int
+    """The averaging weight, which is a capped token count."""
+    tokens: int
+    agreement: int
+    streak: int
+    share: float
+    is_established: bool
+
+
+@dataclass(frozen=True, slots=True)
+class Limits:
+    clip: float
+    """The norm to which pseudo-gradients are clipped, in medians."""
+    lead_max: float
+    """The largest factor on that norm that a member's token count can justify."""
+    opposition_max: float
+    """The negative agreement that is tolerated, as a multiple of the majority's positive one."""
+    probation: float
+    """After this many accepted contributions in a row, a member's direction counts against it only if it turns."""
+
+
+AMONG_FRIENDS = Limits(clip=1.5, lead_max=16.0, opposition_max=0.6, probation=12)
+"""Once the model has learned what members have in common, one with unusual data pulls against the others, and harder
+than they do. Leaving it out or clipping it then makes the model forget that data.
+"""
+AMONG_STRANGERS = Limits(clip=1.0, lead_max=2.0, opposition_max=0.0, probation=math.inf)
+"""An attacker could pose as such a member, or as a fast one, so a run that strangers can join gives up on both."""
+
+
+@dataclass(frozen=True, slots=True)
+class RobustRule:
+    compares: bool
+    """False if the run keeps outliers. Only the contributors' shares then apply."""
+    corrects_variance: bool
+    limits: Limits
+
+
+@dataclass(frozen=True, slots=True)
+class Judgement:
+    factors: Sequence[float]
+    """The factor on each contributor's weight; 0 if it is left out."""
+    clips: Sequence[float]
+    """The factor on each contributor's values."""
+    agreements: tuple[int, ...] = ()
+    too_long: tuple[int, ...] = ()
+    opposed: tuple[int, ...] = ()
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class RobustAverage:
+    """The recipe for a sum: the weighted average of ``inputs``, rescaled by ``correction``."""
+
+    inputs: Sequence[tuple[EncodedValues, int]]
+    correction: VarianceCorrection
+    judgement: Judgement
+
+
+def robust_average(
+    values: Sequence[EncodedValues],
+    contributors: Sequence[Contributor],
+    spans: Sequence[TensorSpan],
+    rule: RobustRule,
+    *,
+    seed: bytes,
+) -> RobustAverage:
+    """Decide how to sum ``values``. ``seed`` selects the sample, and must depend on all inputs. Raises ValueError."""
+    count = spans[-1].stop
+    weights = [contributor.weight for contributor in contributors]
+    levels = leveled(weights) if rule.corrects_variance else weights
+    norms = span_norms(list(zip(values, levels, strict=True)), spans, count)
+    judgement = Judgement([contributor.share for contributor in contributors], [1.0] * len(values))
+    if rule.compares and len(values) >= JUDGES_MIN:
+        cosines = sampled_cosines(values, count, seed)
+        sizes = [span.stop - span.start for span in spans]
+        judgement = judge(contributors, norms[:, :-1], sizes, cosines, limits=rule.limits)
+    kept = [index for index, factor in enumerate(judgement.factors) if factor > 0]
+    shares = [levels[index] * judgement.factors[index] for index in kept]
+    pulls = [share * judgement.clips[index] for index, share in zip(kept, shares, strict=True)]
+    inputs = [
+        (values[i], max(1, round(WEIGHT_UNIT * pull / max(pulls))))
+        for i, pull in zip(kept, pulls, strict=True)
+    ]
+    # The weighted average is normalized, so the shortening by the clips is applied afterwards.
+    scale = math.fsum(pulls) / math.fsum(shares)
+    factors = [scale] * len(spans)
+    if rule.corrects_variance and len(kept) > 1:
+        clipped = (norms[:, kept] * [judgement.clips[index] for index in kept]).tolist()
+        tokens = [weights[index] * judgement.factors[index] for index in kept]
+        averaged = span_norms(inputs, spans, count)[:, -1].tolist()
+        factors = [
+            scale * correction_factor(row, tokens, scale * norm)
+            for row, norm in zip(clipped, averaged, strict=True)
+        ]
+    return RobustAverage(inputs, VarianceCorrection(spans, np.array(factors, np.float32).tolist()), judgement)
+
+
+def could_include(average: EncodedValues, own: EncodedValues, *, count: int, seed: bytes) -> bool:
+    """Return False if ``average`` does not point along ``own``, or is much longer. That is no proof of an error."""
+    own_norm = own.norm()
+    cosine = sampled_cosines([average, own], count, seed)[0, 1]
+    return own_norm == 0 or bool(cosine > 0 and average.norm() <= AVERAGE_NORM_MAX * own_norm)
+
+
+def sampled_cosines(values: Sequence[EncodedValues], count: int, seed: bytes) -> Matrix:
+    """Return the matrix of cosines between ``values``, on a sample that their authors could not foresee."""
+    windows = max(1, min(WINDOWS_MAX, SAMPLED_PRODUCTS_MAX // (WINDOW * len(values) ** 2)))
+    parts, total = [slice(0, count)], count // WINDOW
+    if total > windows:
+        rng = random.Random(seed)
+        starts = [WINDOW * int((number + rng.random()) * (total // windows)) for number in range(windows)]
+        parts = [slice(start, start + WINDOW) for start in starts]
+    rows = np.stack([np.concatenate([as_tensor(each.part(at)).numpy() for at in parts]) for each in values])
+    largest = np.abs(rows).max(axis=1, keepdims=True).astype(np.float64)
+    integers = np.rint(rows * (2.0**15 / np.where(largest > 0, largest, 1.0)))
+    dots = integers @ integers.T
+    lengths = np.sqrt(np.maximum(dots.diagonal(), 1.0))
+    cosines: Matrix = dots / lengths[:, None] / lengths[None, :]
+    return cosines
+
+
+def judge(
+    contributors: Sequence[Contributor],
+    tensor_norms: Matrix,
+    sizes: Sequence[int],
+    cosines: Matrix,
+    *,
+    limits: Limits,
+) -> Judgement:
+    """Judge the contributions. ``tensor_norms`` has a row for each tensor and a column for each contributor."""
+    norms = [math.sqrt(math.fsum(column)) for column in np.square(tensor_norms).T.tolist()]
+    judges = [
+        i for i, each in enumerate(contributors) if each.is_established and each.tokens > 1 and norms[i] > 0
+    ]
+    if not judges:
+        return Judgement([each.share for each in contributors], [1.0] * len(norms))
+    median_norm = statistics.median_high(norms[index] for index in judges)
+    median_tokens = statistics.median_low(contributors[index].tokens for index in judges)
+    median_weight = statistics.median_high(contributors[index].weight for index in judges)
+    tensor_excess = _tensor_excess(tensor_norms, sizes, judges, median_norm)
+    directions = _Directions(cosines, judges, contributors)
+    judged = [
+        i for i, each in enumerate(contributors) if len(judges) >= JUDGES_MIN or not each.is_established
+    ]
+    opposed = directions.opposed(judged, limits)
+    factors, clips, too_long = [1.0] * len(norms), [1.0] * len(norms), []
+    for index in judged:
+        each, excess = contributors[index], norms[index] / median_norm
+        lead = min(max(each.tokens / median_tokens, 1.0), limits.lead_max)
+        is_credible = directions.agreements[index] >= GOOD_AGREEMENT
+        if tensor_excess[index] > TENSOR_NORM_MAX * lead or (excess > NORM_MAX * lead and not is_credible):
+            too_long.append(index)
+        backed = min(1.0, WEIGHT_PER_NORM_MAX * excess * median_weight / each.weight)
+        factors[index] = each.share * backed / directions.copies[index]
+        clips[index] = min(1.0, limits.clip * (lead if is_credible else 1.0) / (excess or 1.0))
+    if set(judges) <= {*too_long, *opposed}:
+        too_long = []  # Each is long in another tensor, so none of them is unusual.
+    for index in (*too_long, *opposed):
+        factors[index] = 0.0
+    return Judgement(factors, clips, tuple(directions.agreements), tuple(too_long), tuple(opposed))
+
+
+def _tensor_excess(
+    tensor_norms: Matrix, sizes: Sequence[int], judges: Sequence[int], median_norm: float
+) -> list[float]:
+    """Return each contributor's largest tensor norm, relative to the median or to the tensor's share of the whole."""
+    medians = np.sort(tensor_norms[:, judges], axis=1)[:, len(judges) // 2]
+    usual = np.maximum(medians, median_norm * np.sqrt(np.array(sizes) / sum(sizes)))
+    excess: list[float] = (tensor_norms / usual[:, None]).max(axis=0).tolist()
+    return excess
+
+
+class _Directions:
+    """Compares each contributor's direction with the judges'."""
+
+    def __init__(self, cosines: Matrix, judges: Sequence[int], contributors: Sequence[Contributor]) -> None:
+        self._cosines: list[list[float]] = cosines.tolist()
+        self._judges = judges
+        self._contributors = contributors
+        pairs = [self._cosines[i][j] for i in judges for j in judges if i < j] or [0.0]
+        self._scale = max(statistics.median(map(abs, pairs)), COSINE_SCALE_MIN)
+        self.copies = [self._copies(index) for index in range(len(contributors))]
+        """For each contributor, the number of contributions that are the same as its own, including that."""
+        self._now = [self._agreement_now(index) for index in range(len(contributors))]
+        self.agreements = [
+            round((1 - SMOOTHING) * each.agreement + SMOOTHING * now)
+            for each, now in zip(contributors, self._now, strict=True)
+        ]
+
+    def _with_judges(self, index: int) -> list[float]:
+        return [self._cosines[index][other] for other in self._judges if other != index]
+
+    def _copies(self, index: int) -> float:
+        start = self._scale + COPY_MARGIN
+        return 1 + math.fsum(
+            (cosine - start) / (1 - start) for cosine in self._with_judges(index) if 1 > start < cosine
+        )
+
+    def _agreement_now(self, index: int) -> float:
+        """Return the agreement in this merge alone. A judge counts less if it has copies, or has disagreed before."""
+        says = [
+            (1000 + self._contributors[j].agreement) ** 2 / self.copies[j] for j in self._judges if j != index
+        ]
+        signs = [min(1.0, max(-1.0, cosine / self._scale)) for cosine in self._with_judges(index)]
+        return (
+            1000
+            * math.fsum(say * sign for say, sign in zip(says, signs, strict=True))
+            / (math.fsum(says) or 1.0)
+        )
+
+    def opposed(self, judged: Sequence[int], limits: Limits) -> list[int]:
+        """Return those of ``judged`` that oppose the judges. It is nobody unless a majority of them remains."""
+        level = statistics.median_low(self.agreements[index] for index in self._judges)
+        agreement_min = min(OPPOSED_AGREEMENT, -limits.opposition_max * level)
+        opposed = [index for index in judged if self._opposes(index, agreement_min, limits.probation)]
+        return opposed if 2 * len(set(self._judges).intersection(opposed)) < len(self._judges) else []
+
+    def _opposes(self, index: int, agreement_min: float, probation: float) -> bool:
+        each, cosines = self._contributors[index], self._with_judges(index)
+        has_turned = min(each.agreement, -self._now[index]) >= TURNED_AGREEMENT
+        opposes_most = 2 * sum(cosine < OPPOSED_COSINE for cosine in cosines) > len(cosines)
+        return has_turned or (
+            each.streak < probation and (opposes_most or self.agreements[index] < agreement_min)
+        )
