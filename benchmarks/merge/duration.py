@@ -23,7 +23,7 @@ import statistics
 import sys
 import tempfile
 from collections import defaultdict
-from collections.abc import AsyncIterator, Iterator, Sequence
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from pathlib import Path
@@ -31,6 +31,7 @@ from typing import TypeVar
 
 import msgspec
 import trio
+from msgspec.structs import replace
 
 from benchmarks.harness import Figure
 from benchmarks.merge import process_usage, stub_node, stub_trainer
@@ -39,7 +40,7 @@ from benchmarks.merge.process_usage import MemoryPeaks
 from benchmarks.merge.stub_events import StubEvent, events_in
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.heap import use_large_pages
-from gossamer.training.spec.defaults import default_run
+from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import NesterovSpec
@@ -57,6 +58,11 @@ MODELS = {10: (8, 320), 67: (8, 832), 133: (12, 960), 600: (12, 2048)}
 SWARMS = ("2x10", "4x10", "8x10", "4x67", "4x133")
 LARGE_MILLIONS, LARGE_MERGES = 50, 3
 """Larger models get this many merges, in the first wire format only. In fp32, four nodes need over 24 GB."""
+RULES: dict[str, Callable[[RunSpec], RunSpec]] = {
+    "plain": lambda spec: replace(spec, merge=replace(spec.merge, robust=msgspec.UNSET)),
+    "private": lambda spec: spec,
+    "public": for_strangers,
+}
 COLUMNS = (
     *("values", "nodes", "merged by", "seconds", "times torchft's", "from first due"),
     *("sent", "CPU", "memory", "training held up", "longest pause"),
@@ -99,9 +105,11 @@ class MergeCosts:
     """The longest time without an inner step after the warm-up merges."""
 
 
-def spec_of(merges: int, *, nodes: int, layers: int, width: int, wire: str) -> RunSpec:
+def spec_of(
+    merges: int, *, nodes: int, layers: int, width: int, wire: str, rules: str = "private"
+) -> RunSpec:
     """Return the default run with the given model size and wire format."""
-    spec = default_run("merge-bench")
+    spec = RULES[rules](default_run("merge-bench"))
     assert isinstance(spec.outer, NesterovSpec)
     model = GptSpec(layers=layers, width=width, heads=width // 64, context=64)
     pause_s = min(PAUSE_S * nodes * model.parameters / 1e7, PAUSE_S_MAX)
@@ -149,10 +157,12 @@ async def swarm_of(spec: RunSpec, nodes: int, kind: type[Node]) -> AsyncIterator
                 node.kill()
 
 
-async def measure_merges(nodes: int, millions: int, wire: str, merges: int) -> MergeCosts:
+async def measure_merges(
+    nodes: int, millions: int, wire: str, merges: int, rules: str = "private"
+) -> MergeCosts:
     """Measure ``merges`` merges in the middle of a run."""
     layers, width = MODELS[millions]
-    spec = spec_of(merges, nodes=nodes, layers=layers, width=width, wire=wire)
+    spec = spec_of(merges, nodes=nodes, layers=layers, width=width, wire=wire, rules=rules)
     async with swarm_of(spec, nodes, StubNode) as swarm:
         memory = MemoryPeaks()
         with trio.fail_after(RUN_S_MAX):

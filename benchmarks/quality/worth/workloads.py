@@ -206,14 +206,15 @@ def trainer_of(workload: Workload, spec: RunSpec, task: Task, *, peer: str = "")
     return trainer
 
 
-def task_of(workload: Workload, spec: RunSpec, *, seed: bytes) -> Task:
-    """Build a task on all of the workload's data. ``seed`` determines the order of the batches."""
+def task_of(workload: Workload, spec: RunSpec, *, seed: bytes, like: Workload | None = None) -> Task:
+    """Build a task on all of the workload's data, with the vocabulary of ``like``. ``seed`` orders the batches."""
     data = data_of(workload)
     if isinstance(data, Corpus):
         return build_task(spec, data, part=None, seed=seed, generator=init_generator(spec, ""), device=CPU)
     # bf16 pays off only in large layers, and only with hardware support.
     bf16 = parameters_of(workload) > 50e6 and detect_capabilities(CPU).fast_bf16
-    return _language_task(ReducedTask, workload, spec, seed, vocabulary=_frequent_tokens(workload), bf16=bf16)
+    vocabulary = _frequent_tokens(like or workload)
+    return _language_task(ReducedTask, workload, spec, seed, vocabulary=vocabulary, bf16=bf16)
 
 
 def data_of(workload: Workload) -> TaskData:
