@@ -107,20 +107,33 @@ class MergeCatchUp:
 
     async def _switch_if_better(self, peer: PeerId, head: bytes) -> None:
         abstaining = self._abstaining()
+        # Read now, since heads advance during the fetch.
         others = {other: held for other, held in self._swarm.heads().items() if other not in abstaining}
-        heads = {**others, peer: head}.values()  # Read now, since heads advance during the fetch.
         branch: list[CommittedRecord] = []
         # One deadline for the whole branch: a thousand replies that each arrive just in time would take hours.
         with trio.move_on_after(self._limits.merge_transfer_timeout_s):
             branch = await self._fetch_branch(peer, head)
         if not branch:
             return
+        heads = {**self._with_say(others, branch[0].record.parent), peer: head}.values()
         round_ = await self._verify(branch, heads)
         own_total = self._chain.current_round.participants_total
         if outranks(round_.participants_total, head, own_total, self._chain.head):
             await self._extend(branch)
         else:
             self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
+
+    def _with_say(self, heads: dict[PeerId, bytes], fork: bytes) -> dict[PeerId, bytes]:
+        """Leave out newcomers that have yet to earn their vote, or a crowd of them could vouch for a forged branch.
+
+        The voters at the ``fork`` count, because each side of a network partition has since removed the other.
+        """
+        voters = self._chain.current_round.members
+        if not self._shape.earns_vote or voters.isdisjoint(heads):
+            return heads
+        if (at_fork := self._chain.round_after(fork)) is not None:
+            voters |= at_fork.members
+        return {peer: head for peer, head in heads.items() if peer in voters}
 
     async def _fetch_branch(self, peer: PeerId, head: bytes) -> list[CommittedRecord]:
         """Fetch the records up to ``head``, from one whose parent is held here or the oldest that ``peer`` has."""

@@ -130,7 +130,7 @@ class Merger:
             shape=rules.shape,
             ask=partial(self._request, timeout_s=limits.call_timeout_s),
             extend=self.extend,
-            abstaining=self._without_say,
+            abstaining=self.departures.abstaining,
         )
         self._push: MergePush | None = None
         if pusher is not None:
@@ -257,15 +257,6 @@ class Merger:
         if peer in voters or self._local in voters:
             return peer in voters
         return all(self._swarm.members.state(voter, now_s) != "alive" for voter in voters)
-
-    def _without_say(self) -> set[PeerId]:
-        """Return the members whose heads count neither for nor against a branch.
-
-        These include newcomers while another voter is alive, or a crowd of them could vouch for a forged branch.
-        """
-        abstaining, voters = self.departures.abstaining(), self.chain.current_round.members
-        heads = self._swarm.heads().keys() if self._rules.shape.earns_vote else {}.keys()
-        return abstaining | (heads - voters) if (heads & voters) - abstaining else abstaining
 
     def due(self, point: int, *, this_round_only: bool = False) -> None:
         """Request the scheduled merge for ``point``. Idempotent. See ``ProposerRotation.due``."""

@@ -74,7 +74,8 @@ class VoteCount:
         if _digest(peer) not in self._blockers:
             return False
         count, needed = self.blocks(peer, self.voters())
-        return count >= needed
+        # With two voters, each could expel the other. That must not bind other nodes.
+        return count >= needed and (count > 1 or peer in self._swarm.reputation.block_list)
 
     def rollbacks(self) -> list[Restore]:
         """Return the merges that members vote to return to, each with its supporters as the holders."""

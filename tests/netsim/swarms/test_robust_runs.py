@@ -188,6 +188,19 @@ def test_newcomers_earn_their_votes_one_at_a_time_and_cannot_outvote_the_founder
     run(script, spec=msgspec.structs.replace(PUBLIC, outliers="keep"), machines=5, checked=False)
 
 
+def test_the_halves_of_a_public_run_reunite_after_each_has_removed_the_other():
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        peers = [machine.peer for machine in world.machines]
+        world.network.cut(peers[:2], peers[2:])
+        await until(lambda: all(len(head(node).roster) == 2 for node in nodes), 120)
+        world.network.heal()
+        await until(lambda: all(len(head(node).contributors) == 4 for node in nodes), 300)
+
+    run(script, spec=PUBLIC, checked=False)
+
+
 def test_a_majority_of_blocks_expels_a_member_until_they_are_withdrawn():
     async def script(world):
         *nodes, target = await start(world)
