@@ -49,7 +49,7 @@ Node = TypeVar("Node", bound=NodeProcess)
 
 PAUSE_S = 0.6
 """Time between merges, per node and per ten million values. It lets all work after a merge finish."""
-PAUSE_S_MAX = 24.0
+PAUSE_S_MAX = 36.0
 WARM_UP_MERGES = 2
 POLL_S = 0.3
 RUN_S_MAX = 600.0

@@ -31,6 +31,7 @@ REUSED_BYTES_MIN = 1 << 20  # Smaller buffers are allocated with malloc.
 LARGE_PAGE_BYTES = 2 << 20
 SPILLED_BYTES_MIN = 8 << 20
 """Smaller buffers, such as network frames, always stay in memory."""
+PREFETCHED_BYTES = 1 << 20
 BUDGET_BYTES_MIN = 1 << 30
 DISK_RESERVE_BYTES = 256 << 20
 """Free disk space that spilled buffers leave for merge records and logs."""
@@ -123,6 +124,14 @@ def allocate_buffer(size: int, *, spill: bool = False) -> memoryview:
     Set ``spill`` for data that is rarely used, so that a large buffer is spilled even if it fits in the budget.
     """
     return _pool.allocate(size, spill=spill)
+
+
+def prefetch(buffer: memoryview) -> None:
+    """Start reading a spilled buffer back into memory, if the system has evicted it."""
+    if isinstance(mapping := buffer.obj, mmap.mmap):
+        # The system reads only so much ahead for one request.
+        for start in range(0, len(mapping), PREFETCHED_BYTES):
+            mapping.madvise(mmap.MADV_WILLNEED, start, PREFETCHED_BYTES)
 
 
 def release_unused() -> None:

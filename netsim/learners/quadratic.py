@@ -170,7 +170,7 @@ class Quadratic:
     def peek(self, at: slice) -> Tensor:
         return torch.from_numpy(self._live[at])
 
-    def lend(self, use: Callable[[Tensor], T]) -> T:
+    def use_weights(self, use: Callable[[Tensor], T]) -> T:
         return use(torch.from_numpy(self._live))
 
     def lazy_read(self) -> Callable[[], Tensor]:

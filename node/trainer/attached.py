@@ -198,13 +198,13 @@ class AttachedLearner(abc.ABC):
         self._holds = self._posted = None
         self.tokens = max(self.tokens, read.wait()[0].tokens)
 
-    def lend(self, use: Callable[[Tensor], T]) -> T:
+    def use_weights(self, use: Callable[[Tensor], T]) -> T:
         with self._lock:
             self._fetch()
             return use(self._buffer)
 
     def lazy_read(self) -> Callable[[], Tensor]:
-        values = self.lend(pooled_empty(self.layout.total).copy_)
+        values = self.use_weights(pooled_empty(self.layout.total).copy_)
         return lambda: values
 
     def read(self, fragment: int | None = None) -> Tensor:

@@ -65,11 +65,11 @@ class ProgramLearner(AttachedLearner):
     def _patience_s(self) -> float:
         return self.stalled_after_s
 
-    def lend(self, use: Callable[[Tensor], T]) -> T:
-        return super().lend(lambda values: use(_finite(values)))
+    def use_weights(self, use: Callable[[Tensor], T]) -> T:
+        return super().use_weights(lambda values: use(_finite(values)))
 
     def peek(self, at: slice) -> Tensor:
-        """Return zeros, because a program's weights can be read only between steps, with ``lend``."""
+        """Return zeros, because a program's weights can be read only between steps, with ``use_weights``."""
         return torch.zeros(1).expand(at.stop - at.start)
 
     def checkpoint(self) -> tuple[int, Snapshot]:

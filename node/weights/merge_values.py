@@ -181,7 +181,9 @@ class MergeValues:
         def encode_and_hash() -> list[Blob]:
             if all(partition in pending.sent for partition in moved):
                 return [Blob.of(pending.sent[partition].data) for partition in moved]
-            parts = self._live.trainer.lend(encode) if pending.read is None else encode(pending.read())
+            for partition in moved:
+                self._residuals[partition].prefetch()
+            parts = self._live.trainer.use_weights(encode) if pending.read is None else encode(pending.read())
             return list(map(Blob.of, parts))
 
         blobs = await self._live.in_background(encode_and_hash)

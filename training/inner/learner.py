@@ -111,7 +111,7 @@ class Learner(Protocol):
     def peek(self, at: slice) -> Tensor:
         """Return part of the live weights on the CPU, from any thread. It may be a view that later steps change."""
 
-    def lend(self, use: Callable[[Tensor], T]) -> T:
+    def use_weights(self, use: Callable[[Tensor], T]) -> T:
         """Return ``use(weights)``, from any thread, without copying the live weights if possible.
 
         They are on the CPU, valid only during the call, and may change during it.

@@ -278,7 +278,7 @@ class Trainer:
         part = self._live[at]
         return part if part.is_cpu else pooled_empty(len(part)).copy_(part)
 
-    def lend(self, use: Callable[[Tensor], T]) -> T:
+    def use_weights(self, use: Callable[[Tensor], T]) -> T:
         return use(self.peek(slice(None)))
 
     def read_into(self, out: Tensor) -> None:

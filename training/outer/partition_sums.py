@@ -15,7 +15,7 @@ from functools import cached_property
 import torch
 from torch import Tensor
 
-from gossamer.common.buffers import Data
+from gossamer.common.buffers import Data, allocate_buffer, prefetch
 from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_blocks
 from gossamer.training.kernels import BLOCK, as_tensor, subtract
@@ -75,7 +75,7 @@ def encode_robust(
 
 def _plus(values: Tensor, residual: Tensor | None, at: slice) -> Tensor:
     # Add 0 even without a residual: it turns -0 into 0, and all owners must produce identical bytes.
-    return values.add_(0.0 if residual is None else residual[at])
+    return values.add_(0.0 if residual is None else residual[at].float())
 
 
 class ErrorFeedbackResidual:
@@ -88,7 +88,13 @@ class ErrorFeedbackResidual:
         self._count = count
         self._spill = spill
         self._values: Tensor | None = None
+        self._spilled: memoryview | None = None
         self._committed: deque[PartitionSum] = deque()
+
+    def prefetch(self) -> None:
+        """Start reading the residual from its file, so that the next sum need not wait for the disk."""
+        if self._spilled is not None:
+            prefetch(self._spilled)
 
     def add(self, result: PartitionSum) -> None:
         """Record that ``result``, which included this residual, was committed. The work is deferred to ``values``."""
@@ -106,12 +112,15 @@ class ErrorFeedbackResidual:
                 average = average_with_agreement(parts).values
                 if result.correction is not None:
                     result.correction.apply(at, average)
-                self._values[at] = subtract(average.add_(self._values[at]), sent.part(at), out=average)
+                self._values[at] = subtract(
+                    average.add_(self._values[at].float()), sent.part(at), out=average
+                )
         return self._values
 
     def _allocate(self) -> Tensor:
         if self._spill:
-            return pooled_empty(-(-self._count // 2), spill=True).view(torch.bfloat16)[: self._count]
+            self._spilled = allocate_buffer(2 * self._count, spill=True)
+            return torch.frombuffer(self._spilled, dtype=torch.bfloat16)
         return pooled_empty(self._count)
 
 

@@ -91,7 +91,7 @@ def test_a_change_is_visible_to_every_kind_of_read(learner):
     learner.add(1, delta)
     expected = before.clone()
     learner.layout.cut(expected, 1).add_(delta)
-    for seen in (learner.read(), learner.lazy_read()(), learner.lend(torch.clone)):
+    for seen in (learner.read(), learner.lazy_read()(), learner.use_weights(torch.clone)):
         torch.testing.assert_close(seen, expected)
     assert torch.equal(learner.read(0), learner.layout.cut(before, 0))
     assert torch.equal(learner.peek(slice(5, 9)), before[5:9])

@@ -80,7 +80,7 @@ class OneWeight:
     def peek(self, at: slice) -> torch.Tensor:
         return self.live[at]
 
-    def lend(self, use):
+    def use_weights(self, use):
         return use(self.live)
 
     def lazy_read(self) -> Callable[[], torch.Tensor]:
@@ -409,7 +409,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
 ):
     monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
-    node.learner.lend = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
+    node.learner.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
         await node.host.contribute(GENESIS, [0])
     await adopt_left_out(node, await merge_without_us(node, GENESIS, 1, global_weights=0.5))

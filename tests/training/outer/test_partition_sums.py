@@ -10,6 +10,7 @@ from torch import Tensor
 
 from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs import streaming
+from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import weighted_average
@@ -204,3 +205,17 @@ def test_only_a_light_contribution_may_oppose_the_others(
         inputs, codec, global_weights, reference, own=0, compared=True, spares_light=spares_light
     )
     assert isinstance(averager.sum(None), PartitionSum) == is_kept
+
+
+def test_a_spilled_residual_carries_the_compression_error_in_half_the_bytes() -> None:
+    codec, count = UPDATE_CODECS["nf2"], 1 << 12
+    values = torch.randn(count, generator=torch.Generator().manual_seed(0))
+    total = PartitionSum(
+        codec.encode(values), codec, [(streaming.EncodedValues(FP32, FP32.encode(values), count), 1)]
+    )
+    exact, spilled = ErrorFeedbackResidual(count), ErrorFeedbackResidual(count, spill=True)
+    exact.add(total)
+    spilled.add(total)
+    assert spilled.values().nbytes == 2 * count
+    spilled.prefetch()
+    torch.testing.assert_close(spilled.values().float(), exact.values(), rtol=0.01, atol=0)
