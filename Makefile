@@ -82,7 +82,7 @@ conformance: $(READY)
 # Each test starts several nodes, so at most three files run at a time. This order avoids leaving a long file for last.
 # Only folders with process tests are listed, because collecting all tests is slow.
 processes: $(READY)
-	$(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
+	OMP_NUM_THREADS=1 $(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
 
 bench: $(READY)  ## the figures in docs/PERFORMANCE.md; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl

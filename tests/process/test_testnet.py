@@ -137,6 +137,7 @@ def homes(rows: list[NodeRow]) -> list[Home]:
     return [Home.at(Path(row.home)) for row in rows]
 
 
+@pytest.mark.slow
 def test_detached_testnet_obeys_kill_start_and_down(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
