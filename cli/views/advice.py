@@ -21,7 +21,7 @@ from pathlib import Path
 import gossamer
 
 GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
-"""Commands that have subcommands."""
+"""Commands that need a subcommand."""
 COMMANDS = (
     *("init", "run", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
     *("export", "eval", "chat", "sample", "start", "stop", "doctor", "version", "help"),
@@ -40,7 +40,8 @@ TESTNET_FOLDER = Path("swarm")
 """The default folder of a testnet."""
 
 _COMMAND = re.compile(
-    rf"(?<!there: )(?<![\w`'/.-])gossamer (?P<name>(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
+    r"(?<!there: )(?<![\w`'/.-])gossamer "
+    rf"(?P<name>peers (?:un)?block|(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
     r"(?P<rest>.*?)(?=    |\bgossamer |$)",
     re.MULTILINE,
 )

@@ -42,6 +42,8 @@ Gossamer = Any
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
             "gossamer testnet up    gossamer sim ls    gossamer version    gossamer train new run.toml",
         ),
+        (CommandTarget("h"), "gossamer peers block PEER", "gossamer peers block --home h PEER"),
+        (CommandTarget("h"), "gossamer peers shows them", "gossamer peers --home h shows them"),
         (CommandTarget("h"), "usage: gossamer eval [OPTIONS]", "usage: gossamer eval [OPTIONS]"),
         (
             CommandTarget("h"),
@@ -68,7 +70,9 @@ def test_commands_are_adapted_to_home_or_testnet(place: CommandTarget, text: str
 
 def test_command_lists_match_the_cli() -> None:
     commands = typer.main.get_command(app).commands  # type: ignore[attr-defined]
-    groups = {name for name, command in commands.items() if hasattr(command, "commands")}
+    groups = {
+        name for name, command in commands.items() if not getattr(command, "invoke_without_command", True)
+    }
     assert (groups, commands.keys() - groups) == (set(GROUPS), set(COMMANDS))
 
 
