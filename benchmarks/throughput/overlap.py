@@ -9,8 +9,11 @@ receives 100 MB/s. The held-out curve is off, because it has a time budget of it
 A virtual machine's speed changes from second to second. Short windows therefore alternate with windows in which both
 nodes are suspended, so that the same process trains undisturbed. The first figure compares their steps per second.
 The second compares the share of the time that went into the steps' arithmetic, which is far less noisy, but does not
-see a step that is slower because of the other core. A control without Gossamer shows how much that can be. The exit
-code is 1 if the first figure is below 0.99, or below 0.97 with the traffic.
+see slower arithmetic. The exit code is 1 if the first figure is below 0.99, or below 0.97 with the traffic.
+
+Virtual cores may share hardware, so that any work on one slows the other. A control without Gossamer shows by how much.
+To keep that out of the comparison, a loop of the lowest priority keeps the other core busy in all windows, unless you
+pass --idle.
 """
 
 from __future__ import annotations
@@ -187,18 +190,35 @@ def control(pairs: int) -> None:
         Steps(file).report(edges_s)
 
 
+@contextlib.contextmanager
+def filler() -> Iterator[None]:
+    """Use up the time that no other process wants on this process's core."""
+    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as loop:
+        try:
+            os.sched_setscheduler(loop.pid, os.SCHED_IDLE, os.sched_param(0))
+            yield
+        finally:
+            loop.kill()
+
+
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("--pairs", type=int, default=100)
+    parser.add_argument(
+        "--idle", action="store_true", help="leave the other core idle while the nodes are suspended"
+    )
     parser.add_argument("--only", choices=("program", "built-in"))
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {1})
     kinds = [arguments.only] if arguments.only else ["program", "built-in"]
-    met = [
-        measure(kind, arguments.pairs, with_traffic=traffic) for kind in kinds for traffic in (False, True)
-    ]
+    with contextlib.nullcontext() if arguments.idle else filler():
+        met = [
+            measure(kind, arguments.pairs, with_traffic=traffic)
+            for kind in kinds
+            for traffic in (False, True)
+        ]
     control(arguments.pairs)
     return int(not all(met))
 

@@ -146,7 +146,7 @@ class Backstop:
     async def _harm(self, record: MergeRecord, before: ModelOuterState) -> tuple[float, float] | None:
         after = await self._values.assemble(record)
         if isinstance(after, RejectedValues):
-            return None  # Nobody can adopt it.
+            return None  # No member can adopt it.
         merged = await self._loss(after)
         # While this node keeps its own weights, the parent is itself a harmful merge, and so no reference.
         references: Sequence[ModelOuterState | None] = (None,) if self._keeps_own else (before, None)

@@ -130,7 +130,8 @@ def robust_average(
     count = spans[-1].stop
     weights = [contributor.weight for contributor in contributors]
     levels = leveled(weights) if rule.corrects_variance else weights
-    norms = span_norms(list(zip(values, levels, strict=True)), spans, count)
+    unjudged = _weighted(values, levels)
+    norms = span_norms(unjudged, spans, count)
     judgement = Judgement([contributor.share for contributor in contributors], [1.0] * len(values))
     if rule.compares and len(values) >= JUDGES_MIN:
         cosines = sampled_cosines(values, count, seed)
@@ -139,22 +140,27 @@ def robust_average(
     kept = [index for index, factor in enumerate(judgement.factors) if factor > 0]
     shares = [levels[index] * judgement.factors[index] for index in kept]
     pulls = [share * judgement.clips[index] for index, share in zip(kept, shares, strict=True)]
-    inputs = [
-        (values[i], max(1, round(WEIGHT_UNIT * pull / max(pulls))))
-        for i, pull in zip(kept, pulls, strict=True)
-    ]
+    inputs = _weighted([values[index] for index in kept], pulls)
     # The weighted average is normalized, so the shortening by the clips is applied afterwards.
     scale = math.fsum(pulls) / math.fsum(shares)
     factors = [scale] * len(spans)
     if rule.corrects_variance and len(kept) > 1:
         clipped = (norms[:, kept] * [judgement.clips[index] for index in kept]).tolist()
         tokens = [weights[index] * judgement.factors[index] for index in kept]
-        averaged = span_norms(inputs, spans, count)[:, -1].tolist()
+        averaged = (norms if inputs == unjudged else span_norms(inputs, spans, count))[:, -1].tolist()
         factors = [
             scale * correction_factor(row, tokens, scale * norm)
             for row, norm in zip(clipped, averaged, strict=True)
         ]
     return RobustAverage(inputs, VarianceCorrection(spans, np.array(factors, np.float32).tolist()), judgement)
+
+
+def _weighted(values: Sequence[EncodedValues], weights: Sequence[float]) -> list[tuple[EncodedValues, int]]:
+    largest = max(weights)
+    return [
+        (each, max(1, round(WEIGHT_UNIT * weight / largest)))
+        for each, weight in zip(values, weights, strict=True)
+    ]
 
 
 def could_include(average: EncodedValues, own: EncodedValues, *, count: int, seed: bytes) -> bool:
@@ -271,7 +277,7 @@ class _Directions:
         )
 
     def opposed(self, judged: Sequence[int], limits: Limits) -> list[int]:
-        """Return those of ``judged`` that oppose the judges. It is nobody unless a majority of them remains."""
+        """Return those of ``judged`` that oppose the judges. There are none unless a majority remains."""
         level = statistics.median_low(self.agreements[index] for index in self._judges)
         agreement_min = min(OPPOSED_AGREEMENT, -limits.opposition_max * level)
         opposed = [index for index in judged if self._opposes(index, agreement_min, limits.probation)]

@@ -43,7 +43,7 @@ class Case:
 
     @property
     def reference(self) -> Case:
-        """The honest members alone under the same rules or, if nobody is faulty, without the protection."""
+        """The honest members alone under the same rules or, if no member is faulty, without the protection."""
         rules = self.rules if self.faulty else "plain"
         return Case(
             name=honest_name(self, rules),

@@ -4,7 +4,7 @@
     python -m benchmarks.quality.faulty --blocking 100
 
 Production nodes train in the simulator, on 20 Mbit/s and 30 ms. Each figure is the merged model's held-out loss over
-that of a reference with the same seed: the honest members alone or, if nobody is faulty, the same swarm without
+that of a reference with the same seed: the honest members alone or, if none is faulty, the same swarm without
 merge.robust. All of it takes about an hour of CPU time. Results are stored in docs/quality/faulty-members.jsonl
 (``benchmarks.stored_results``). The exit code is 1 if a mean exceeds its limit, or an honest member was ever banned.
 
