@@ -199,6 +199,9 @@ class MemberCallbacks(Protocol):
     def may_call(self, ballot: Ballot) -> bool:
         """Return whether the proposer of ``ballot`` may take its turn now."""
 
+    def objected(self, proposer: PeerId) -> None:
+        """End the turn of ``proposer``, if it has one."""
+
     def is_near(self, point: int, proposer: PeerId) -> bool:
         """Return whether any member other than ``proposer`` is near the merge point ``point``."""
 

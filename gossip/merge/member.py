@@ -243,6 +243,8 @@ class MergeMember:
         except RecordRefused as refused:
             if peer != self._local:
                 self._swarm.report(peer, refused.code, refused.what)
+                if self._shape.robust is not None:
+                    self._merger.objected(peer)
             raise CallRefused(refused.code, refused.what) from refused
         except CallRefused:
             raise

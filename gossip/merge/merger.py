@@ -163,7 +163,7 @@ class Merger:
                 shape=rules.shape,
                 ask=self._request,
                 sitting_out=self.participation.slow_members,
-                objected=self._objected,
+                objected=self.objected,
             )
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
@@ -363,8 +363,10 @@ class Merger:
                     await self._changed.wait()
 
     def _last_to_propose(self) -> frozenset[PeerId]:
-        """Return the slow members and, if a wasted turn would cost several merges, those that may be catching up."""
+        """Return slow and banned members and, if a turn would cost several merges, those that may be catching up."""
         slow, roster = self.participation.slow_members(), self.chain.current_round.members
+        if self.guard is not None:
+            slow |= set(filter(self._swarm.reputation.is_banned, roster))
         shape = self._rules.shape
         return slow | (self._alive() - roster) if (shape.is_frequent or shape.earns_vote) and roster else slow
 
@@ -535,7 +537,7 @@ class Merger:
     def may_call(self, ballot: Ballot) -> bool:
         return self.is_established(ballot.proposer) and self._rotation.may_call(ballot, trio.current_time())
 
-    def _objected(self, proposer: PeerId) -> None:
+    def objected(self, proposer: PeerId) -> None:
         self._rotation.objected(proposer, trio.current_time())
         self._changed.notify()
 

@@ -153,6 +153,17 @@ def test_proposers_cannot_drop_contributions_or_shrink_the_electorate():
     run(script, machines=5)
 
 
+def test_proposers_that_invent_results_do_not_hold_up_the_merges():
+    async def script(world):
+        nodes = await start(world, adversaries.inventing_proposer, faulty=2)
+        await merges(nodes, 2)
+        began_s = trio.current_time()
+        await merges(nodes, 14)
+        assert trio.current_time() - began_s < 16 * 2  # Simulated seconds.
+
+    run(script, machines=5, spec=PUBLIC)
+
+
 def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_it():
     async def nothing(parent, moved):
         return None
