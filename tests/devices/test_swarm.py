@@ -156,6 +156,7 @@ class Daemon:
         }
 
 
+@pytest.mark.slow
 async def test_daemons_merge_restart_and_export_from_their_training_threads(
     accelerator, frozen_a_run, tmp_path
 ):
@@ -182,7 +183,10 @@ async def test_daemons_merge_restart_and_export_from_their_training_threads(
             (await node.ask("evaluate", Evaluate(which="anchor")))["loss"] for node in (on_gpu, on_cpu)
         ]
         assert loss == pytest.approx(cpu_loss, rel=1e-4)
-        assert (await on_gpu.ask("sample", Sample(prompt="file", count=2, temperature=0.0)))["text"]
+        # The weights depend on when the merges happened, and this tiny model's answer may be empty.
+        sample = Sample(prompt="file", count=6, temperature=0.0, which="anchor")
+        text, cpu_text = [(await node.ask("sample", sample))["text"] for node in (on_gpu, on_cpu)]
+        assert text == cpu_text
         for merged in (False, True):
             exported = await on_gpu.export(tmp_path / "from-gpu", merged=merged)
             expected = await on_cpu.export(tmp_path / "from-cpu", merged=merged)
