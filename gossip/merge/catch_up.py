@@ -5,7 +5,8 @@ A branch is fetched backwards from its head to a record held here, and is verifi
 Two kinds of branch cannot be proven. A newcomer, or a node that was away for longer than records are
 retained, has to trust the oldest record still available. And some records were decided by a minority that
 declared the other members absent. A single Byzantine member could forge either kind, so such a branch is
-accepted only if most other members follow it.
+accepted only if most other members follow it. Otherwise the members on it are *stranded*: they cannot vote in
+this node's round, and cannot return to it either.
 """
 
 from __future__ import annotations
@@ -40,6 +41,10 @@ is part of the key, so that a peer that corrupts a record cannot stop this node 
 """
 
 
+class _MinorityBranch(GossamerError):
+    """The branch is valid, but neither a majority's signatures nor its followers vouch for it."""
+
+
 class MergeCatchUp:
     """Fetches and verifies branches, one at a time.
 
@@ -67,10 +72,20 @@ class MergeCatchUp:
         self._hints: dict[PeerId, tuple[float, bytes]] = {}
         self._hinted = trio.Event()
         self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
+        self._stranded: dict[PeerId, tuple[bytes, float]] = {}
+        """For each stranded voter, this node's head and the time when it first rejected that voter's branch."""
 
     @property
     def pending_hints(self) -> int:
         return len(self._hints)
+
+    def stranded_s(self, peer: PeerId) -> float:
+        """Return how long ``peer`` has been stranded in the current round, or 0 if it is not."""
+        head, since_s = self._stranded.get(peer, (None, 0.0))
+        if head != self._chain.head:
+            return 0.0
+        has_returned = self._chain.round_after(self._swarm.heads().get(peer, head)) is not None
+        return 0.0 if has_returned else trio.current_time() - since_s
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
         """Note that ``peer`` holds the record ``head``. ``participants`` is the advertised total, if known."""
@@ -102,8 +117,16 @@ class MergeCatchUp:
         except RecordRefused as refused:
             self._refused.append((peer, head))
             self._swarm.report(peer, refused.code, refused.what)
+        except _MinorityBranch:
+            self._note_stranded(peer)
         except (GossamerError, OSError):
             pass  # The peer's next heartbeat repeats the hint.
+
+    def _note_stranded(self, peer: PeerId) -> None:
+        head = self._chain.head
+        self._stranded = {other: noted for other, noted in self._stranded.items() if noted[0] == head}
+        if peer in self._chain.current_round.members:
+            self._stranded.setdefault(peer, (head, trio.current_time()))
 
     async def _switch_if_better(self, peer: PeerId, head: bytes) -> None:
         abstaining = self._abstaining()
@@ -173,7 +196,7 @@ class MergeCatchUp:
             if round_ is not None:
                 check_committed(committed, round_, self._shape, self._swarm.signer)
                 if not followed and not has_majority(committed, round_):
-                    raise GossamerError("a minority decided the branch, and too few members follow it")
+                    raise _MinorityBranch("a minority decided the branch, and too few members follow it")
             round_ = MergeRound.after(committed.record)
             await trio.lowlevel.checkpoint()  # Checking signatures takes a while.
         assert round_ is not None

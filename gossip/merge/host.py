@@ -208,5 +208,8 @@ class MemberCallbacks(Protocol):
     def hint(self, peer: PeerId, head: bytes) -> None:
         """Note that ``peer`` holds a record that is missing here."""
 
+    def stranded_s(self, peer: PeerId) -> float:
+        """Return how long ``peer`` has been on a branch that this node will not follow, or 0."""
+
     async def extend(self, branch: list[CommittedRecord]) -> None:
         """Add verified records to the chain."""

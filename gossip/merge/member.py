@@ -174,8 +174,12 @@ class MergeMember:
         return round_.parent in self._contributions or self._acceptor(round_).accepted is not None
 
     def silent_s(self, peer: PeerId) -> float:
-        """Return the seconds since the last heartbeat of ``peer``, or since this node started if that is less."""
-        return min(self._swarm.unheard_s(peer), trio.current_time() - self._started_s)
+        """Return the seconds since the last heartbeat of ``peer``, or since this node started if that is less.
+
+        A member that is stranded on another branch counts as silent, or the round could wait for it forever.
+        """
+        unheard_s = min(self._swarm.unheard_s(peer), trio.current_time() - self._started_s)
+        return max(unheard_s, self._merger.stranded_s(peer))
 
     def silent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
         """Return the ``members`` that have sent no heartbeat for ``periods`` merge periods."""

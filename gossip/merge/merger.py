@@ -426,7 +426,8 @@ class Merger:
         they are also left out once they have missed a few merges, which removes them from the roster.
         """
         round_, alive = self.chain.current_round, self._alive()
-        missing = round_.members - alive
+        stranded = {peer for peer in round_.members if self.stranded_s(peer) > self._absent_after_s}
+        missing = (round_.members - alive) | stranded
         absent = self.member.silent(missing) | self.member.expelled(missing)
         if self.guard is not None:
             idle = {
@@ -543,6 +544,9 @@ class Merger:
 
     def hint(self, peer: PeerId, head: bytes) -> None:
         self._catch_up.hint(peer, head)
+
+    def stranded_s(self, peer: PeerId) -> float:
+        return self._catch_up.stranded_s(peer)
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
         """Add verified records, oldest first. If the head changes, discard the state of the old round."""

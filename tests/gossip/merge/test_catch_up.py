@@ -49,6 +49,29 @@ async def test_chains_reunite_after_a_network_partition_of_any_length(apart, aut
         assert not any(member.offences for member in world.up)
 
 
+async def test_members_stranded_on_their_own_branches_do_not_block_the_others(autojump_clock):
+    async with open_world(6) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        for alone in (3, 4, 5):
+            world.network.cut([peer_named(alone)], [peer_named(n) for n in range(alone)])
+        await trio.sleep(4 * PERIOD_S)
+        for alone in (3, 4, 5):
+            world[alone].merger.due(2)
+        await trio.sleep(30)
+        assert [member.merger.head_height for member in world.up] == [1, 1, 1, 2, 2, 2]
+        world.network.heal()
+        await trio.sleep(10)
+        world.due(2)
+        await world.committed(2, within_s=5 * PERIOD_S)
+        await trio.sleep(10)
+        world.check_agreement()
+        assert len(world[5].merger.head_record.record.contributors) == 3
+        world.due(3)
+        await world.committed(3, within_s=30)
+        assert len(world[0].merger.head_record.record.contributors) == 6
+
+
 def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
     """Return a record with an unknown parent, signed by one member alone, that outranks all others."""
     signer = CheapSigner(by.peer)
