@@ -7,9 +7,9 @@ checkers run, and at the end the healthy nodes must agree. A seed takes 0.5 to 2
 500 take hours.
 
 Outcomes are stored in docs/campaign/outcomes.jsonl, keyed by the scenario, the seed and the outcome of
-``probe``. An interrupted campaign therefore resumes, and a protocol change restarts it. A seed whose process
-was killed, perhaps for lack of memory, is run again the next time. The exit code is 1 if a seed failed or is
-missing. For each failed seed, the command to replay it is printed.
+``probe``. An interrupted campaign therefore resumes, and a protocol change restarts it. A seed that failed, or
+whose process was killed, is run again the next time. The exit code is 1 if a seed failed or is missing. For each
+failed seed, the command to replay it is printed.
 """
 
 from __future__ import annotations
@@ -173,7 +173,9 @@ def main() -> int:
     scenario = load_scenario(SCENARIO)
     keys = keys_of(scenario, arguments.seeds)
     stored = ResultStore(arguments.kept, SeedOutcome)
-    missing = {seed: key for seed, key in keys.items() if stored.get(key) is None}
+    missing = {
+        seed: key for seed, key in keys.items() if (row := stored.get(key)) is None or row.verdict == "failed"
+    }
     if missing:
         with tempfile.TemporaryDirectory() as folder:
             run_campaign(
