@@ -22,6 +22,7 @@ from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import TextDataSpec
 
 Model = Literal["scratch", "lora"]
 MODELS: tuple[Model, ...] = ("scratch", "lora")
@@ -52,9 +53,10 @@ def trainer_for(model: Model, case: Case, spec: RunSpec, number: int) -> Measure
     if is_faulty:
         spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, sampling=UNSET))
     if model == "lora":
-        workload = (
-            replace(LORA, source="text", text_folder=lambda: _garbage_folder(garbage)) if garbage else LORA
-        )
+        workload = LORA
+        if garbage:
+            workload = replace(LORA, source="text", text_folder=lambda: _garbage_folder(garbage))
+            spec = msgspec.structs.replace(spec, data=TextDataSpec(held_out_bytes=HELD_OUT_BYTES))
         task = task_of(workload, spec, seed=f"{spec.seed}/{reader}".encode(), like=LORA)
         return trainer_of(workload, spec, task, peer=reader)
     corpus = texts()["Python"]
