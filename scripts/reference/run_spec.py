@@ -45,7 +45,7 @@ TRAIN_NEW_NOTES = f"""
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
 * `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
   `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.
-* `--public` sets `merge.replicas = 2` and `merge.newcomers = "earned"`.
+* `--public` sets `merge.replicas = 2`, `merge.newcomers = "earned"` and, with `nf2`, `outer.rate = 1.13`.
 """
 HEADER = ["Key", "Type", "Default", "Description"]
 

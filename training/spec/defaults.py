@@ -76,6 +76,9 @@ TUNING_OUTER = NesterovSpec(
 )
 """Variance correction lengthens the averaged step enough. Outer momentum on top of it overshoots."""
 
+REPLICATED_NF2_RATE = 1.13
+"""NF2 shortens a sum to 0.88 of its length. Replicated sums have no error feedback, so the rate makes up for it."""
+
 MERGE = MergeSpec(period_s=30.0, robust=True)
 """A crashed member is dropped from the quorum after three periods, so merges resume within two minutes."""
 
@@ -138,7 +141,10 @@ def for_new_run(spec: RunSpec) -> RunSpec:
 
 def for_strangers(spec: RunSpec) -> RunSpec:
     """Return ``spec`` with the rules for a run that anyone can join."""
-    return replace(spec, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
+    outer = spec.outer
+    if isinstance(outer, NesterovSpec) and outer.wire == "nf2" and outer.rate == 1.0:
+        outer = replace(outer, rate=REPLICATED_NF2_RATE)
+    return replace(spec, outer=outer, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
 
 
 def tuning_context(positions: int | None, *, accelerated: bool, short_examples: bool = False) -> int:

@@ -41,7 +41,7 @@ RESULTS_FILE = Path("docs/quality/faulty-members.jsonl")
 BY_NAME = {case.name: case for case in CASES}
 BY_NAME |= {case.reference.name: case.reference for case in CASES}
 PROBED = ("reversed", "colluding-owners", "kinds-speeds")
-PROBE_SIZE = ("train.steps=24", "train.batch=2", "optimizer.warmup_steps=4")
+PROBE_SIZE = ("train.steps=24", "train.batch=2", "optimizer.warmup_steps=4", "outer.rate=1.0")
 BLOCKING_SIZE = ("train.steps=80", "train.batch=2", "optimizer.warmup_steps=10")
 BLOCKING_CASE = BY_NAME["kinds-speeds"]
 BY_NAME["blocking-private"] = BLOCKING_CASE

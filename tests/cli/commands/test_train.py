@@ -43,11 +43,9 @@ def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path) -> Non
     for name, flags in (("for-us", []), ("for-all", ["--public"])):
         assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
     ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
-    assert (
-        all_welcome.replace('newcomers = "earned"\n', "").replace("replicas = 2", "replicas = 1")
-        == ours
-        != all_welcome
-    )
+    added = set(all_welcome.splitlines()) - set(ours.splitlines())
+    assert added == {'newcomers = "earned"', "replicas = 2", "rate = 1.13"}
+    assert set(ours.splitlines()) - set(all_welcome.splitlines()) == {"replicas = 1", "rate = 1.0"}
 
 
 def test_every_section_has_a_comment(tmp_path: Path) -> None:

@@ -5,12 +5,15 @@ from __future__ import annotations
 from typing import Literal
 
 import pytest
+import torch
 from msgspec import UNSET
 
+from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.spec.defaults import (
     TOKENS_PER_STEP,
     default_run,
     fine_tuning_run,
+    for_strangers,
 )
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import (
@@ -82,3 +85,13 @@ def test_learning_rate_is_left_to_the_models_weights() -> None:
     small, large = (tuned("a", MODEL, parameters=size).optimizer for size in (10**8, 10**9))
     assert small == large
     assert small.scale_with_weights is True
+
+
+def test_public_run_makes_up_for_what_nf2_removes_from_a_sum() -> None:
+    outer = for_strangers(default_run("public")).outer
+    codec, values = (
+        UPDATE_CODECS[outer.wire],
+        torch.randn(1 << 16, generator=torch.Generator().manual_seed(1)),
+    )
+    applied = outer.rate * codec.decode(codec.encode(values), len(values))
+    assert float(applied @ values / (values @ values)) == pytest.approx(1.0, abs=0.01)
