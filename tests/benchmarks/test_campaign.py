@@ -52,7 +52,7 @@ def test_only_missing_seeds_are_run_and_all_are_summarized(
     assert "4 of 5 seeds passed" in output
     assert "gossamer sim replay 3 swarm-test    agree: two heads" in output
     campaign.main()
-    assert run == [2, 3, 4], "nothing is run twice"
+    assert run == [2, 3, 4, 3], "only the failed seed is run again"
 
 
 def test_seed_whose_process_was_killed_is_run_again(
