@@ -361,6 +361,9 @@ class MergeMember:
         if promised is not None and request.ballot < promised:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
+        if self._shape.robust is not None:
+            # Even out of turn. Otherwise only some members would ban a forger, and disagree about whom to include.
+            self._check_record(record, round_)
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
         self._check_keeping_up()

@@ -50,6 +50,8 @@ class ProposerRotation:
         self._proposer_lost_s: float | None = None
         self._expired_turns: Counter[str] = Counter()
         """Turns that each proposer has let expire since it last decided a round."""
+        self._own_objected_s = -math.inf
+        """When this node last objected to a record that it proposed itself, in this round."""
         self.model_bytes = 0
         """Size of a contribution, which determines how much time a proposer gets."""
         self._failures = 0
@@ -93,6 +95,7 @@ class ProposerRotation:
         self._expired_turns.pop(proposer, None)
         self._highest = self._proposer_lost_s = None
         self._failures = 0
+        self._own_objected_s = -math.inf
         self._unscheduled = False
         if self._due_point is not None and (self._this_round_only or self._due_point <= round_.point):
             self._due_point = None
@@ -118,6 +121,8 @@ class ProposerRotation:
 
     def objected(self, proposer: PeerId, now_s: float) -> None:
         """End the turn of a proposer whose record this node objects to, as if it had let the turn expire."""
+        if proposer == self._local:
+            self._own_objected_s = now_s
         if self.lost(proposer, now_s):
             self._count_expired(proposer)
 
@@ -190,6 +195,17 @@ class ProposerRotation:
         ``alive`` includes this node. ``behind`` is true if it cannot validate the results of a merge yet. The
         ``slow`` members propose last.
         """
+        # An objection to a binding record ends once a majority has proposed it. Members that do not object cannot
+        # see that a turn has ended, so they would never get one if the objectors kept taking turns.
+        rotation_s = self._timeouts.silence_s(self.model_bytes) + len(alive) * self._limits.merge_turn_s
+        yields_until_s = min(
+            self._proposer_heard_s + rotation_s, self._own_objected_s + TURN_LIMIT_FACTOR * rotation_s
+        )
+        return max(self._ranked_turn_s(parent, alive, now_s, behind, slow), yields_until_s)
+
+    def _ranked_turn_s(
+        self, parent: bytes, alive: Collection[PeerId], now_s: float, behind: bool, slow: Collection[PeerId]
+    ) -> float:
         highest = self._highest
         delay_s = BEHIND_S if behind and len(alive) > 1 else 0.0
         if self._wanted_s == math.inf:

@@ -184,3 +184,20 @@ def test_request_for_this_round_only_gives_up_a_point_that_is_no_longer_near():
         assert turn_s(rotation, 1.0) <= 1.0
         rotation.due(3, ROUND, 1.0, this_round_only=this_round_only)
         assert rotation.point(ROUND) == point
+
+
+def test_member_that_objects_to_its_own_proposal_lets_all_others_go_first():
+    rotation = rotation_of(RANKED[0])
+    rotation.due(1, ROUND, 0.0)
+    rotation_s = MergeTimeouts(LIMITS).silence_s(0) + len(RANKED) * LIMITS.merge_turn_s
+    rotation.heard(Ballot(attempt=0, proposer=RANKED[0]), 0.0)
+    rotation.objected(RANKED[0], 0.0)
+    assert turn_s(rotation, 0.0) == rotation_s
+    for attempt, now_s in enumerate((5.0, 10 * rotation_s), 1):
+        rotation.heard(Ballot(attempt=attempt, proposer=RANKED[attempt]), now_s)
+        rotation.objected(RANKED[attempt], now_s)
+        waits_s = turn_s(rotation, now_s) - now_s
+        assert (waits_s == pytest.approx(rotation_s)) == (attempt == 1), "but not forever"
+    rotation.decided(ROUND, RANKED[1], now_s)
+    rotation.due(2, ROUND, now_s)
+    assert turn_s(rotation, now_s) <= now_s + len(RANKED) * LIMITS.merge_turn_s
