@@ -362,7 +362,7 @@ class MergeMember:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
         if self._shape.robust is not None:
-            # Even out of turn. Otherwise only some members would ban a forger, and disagree about whom to include.
+            # Validate before the turn check, so that all members penalize the proposer of a forged record.
             self._check_record(record, round_)
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
