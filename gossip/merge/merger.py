@@ -421,19 +421,19 @@ class Merger:
     def _attendance(self) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
         """Return the members that are alive, and those that a proposal leaves out of the electorate.
 
-        Departed members are left out only if there is no quorum otherwise, because a member that has missed
-        the departure, or runs an older version, refuses a proposal that relies on it. In a robust run,
-        they are also left out once they have missed a few merges, which removes them from the roster.
+        Departed and stranded members are left out only if there is no quorum otherwise, because a member that
+        does not know of it, or runs an older version, refuses a proposal that relies on it. In a robust run,
+        departed ones are also left out once they have missed a few merges, which removes them from the roster.
         """
         round_, alive = self.chain.current_round, self._alive()
-        stranded = {peer for peer in round_.members if self.stranded_s(peer) > self._absent_after_s}
-        missing = (round_.members - alive) | stranded
+        missing = round_.members - alive
         absent = self.member.silent(missing) | self.member.expelled(missing)
         if self.guard is not None:
             idle = {
                 entry.peer for entry in round_.roster if round_.height - entry.last_height > ROSTER_ROUNDS
             }
             absent |= self.member.absent([peer for peer in missing if peer in idle])
+        missing |= {peer for peer in round_.members if self.stranded_s(peer) > self._absent_after_s}
         if not can_decide(round_.voters(absent), missing):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
