@@ -12,6 +12,7 @@ from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.held_out_curve import TimeBudget
+from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
 
@@ -38,6 +39,18 @@ async def wait_finished(home):
                 return status
 
 
+def wait_for_an_early_merge(monkeypatch):
+    """Pause training until a merge has been measured. A fast machine could otherwise overfit before the first."""
+    train_slice = WeightsMode._train_slice
+
+    async def waiting(mode, steps, steps_max):
+        while mode.trainer.step >= SPEC.exchange.every_steps and mode.recorder.curve.best is None:
+            await trio.sleep(0.05)
+        return await train_slice(mode, steps, steps_max)
+
+    monkeypatch.setattr(WeightsMode, "_train_slice", waiting)
+
+
 @pytest.mark.heavy
 async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypatch):
     def run(*arguments):
@@ -58,6 +71,7 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.memorizing_trainer"
     )
     monkeypatch.setattr(TimeBudget, "allows_measurement", lambda _: True)
+    wait_for_an_early_merge(monkeypatch)
     prepare_home(home)
     text = tmp_path / "text.txt"
     text.write_text("".join(random.Random(0).choices("abcdefgh \n", k=100_000)))
