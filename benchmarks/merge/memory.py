@@ -19,7 +19,7 @@ import msgspec
 import trio
 
 from benchmarks.merge.duration import swarm_of
-from benchmarks.merge.process_usage import peak_memory
+from benchmarks.merge.process_usage import MemoryPeaks, peak_memory
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
@@ -50,15 +50,18 @@ def spec_of(layers: int, width: int) -> RunSpec:
     )
 
 
-async def together(spec: RunSpec) -> tuple[int, int]:
-    """Return the highest peak memory of any node during the run, and the size of the weights, both in bytes."""
-    async with swarm_of(spec, NODES, NodeProcess) as swarm:
+async def together(spec: RunSpec) -> tuple[MemoryPeaks, int]:
+    """Return the memory of a node and its trainer, with shared pages counted once, and the bytes of the weights."""
+    memory = MemoryPeaks()
+    async with swarm_of(spec, NODES, NodeProcess) as swarm, trio.open_nursery() as nursery:
+        nursery.start_soon(memory.sample, [node.row().pid for node in swarm])
         with trio.fail_after(RUN_S_MAX):
             while not all(node.finished for node in swarm):
                 await trio.sleep(POLL_S)
                 for node in swarm:
                     await node.refresh()
-        return max(peak_memory(node.row().pid) for node in swarm), 4 * swarm[0].status.parameters
+        nursery.cancel_scope.cancel()
+    return memory, 4 * swarm[0].status.parameters
 
 
 def alone(spec: RunSpec) -> int:
@@ -89,7 +92,10 @@ def main() -> None:
         return
     spec = spec_of(arguments.layers, arguments.width)
     by_itself, (in_swarm, weights) = alone(spec), trio.run(together, spec)
-    print(f"training alone {by_itself / 1e6:,.0f} MB, a node that trains and merges {in_swarm / 1e6:,.0f} MB")
+    print(f"training alone: {by_itself / 1e6:,.0f} MB")
+    print(
+        f"a node that trains and merges: {in_swarm.resident / 1e6:,.0f} MB, {in_swarm.private / 1e6:,.0f} MB private"
+    )
     print(
         f"limit (1.5 times training alone plus 3 times the weights): {(1.5 * by_itself + 3 * weights) / 1e6:,.0f} MB"
     )
