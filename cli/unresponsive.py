@@ -60,6 +60,9 @@ async def status_of(home: Home, *, timeout_s: float = 30.0) -> NodeStatus:
         except NoDaemon:
             if marker is None:
                 raise
+        except ControlError as error:
+            if marker is None or error.code != "Gone":  # The temporary socket of a starting node has closed.
+                raise
     return replace(
         EMPTY_STATUS,
         peer=marker.peer,

@@ -2,6 +2,8 @@
 
 import contextlib
 import json
+import os
+import socket
 import threading
 
 import pytest
@@ -26,6 +28,19 @@ def test_status_reports_startup_progress(gossamer, note):
     assert shown.code == ExitCode.OK
     assert "starting: loading the model" in shown.out
     assert json.loads(gossamer("status", "--json").out)["phase"] == "starting"
+
+
+def test_status_survives_the_closing_of_the_temporary_socket(gossamer, home, note):
+    with socket.socket(socket.AF_UNIX) as listener:
+        listener.bind(os.fspath(home.control_socket))
+        listener.settimeout(60)
+        listener.listen()
+        closing = threading.Thread(target=lambda: listener.accept()[0].close())
+        closing.start()
+        shown = gossamer("status")
+        closing.join()
+    assert shown.code == ExitCode.OK
+    assert "starting: loading the model" in shown.out
 
 
 def test_marker_of_a_killed_process_is_ignored(gossamer, home, note):
