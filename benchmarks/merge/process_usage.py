@@ -18,8 +18,10 @@ def cpu_s(pid: int) -> float:
 
 
 def peak_memory(pid: int) -> int:
-    """Return the sum of the processes' peak resident memory, in bytes. Pages that they share count for each."""
-    return sum(status["VmHWM"] for status in _statuses(_family(pid)))
+    """Return the sum of the processes' peak resident memory, in bytes. Libraries and shared memory count once."""
+    statuses = list(_statuses(_family(pid)))
+    mapped = sorted(status["RssFile"] + status["RssShmem"] for status in statuses)
+    return sum(status["VmHWM"] for status in statuses) - sum(mapped[:-1])
 
 
 @dataclass(slots=True)

@@ -11,6 +11,7 @@ the third step on, and the peak memory, summed over a node's processes. Exits wi
 from __future__ import annotations
 
 import argparse
+import os
 import statistics
 import subprocess
 import sys
@@ -21,17 +22,16 @@ from pathlib import Path
 from typing import Any, NamedTuple
 
 import msgspec
-import psutil
 import torch
 import transformers
 
+from benchmarks.merge.process_usage import peak_memory
 from benchmarks.quality import python_questions
-from gossamer.node.daemon.control.socket import NoDaemon, call
+from gossamer.node.daemon.control.socket import ControlError, NoDaemon, call
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.windows import IGNORE_INDEX
-from gossamer.training.models.lora import adapter_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.defaults import CPU_TOKENS_PER_STEP, fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
@@ -110,9 +110,7 @@ def node(folder: Path, home: Path, steps: int, threads: int) -> Measurement:
     try:
         began_s = _time_at_step(home, WARM_UP_STEPS)
         ended_s = _time_at_step(home, steps)
-        peak = sum(
-            map(_peak_bytes, [process.pid, *(child.pid for child in psutil.Process(process.pid).children())])
-        )
+        peak = peak_memory(process.pid)
     finally:
         process.terminate()
         process.wait()
@@ -127,15 +125,10 @@ def _time_at_step(home: Path, step: int) -> float:
             status = call(Home.at(home).control_socket, "status", result_type=NodeStatus)
             if status.step >= step:
                 return time.perf_counter()
-        except NoDaemon:
-            pass
+        except (NoDaemon, ControlError):
+            pass  # The node is starting.
         time.sleep(0.05)
     raise SystemExit(f"no step {step} in {STARTUP_S_MAX:.0f} s: {(home / 'log').read_text()[-500:]}")
-
-
-def _peak_bytes(pid: int | str) -> int:
-    status = Path(f"/proc/{pid}/status").read_text()
-    return 1024 * int(status.partition("VmHWM:")[2].split()[0])
 
 
 # --- the plain loop ---------------------------------------------------------------------------------------------------
@@ -156,8 +149,11 @@ def plain_loop(folder: Path, steps: int) -> Measurement:
     assert isinstance(spec.model, HuggingFaceSpec)
     model: Any = transformers.AutoModelForCausalLM.from_pretrained(MODEL, dtype=torch.float32)
     rows = _rows(folder, spec, Path(transformers.utils.cached_file(MODEL, "config.json")).parent)
-    if isinstance(spec.model.lora, LoraSpec):
-        model = peft.get_peft_model(model, adapter_config(model, spec.model.lora))
+    if isinstance(lora := spec.model.lora, LoraSpec):
+        adapters = peft.LoraConfig(
+            r=lora.rank, lora_alpha=lora.alpha, target_modules=lora.target_modules, fan_in_fan_out=True
+        )
+        model = peft.get_peft_model(model, adapters)
     model.train()
     trained = [parameter for parameter in model.parameters() if parameter.requires_grad]
     optimizer = torch.optim.AdamW(trained, lr=spec.optimizer.learning_rate, fused=True)
@@ -172,7 +168,7 @@ def plain_loop(folder: Path, steps: int) -> Measurement:
         optimizer.step()
         optimizer.zero_grad()
     elapsed_s = time.perf_counter() - began_s
-    return Measurement((steps - WARM_UP_STEPS) * CPU_TOKENS_PER_STEP / elapsed_s, _peak_bytes("self"))
+    return Measurement((steps - WARM_UP_STEPS) * CPU_TOKENS_PER_STEP / elapsed_s, peak_memory(os.getpid()))
 
 
 def _rows(folder: Path, spec: RunSpec, model: Path) -> Any:
