@@ -110,7 +110,7 @@ class _Probe:
     def attach(self) -> None:
         assert self.machine.weights_node is not None
         mode = self.machine.weights_node.mode
-        # Only the first merges of a run are all kept for a rollback.
+        # Skip the copies kept for a rollback: they are frequent in these first merges, but rare later in a run.
         replace_method(mode.moderation.rollbacks.offer, lambda *_: None)
         host = mode.merge_host
         snapshot, adopted = host.snapshot, host.adopted

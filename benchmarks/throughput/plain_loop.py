@@ -4,8 +4,8 @@
 
 Both train distilgpt2 with the same LoRA adapters (or all weights, with ``--whole``), the same sequences,
 AdamW and the same number of threads. The node is an ordinary one without peers. Prints tokens per second from
-the third step on, and the peak memory, summed over a node's processes. Exits with 1 if the node has less than
-0.97 times the loop's speed or more than 1.2 times its memory.
+the third step on, and the peak memory, summed over a node's processes with shared pages counted once. Exits with 1
+if the node has less than 0.97 times the loop's speed or more than 1.2 times its memory.
 """
 
 from __future__ import annotations
@@ -125,8 +125,11 @@ def _time_at_step(home: Path, step: int) -> float:
             status = call(Home.at(home).control_socket, "status", result_type=NodeStatus)
             if status.step >= step:
                 return time.perf_counter()
-        except (NoDaemon, ControlError):
-            pass  # The node is starting.
+        except NoDaemon:
+            pass
+        except ControlError as error:
+            if error.code != "Gone":  # The temporary socket of a starting node has closed.
+                raise
         time.sleep(0.05)
     raise SystemExit(f"no step {step} in {STARTUP_S_MAX:.0f} s: {(home / 'log').read_text()[-500:]}")
 
