@@ -9,6 +9,7 @@ from benchmarks.merge.latency import LATENCY_S, Case, measure
 from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.merge.adopter import UPDATES_RETAINED, UPDATES_RETAINED_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.node.weights.mode import SLICE_S
 from gossamer.node.weights.recovery import WRITTEN_EVERY
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
@@ -56,7 +57,8 @@ async def start(world, members, *, merges):
 
 
 def test_pushes_save_three_trips_and_send_nothing_twice():
-    case = Case(members=3, values=50_000, step_s=0.02, merges=4)
+    # With steps shorter than a slice, the two schedules would also differ in how long a merge waits for training.
+    case = Case(members=4, values=50_000, step_s=SLICE_S, merges=4)
     pushed, fetched = measure(case, "adaptive"), measure(case, "every")
     assert pushed.delay_s < fetched.delay_s - 2.5 * LATENCY_S
     assert pushed.sent_bytes < fetched.sent_bytes + pushed.contribution_bytes / 4
