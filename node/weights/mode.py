@@ -327,7 +327,7 @@ class WeightsMode:
         status = replace(
             common,
             measuring=self._node.phase == "merging" and has_final_weights,
-            mixing=Schedule.of(self._node.spec).exchanges,
+            mixing=self.schedule.exchanging,
             remaining_s=remaining_s(
                 self._node, self.schedule, common.held_out_bytes, merges, is_final=is_final
             ),

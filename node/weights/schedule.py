@@ -56,6 +56,7 @@ class NodeSchedule:
     ) -> None:
         self.steps_total = steps_total
         self.merge_points = merge_points
+        self.exchanging = exchanging
         self.step = 0
         self.points_passed = 0
         self._steps_spent = 0.0
@@ -63,7 +64,6 @@ class NodeSchedule:
         self.exchanges_skipped = 0
         self._every_steps = every_steps
         self._fragments = fragments
-        self._exchanging = exchanging
         self._exchange_in_flight = False
 
     def resume(self, step: int) -> None:
@@ -82,14 +82,13 @@ class NodeSchedule:
     @property
     def stage(self) -> tuple[int, int]:
         """The range of steps from the last merge point to the one after the next."""
-        points = (0.0, *(point for point in self.merge_points if point < 1.0), 1.0)
-        first, last = points[self.points_passed], points[self.points_passed :][:3][-1]
+        first, last = self._progress_at(self.points_passed), self._progress_at(self.points_passed + 2)
         return int(first * self.steps_total), math.ceil(last * self.steps_total)
 
     def trained(self, step: int) -> Exchange | None:
         """Advance to ``step``, and return the exchange that is now due, if any."""
         self.step = step
-        if not self._exchanging or step % self._every_steps or step >= self.steps_total:
+        if not self.exchanging or step % self._every_steps or step >= self.steps_total:
             return None
         if self._exchange_in_flight:
             self.exchanges_skipped += 1
@@ -111,6 +110,8 @@ class NodeSchedule:
         return POINT_COST_SHARE * (self._progress_at(point) - self._progress_at(point - 1)) * self.steps_total
 
     def _progress_at(self, point: int) -> float:
+        if point > len(self.merge_points):
+            return 1.0
         return self.merge_points[point - 1] if point > 0 else 0.0
 
     def is_near(self, point: int, members: Sequence[MemberProgress]) -> bool:

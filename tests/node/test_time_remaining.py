@@ -9,6 +9,7 @@ from gossamer.node.model.requests import ModelFacts
 from gossamer.node.status import rough_duration
 from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
 from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.schedules import Schedule
 from tests.netsim.checked_world import simulate
 from tests.netsim.one_byte.test_swarm import world as one_byte_world
 
@@ -67,6 +68,20 @@ def test_estimate_is_within_a_fifth_after_the_first_tenth(preset, speeds):
 
     spec = parse_run_spec(SPEC.format(preset=preset))
     assert simulate(script, machines=len(speeds), spec=spec, checked=False) == []
+
+
+def test_status_does_not_expand_the_schedule_again(monkeypatch):
+    """A long run has tens of thousands of merge points, and the event loop asks for the status every second."""
+
+    async def script(world):
+        (node,) = await world.start_all()
+        await trio.sleep(5)
+        with monkeypatch.context() as patch:
+            patch.delattr(Schedule, "of")
+            assert status_of(node).mixing is False
+
+    spec = parse_run_spec(SPEC.format(preset="every"))
+    assert simulate(script, machines=1, spec=spec, checked=False) == []
 
 
 def test_late_member_of_an_adaptive_run_expects_the_same_end():

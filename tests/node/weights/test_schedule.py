@@ -14,6 +14,7 @@ from gossamer.node.weights.schedule import (
     Train,
     has_stragglers,
 )
+from gossamer.training.spec.schedules import EvenPoints
 
 
 def make_schedule(**changes: object) -> NodeSchedule:
@@ -87,6 +88,16 @@ def test_stage_spans_from_the_last_merge_to_the_one_after_the_next() -> None:
     schedule.merge_committed(3)
     assert schedule.stage == (15, 20)
     assert make_schedule(merge_points=[]).stage == make_schedule(merge_points=[0.5]).stage == (0, 20)
+
+
+def test_stage_does_not_list_the_merge_points() -> None:
+    class UnlistedPoints(EvenPoints):
+        def __iter__(self):
+            raise AssertionError("the stage is needed before every slice of steps")
+
+    schedule = make_schedule(steps_total=2**40, merge_points=UnlistedPoints(2**38))
+    schedule.merge_committed(5)
+    assert schedule.stage == (20, 28)
 
 
 def test_without_merges_a_run_is_over_after_its_last_step() -> None:
