@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import Any, cast
+from typing import cast
 
 import gossamer.node.node
 from gossamer.cli.main import main
@@ -12,8 +12,10 @@ from gossamer.netsim.world.attackers import CorruptingStore
 
 
 class _CorruptServer(BlobServer):
-    def __init__(self, *, store: BlobStore, **others: Any) -> None:
-        super().__init__(store=cast(BlobStore, CorruptingStore(store)), **others)
+    def serve(self) -> None:
+        """Serve through a second server, because the node itself reads from this one's store."""
+        store = cast(BlobStore, CorruptingStore(self.store))
+        BlobServer(transport=self._transport, store=store, reputation=self.reputation).serve()
 
 
 if __name__ == "__main__":

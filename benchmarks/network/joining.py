@@ -22,16 +22,19 @@ import trio
 from benchmarks.harness import Figure
 from benchmarks.network import corrupt_provider
 from benchmarks.shaped_links import POLL_S, Daemon, ShapedHost, shaped_hosts
+from gossamer.gossip.merge.adopter import UPDATES_RETAINED
 from gossamer.training.spec.run_spec import parse_run_spec
 
 MBIT_PER_S = 100
 MEMBERS = 4
 SLOWER_MAX = 1.3
 PROVIDERS_MIN = 3
+RECEIVED_MIN = 0.9
+"""A newcomer that received less of the state has replayed updates, so its time is not comparable."""
 ROUNDS_MAX = 2
 WAIT_S_MAX = 400.0
-MERGES_BEFORE = 5
-"""More than the number of merges whose updates members retain."""
+MERGES_BEFORE = UPDATES_RETAINED + 1
+"""After this many merges, a newcomer has to download the full state."""
 KILL_AT = 0.3
 """The fraction of the transfer after which one provider is killed."""
 SPEC = """
@@ -148,11 +151,11 @@ async def measure() -> list[Figure]:
             ("one corrupt", False, True),
         ):
             joined, members = await join(lines, killed=killed, corrupt=corrupt)
-            slower = joined.seconds / needed_s
+            slower, received = joined.seconds / needed_s, joined.received / STATE_BYTES
             figures += [
                 Figure(f"{title}: time to catch up (ideal: {needed_s:.1f} s)", "s", (joined.seconds,)),
                 Figure(f"{title}: time / ideal time", "times", (slower,), at_most=SLOWER_MAX),
-                Figure(f"{title}: bytes received / needed", "times", (joined.received / STATE_BYTES,)),
+                Figure(f"{title}: bytes received / needed", "times", (received,), at_least=RECEIVED_MIN),
                 Figure(f"{title}: providers used", "", (float(joined.providers),), at_least=PROVIDERS_MIN),
                 Figure(
                     f"{title}: merges until it contributes", "", (float(joined.rounds),), at_most=ROUNDS_MAX

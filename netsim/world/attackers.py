@@ -134,7 +134,7 @@ class CorruptingStore:
         data[-1] ^= 1
         return bytes(data)
 
-    def at_hand(self, ref: BlobRef) -> None:
+    def peek(self, ref: BlobRef) -> None:
         """Return None, so that blobs are always served through ``chunk``."""
 
 

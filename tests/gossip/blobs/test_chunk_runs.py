@@ -21,6 +21,7 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES, ChunksFollow, WantChunk,
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.netsim.world.attackers import CorruptingStore
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import encode_frame, receive_exactly, receive_message, send_message
 from gossamer.p2p.transport import PeerId
@@ -38,6 +39,10 @@ Holder = Callable[[PeerId, FlowStream], Awaitable[None]]
 async def honest(*, cache_bytes: int = 1 << 30) -> Holder:
     store = BlobStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=cache_bytes)
     await store.put(BLOB)
+    return serving(store)
+
+
+def serving(store: Any) -> Holder:
     transport: Any = SimpleNamespace(host_of=lambda _: None)
     return BlobServer(transport=transport, store=store, reputation=PeerReputation())._answer_stream
 
@@ -84,6 +89,13 @@ async def test_blob_on_disk_is_sent_chunk_by_chunk() -> None:
     async with connected() as line:
         assert await fetched(line, await honest(cache_bytes=0)) == DATA
         assert line.sending.bulk_frames == 10
+
+
+async def test_simulated_attacker_corrupts_a_blob_that_could_be_coalesced() -> None:
+    store = BlobStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=1 << 30)
+    await store.put(BLOB)
+    async with connected() as line:
+        assert isinstance(await fetched(line, serving(CorruptingStore(store))), FetchFailed)
 
 
 async def test_chunks_are_not_coalesced_for_a_reader_without_support(monkeypatch: pytest.MonkeyPatch) -> None:
