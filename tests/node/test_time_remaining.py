@@ -46,6 +46,7 @@ async def worst_error(node):
     return max(errors)
 
 
+@pytest.mark.extended
 @pytest.mark.parametrize(
     ("preset", "speeds"),
     [
