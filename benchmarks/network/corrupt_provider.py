@@ -1,8 +1,9 @@
-"""Runs ``gossamer`` with a blob server that corrupts everything it serves, for the joining benchmark."""
+"""Runs ``gossamer`` with a blob server that corrupts everything it serves after SIGUSR1, for the joining benchmark."""
 
 from __future__ import annotations
 
-from typing import cast
+import signal
+from typing import Any, cast
 
 import gossamer.node.node
 from gossamer.cli.main import main
@@ -12,10 +13,12 @@ from gossamer.netsim.world.attackers import CorruptingStore
 
 
 class _CorruptServer(BlobServer):
-    def serve(self) -> None:
-        """Serve through a second server, because the node itself reads from this one's store."""
-        store = cast(BlobStore, CorruptingStore(self.store))
-        BlobServer(transport=self._transport, store=store, reputation=self.reputation).serve()
+    def __init__(self, **options: Any) -> None:
+        super().__init__(**options)
+        signal.signal(signal.SIGUSR1, self._corrupt)
+
+    def _corrupt(self, *_: object) -> None:
+        self.store = cast(BlobStore, CorruptingStore(self.store))
 
 
 if __name__ == "__main__":

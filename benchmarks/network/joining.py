@@ -12,6 +12,7 @@ Needs root for network namespaces. Usage: python -m benchmarks.network.joining
 from __future__ import annotations
 
 import contextlib
+import signal
 import sys
 import tempfile
 from collections.abc import AsyncIterator
@@ -98,7 +99,7 @@ class JoinResult:
 
 @contextlib.asynccontextmanager
 async def _swarm(lines: list[ShapedHost], folder: Path, *, corrupt: bool) -> AsyncIterator[list[Daemon]]:
-    """Start members and let them merge. With ``corrupt``, the last one serves corrupt blobs."""
+    """Start members and let them merge. With ``corrupt``, the last one then serves corrupt blobs."""
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC)
     with contextlib.ExitStack() as running:
@@ -110,6 +111,8 @@ async def _swarm(lines: list[ShapedHost], folder: Path, *, corrupt: bool) -> Asy
             program = [corrupt_provider.__file__] if corrupt and number == MEMBERS - 1 else ["-m", "gossamer"]
             members.append(running.enter_context(Daemon(line, folder, arguments, program=program)))
         await _until_merged(members)
+        if corrupt:
+            members[-1].process.send_signal(signal.SIGUSR1)
         yield members
 
 
@@ -162,7 +165,7 @@ async def measure() -> list[Figure]:
                 ),
             ]
             if corrupt:
-                named = members[-1].peer in joined.problems
+                named = "hash" in joined.problems.get(members[-1].peer, "")
                 figures.append(Figure("one corrupt: reported", "", (float(named),), at_least=1))
             for figure in figures[-6 if corrupt else -5 :]:
                 print(figure.line(), flush=True)
