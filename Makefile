@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare quick test test-extended test-gpu test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install demo docs compare quick test test-gpu test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -18,9 +18,8 @@ WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/loop 
 WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
 # Some unit tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
 UNIT_WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
-TIER := not extended and not slow
-QUICK := -n auto --maxprocesses 8 --dist worksteal tests -m "not process and $(TIER) and not sim and not heavy" --ignore tests/conformance
-UNIT = -n $(UNIT_WORKERS) --dist worksteal tests -m "not process and $(TIER)" --ignore tests/conformance
+QUICK := -n auto --maxprocesses 8 --dist worksteal tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
+UNIT := -n $(UNIT_WORKERS) --dist worksteal tests -m "not process and not slow" --ignore tests/conformance
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 
@@ -41,9 +40,6 @@ quick: check  ## lint, types, and the fast tests: two minutes at most
 test: $(READY)  ## what every change must pass
 	$(MAKE) --jobs 2 processes check conformance stand-in unit
 
-test-extended: $(READY)  ## the longer simulations and process tests, and the tests of the simulator's own checks
-	$(MAKE) --jobs 2 processes stand-in unit TIER="extended and not slow"
-
 test-full: check  ## everything, the slow tests included
 	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES)
 	$(PYTEST) tests
@@ -55,7 +51,6 @@ test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's
 # torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0
 test-lowest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
-test-lowest test-newest: TIER := not slow
 test-lowest test-newest: TORCH ?= $(shell sed -n 's/^torch==//p' constraints.txt)
 test-lowest test-newest: OTHER = .venv-$(@:test-%=%)
 test-lowest test-newest:
@@ -79,7 +74,7 @@ unit: $(READY)
 
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES) -m "$(TIER)"
+	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
 
 conformance: $(READY)
 	$(PYTEST) tests/conformance -m "not process and not slow"
@@ -87,7 +82,7 @@ conformance: $(READY)
 # Each test starts several nodes, so at most three files run at a time. This order avoids leaving a long file for last.
 # Only folders with process tests are listed, because collecting all tests is slow.
 processes: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and $(TIER)"
+	OMP_NUM_THREADS=1 $(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
 
 bench: $(READY)  ## the figures in docs/PERFORMANCE.md; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl

@@ -154,14 +154,6 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
-def mostly_extended(*cases: tuple[object, ...]) -> list[Any]:
-    """Return parameter sets of which every third runs in ``make test``, and the rest in ``make test-extended``."""
-    return [
-        pytest.param(*case, marks=pytest.mark.extended if index % 3 else ())
-        for index, case in enumerate(cases)
-    ]
-
-
 @contextmanager
 def deterministic_run(seed: int) -> Iterator[None]:
     """Make ``trio.run`` on a SimClock deterministic, and cache results that every simulated machine would compute."""

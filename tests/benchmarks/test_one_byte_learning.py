@@ -15,8 +15,6 @@ from benchmarks.one_byte.outcome import MezoComparison, draw
 from benchmarks.one_byte.trials import LossCurve, Method, Trial, direction_generator
 from tests.netsim.world.test_world import small_corpus
 
-pytestmark = pytest.mark.extended
-
 START = 3.0
 
 

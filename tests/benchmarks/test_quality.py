@@ -30,8 +30,6 @@ from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec
 from tests.netsim.world.test_world import small_corpus
 
-pytestmark = pytest.mark.extended
-
 TINY = GptSpec(layers=2, width=16, heads=2, context=16)
 STEPS = 40
 

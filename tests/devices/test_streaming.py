@@ -36,14 +36,10 @@ def is_same(actual, expected, device):
 
 
 def cases():
-    """Every kind of model in both formats and from both sources. One case of each kind is not marked as slow."""
-    marks = {
-        ("dense", "nf4", "disk"): pytest.mark.heavy,
-        ("moe", "bf16", "disk"): pytest.mark.extended,
-        ("hybrid", "bf16", "ram"): pytest.mark.extended,
-    }
+    """Every kind of model in both formats and from both sources. One case of each kind is in the regular tests."""
+    quick = {("dense", "nf4", "disk"), ("moe", "bf16", "disk"), ("hybrid", "bf16", "ram")}
     for case in product(KINDS, ["bf16", "nf4"], ["disk", "ram"]):
-        yield pytest.param(*case, marks=marks.get(case, pytest.mark.slow))
+        yield pytest.param(*case, marks=pytest.mark.heavy if case in quick else pytest.mark.slow)
 
 
 @pytest.mark.parametrize(("kind", "base_dtype", "source"), list(cases()))
@@ -70,7 +66,6 @@ def reuse_device_buffers(monkeypatch):
     monkeypatch.setattr(transfer.Prefetcher, "_on_device", reusing)
 
 
-@pytest.mark.extended
 @pytest.mark.heavy
 @pytest.mark.parametrize("base_dtype", ["bf16", pytest.param("nf4", marks=pytest.mark.slow)])
 def test_a_reused_buffer_is_caught_although_the_loss_is_right(device, run_of, monkeypatch, base_dtype):
@@ -102,7 +97,6 @@ def test_a_prefetch_into_the_buffer_in_use_is_caught(run_of, monkeypatch):
         run_of("dense").trainer("cpu", **FROM_DISK)
 
 
-@pytest.mark.extended
 @pytest.mark.heavy
 def test_evaluation_sampling_and_chat_use_the_streamed_layers(device, run_of):
     results = []

@@ -46,7 +46,6 @@ async def worst_error(node):
     return max(errors)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("preset", "speeds"),
     [

@@ -67,7 +67,6 @@ def require_chromium() -> None:
     installed()
 
 
-@pytest.mark.extended
 @pytest.mark.process
 @pytest.mark.usefixtures("require_chromium")
 async def test_dashboard_shows_a_merge_and_a_killed_peer(tmp_path: Path) -> None:

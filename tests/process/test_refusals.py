@@ -79,7 +79,6 @@ def test_run_without_a_spec_suggests_join(home: Home) -> None:
     assert "gossamer join" in ran.stderr
 
 
-@pytest.mark.extended
 async def test_second_daemon_is_rejected_and_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
     # Every merge writes a checkpoint, even with one member. Here that is faster than the periodic ones.
     async with small_swarm(tmp_path, nodes=1, steps=19200, merges=192) as [node]:

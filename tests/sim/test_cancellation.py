@@ -47,7 +47,6 @@ def problems_after_timeouts(steps: Iterable[int]) -> dict[int, list[str]]:
     return {step: result.problems for step, result in results.items() if result.problems}
 
 
-@pytest.mark.extended
 def test_timeout_can_expire_in_any_task() -> None:
     """Try the middle one of each task's steps that run under a timeout. The slow test tries every step."""
     steps: dict[str, list[int]] = {}

@@ -48,12 +48,10 @@ def test_node_recovers_from_power_cut_at_sampled_operations() -> None:
     assert problems_after_cuts(all_points(count_operations(1, 1))[::7], victim=1) == {}
 
 
-@pytest.mark.extended
 def test_bootstrap_node_recovers_from_power_cut_at_sampled_operations() -> None:
     assert problems_after_cuts(all_points(count_operations(0, 1))[::9], victim=0) == {}
 
 
-@pytest.mark.extended
 def test_node_recovers_from_power_cut_during_recovery() -> None:
     for first, second in zip(
         range(4, count_operations(1, 1), 6), itertools.cycle(range(1, RECOVERY_OPERATIONS + 1))
@@ -64,7 +62,6 @@ def test_node_recovers_from_power_cut_during_recovery() -> None:
         assert result.problems == [], (first, second)
 
 
-@pytest.mark.extended
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:
     """Only some seeds expose the bug, because an unsynced deletion survives a power cut at random."""
 

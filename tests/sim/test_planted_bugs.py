@@ -13,8 +13,6 @@ from tests.netsim.checked_world import caught, simulate
 from tests.sim import departures, planted
 from tests.sim.planted import Plant
 
-pytestmark = pytest.mark.extended
-
 SEEDS_MAX = 200
 """A bug must be caught within this many seeds. The bugs listed here need only a few."""
 

@@ -2,11 +2,7 @@
 
 from __future__ import annotations
 
-import pytest
-
 from benchmarks.mixing.comparison import with_comparison_rows
-
-pytestmark = pytest.mark.extended
 
 
 def test_other_algorithms_follow_the_rows_of_each_swarm_size() -> None:

@@ -31,8 +31,6 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.topology import Weights, draw_topology
 from gossamer.p2p.transport import Transport
 
-pytestmark = pytest.mark.extended
-
 
 def start(members: int, seed: int = 1) -> NDArray[np.float64]:
     return np.random.default_rng(seed).normal(size=(members, 16))

@@ -9,8 +9,6 @@ import pytest
 from benchmarks.mixing import rates
 from gossamer.netsim.world.topology import draw_topology
 
-pytestmark = pytest.mark.extended
-
 
 # Published variance ratios for 96 members.
 @pytest.mark.parametrize(

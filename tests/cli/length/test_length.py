@@ -115,7 +115,6 @@ def test_impossible_lengths_are_refused(new, fixed_speed, arguments, expected):
     assert expected in err
 
 
-@pytest.mark.extended
 @pytest.mark.heavy
 def test_estimate_follows_the_setting_for_completions(new, fixed_speed, tmp_path, monkeypatch):
     save_model(tmp_path / "chat", chat=CHATML)

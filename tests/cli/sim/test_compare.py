@@ -119,7 +119,6 @@ def compared(gossamer: Gossamer, *files: Path, line: float = 20.0) -> dict[str, 
     return msgspec.json.decode(done.out)  # type: ignore[no-any-return]
 
 
-@pytest.mark.extended
 def test_swarm_that_splits_is_not_recommended(
     gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

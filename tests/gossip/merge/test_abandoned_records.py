@@ -98,7 +98,6 @@ async def test_last_survivor_continues_alone(count, first, autojump_clock):
         )
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("survivor", range(2))
 @pytest.mark.parametrize("wiped", [True, False])
 async def test_returning_member_without_the_old_record_adopts_the_new_one(survivor, wiped, autojump_clock):
@@ -119,7 +118,6 @@ async def test_returning_member_without_the_old_record_adopts_the_new_one(surviv
         assert not any(member.offences for member in world.up)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(("merges_alone", "old_wins"), [(1, True), (3, False)])
 async def test_returning_member_that_committed_the_old_record_is_a_fork(
     merges_alone, old_wins, autojump_clock

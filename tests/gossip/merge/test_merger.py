@@ -132,7 +132,6 @@ async def test_restarted_member_ends_on_the_same_chain(replicas, autojump_clock)
                 assert len(contributors) == 3
 
 
-@pytest.mark.extended
 async def test_all_members_can_crash_at_any_moment(autojump_clock):
     """Promises survive on disk, and so does a decision that only the proposer knew of."""
     for moment in range(1, 45):

@@ -141,7 +141,6 @@ def test_checkers_are_silent_under_tolerated_faults(script: Script, spec: RunSpe
     assert simulate(script, spec=spec) == []
 
 
-@pytest.mark.extended
 def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
     by_update: dict[int, bool] = {}
 
@@ -311,7 +310,6 @@ async def core_never_agrees(world: World) -> None:
     await trio.sleep(1)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     ("script", "checker"),
     [
@@ -367,7 +365,6 @@ def test_irrefutable_wrong_sum_is_not_a_failure() -> None:
         assert min(heights) > 1
 
 
-@pytest.mark.extended
 def test_checkers_do_not_change_the_simulation() -> None:
     ends = []
 

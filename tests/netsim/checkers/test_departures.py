@@ -104,7 +104,6 @@ def test_merges_resume_after_all_members_stop_and_return():
     run(script, 3)
 
 
-@pytest.mark.extended
 def test_majority_returning_behind_a_network_partition_does_not_fork():
     async def script(world):
         await majority_returns_behind_a_partition(world)
@@ -208,7 +207,6 @@ def test_member_that_ignores_departures_delays_neither_stop_nor_return():
     run(script, 3)
 
 
-@pytest.mark.extended
 def test_late_joiner_contributes_without_warnings():
     async def script(world):
         founder = await world.start(0)

@@ -18,8 +18,6 @@ from gossamer.netsim.results import SeedResult
 from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.scenario import Scenario
 
-pytestmark = pytest.mark.extended
-
 PAPERS = [name for name in builtin_names() if name.startswith("paper/")]
 
 

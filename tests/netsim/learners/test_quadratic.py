@@ -75,7 +75,6 @@ def test_slicing_does_not_matter_without_noise(slices: list[int], rate: float) -
     torch.testing.assert_close(sliced.read(), at_once.read(), rtol=1e-4, atol=1e-5)
 
 
-@pytest.mark.extended
 def test_noisy_slice_has_the_distribution_of_single_steps() -> None:
     """Compare each element's mean and variance over 1,000 machines with theory, for slices and single steps."""
     steps, machines = 15, 1000

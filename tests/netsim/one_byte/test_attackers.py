@@ -22,7 +22,7 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.one_byte.mode import FINISH_S, OneByteMode, OneByteNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from tests.conftest import LogEntries, deterministic_run, mostly_extended
+from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.one_byte.attackers import PROBE_ATTACKERS
 
 HONEST = 4
@@ -130,7 +130,7 @@ def simulated(seed: int, name: str, log_entries: LogEntries) -> Counter[str]:
     return refusals
 
 
-@pytest.mark.parametrize("name", mostly_extended(*((name,) for name in PROBE_ATTACKERS)))
+@pytest.mark.parametrize("name", PROBE_ATTACKERS)
 def test_honest_members_train_and_agree_despite_an_attacker(name: str, log_entries: LogEntries) -> None:
     refusals = simulated(36, name, log_entries)
     reason = PROBE_ATTACKERS[name].offence
@@ -143,7 +143,6 @@ def test_non_nested_snapshots_do_not_cause_divergence(seed: int, name: str, log_
     simulated(seed, name, log_entries)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("name", ["hollow-vector", "other-state"])
 def test_member_that_never_finishes_does_not_block_the_others(name: str) -> None:
     async def main(seed: int) -> None:

@@ -72,7 +72,6 @@ async def test_failed_checkpoint_is_retried_once_there_is_space(autojump_clock: 
         assert [checkpoint_step_of(path.rpartition("/")[2]) for path in disk.files_in(CHECKPOINTS)] == [STEPS]
 
 
-@pytest.mark.extended
 async def test_node_catches_up_before_training_after_a_long_absence(autojump_clock: object) -> None:
     """The other members have pruned the batches that it lacks, so it needs their snapshot."""
     spec = parse_run_spec(spec_as_toml(SNAPPING).replace(f"steps = {STEPS}", "steps = 2000"))

@@ -111,7 +111,6 @@ async def test_weights_are_identical_ten_seconds_after_the_last_probe(autojump_c
         assert len({node.mode.learner.digest() for node in nodes(sim)}) == 1
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(20, 23))
 async def test_step_size_halving_between_probe_and_seal_does_not_diverge(
     autojump_clock: object, seed: int
@@ -187,7 +186,6 @@ async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object
         assert not any(head.forked for head in again.mode.logs.heads())
 
 
-@pytest.mark.extended
 async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_clock: object) -> None:
     """All seven nodes are at their limit. A node drops an idle neighbor and does not reconnect to it."""
     async with world(13, 8, limits=Limits(peers_max=6, links_target=3)) as sim:
@@ -217,7 +215,6 @@ async def test_two_halves_converge_after_a_network_split(autojump_clock: object)
         assert nodes(sim)[0].mode.logs.probes == 6 * 400
 
 
-@pytest.mark.extended
 async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None:
     async with world(5, 4) as sim:
         for number in range(3):
@@ -289,7 +286,6 @@ async def test_equivocating_peer_is_excluded(autojump_clock: object) -> None:
         )
 
 
-@pytest.mark.extended
 async def test_snapshots_are_certified_and_older_batches_pruned(autojump_clock: object) -> None:
     longer = parse_run_spec(spec_as_toml(SNAPPING).replace("steps = 400", "steps = 600"))
     async with world(7, 4, longer) as sim:
@@ -324,7 +320,6 @@ async def test_a_newcomer_begins_from_a_snapshot(autojump_clock: object) -> None
         assert newcomer.mode.learner.digest() != fresh.digest()
 
 
-@pytest.mark.extended
 async def test_unsealed_batch_survives_adopting_a_snapshot(
     autojump_clock: object,
 ) -> None:
@@ -445,7 +440,6 @@ async def run_random_faults(seed: int, spec: RunSpec = SPEC) -> None:
         assert all(node.mode.diverged is None for node in nodes(sim))
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("seed", range(2))
 async def test_weights_converge_after_random_faults(autojump_clock: object, seed: int) -> None:
     await run_random_faults(seed)

@@ -12,8 +12,6 @@ from gossamer.netsim.results import Event, Sample, SeedResult
 from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.scenario import Scenario
 
-pytestmark = pytest.mark.extended
-
 DIGITS = parse_scenario("""
 name = "digits"
 nodes = 4

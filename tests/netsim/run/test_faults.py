@@ -175,7 +175,6 @@ def test_newcomers_join_one_after_the_other() -> None:
     play(scenario(f'kind = "join"\nat_s = {FIRST_S}\nfor_s = 20\ncount = 3'), script)
 
 
-@pytest.mark.extended
 def test_churn_has_the_configured_rate() -> None:
     churn = "[churn]\nper_hour = {rate}\nkilled = {killed}\nreplaced = {replaced}\naway_s = [1, 2]\n"
 
@@ -541,7 +540,6 @@ def test_attacker_joins_and_is_removed() -> None:
     play(scenario(f'kind = "attack"\nat_s = {FIRST_S}\nfor_s = 10\nattacker = "replays"'), script)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("kind", ["kill", "power-cut", "leave", "crash"])
 def test_other_faults_do_not_prolong_an_attack(kind: str) -> None:
     """They must neither restart the attacker nor wait for it."""

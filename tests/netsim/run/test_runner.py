@@ -312,7 +312,6 @@ def test_number_of_failures_is_capped() -> None:
 # --- the liveness phase -----------------------------------------------------------------------------------------
 
 
-@pytest.mark.extended
 def test_liveness_phase_leaves_only_a_fault_free_core() -> None:
     faults = """
 [[fault]]
@@ -370,7 +369,6 @@ def test_number_of_merges_is_clamped() -> None:
         assert len(Schedule.of(made.run).merge_points) == merges
 
 
-@pytest.mark.extended
 def test_seed_chooses_the_outer_optimizer_and_init() -> None:
     kinds = ({"kind": "none"}, {"kind": "nesterov", "momentum": 0.5})
     made = scenario(duration_s=60, merge_every_s=20, outers=kinds, inits=("per-peer", "shared"))
@@ -405,7 +403,6 @@ undiallable = 0.5
         assert last.step == pytest.approx(expected, rel=0.1, abs=1)
 
 
-@pytest.mark.extended
 def test_topology_restricts_mixing() -> None:
     def partners(topology: str) -> set[tuple[int, int]]:
         met: set[tuple[int, int]] = set()
@@ -429,7 +426,6 @@ def test_topology_restricts_mixing() -> None:
     assert partners("ring") == {(a, b) for a in range(5) for b in range(5) if (a - b) % 5 in (1, 4)}
 
 
-@pytest.mark.extended
 def test_the_real_model_and_real_keys_run_too() -> None:
     more = """
 [machines]

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import dataclasses
 
-import pytest
 import trio
 
 from gossamer.netsim.learners.quadratic import QuadraticProblem
@@ -76,7 +75,6 @@ def test_equal_members_merge_at_nearly_every_point_and_take_all_their_steps():
     assert simulate(script, spec=SPEC) == []
 
 
-@pytest.mark.extended
 def test_member_with_long_steps_contributes_without_setting_the_pace():
     async def script(world: World) -> None:
         set_speeds(world, 1, 1, 0.5, 0.1)
@@ -161,7 +159,6 @@ def limit_uplinks(world, *rates):
         world.network.set_bandwidth(machine.peer, up_bytes_per_s=rate, down_bytes_per_s=100 * rate)
 
 
-@pytest.mark.extended
 def test_merges_use_about_the_set_share_of_the_uplink():
     async def script(world: World) -> None:
         limit_uplinks(world, UPLINK, UPLINK, UPLINK)
@@ -172,7 +169,6 @@ def test_merges_use_about_the_set_share_of_the_uplink():
     assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []
 
 
-@pytest.mark.extended
 def test_member_with_a_slow_uplink_contributes_without_setting_the_pace():
     async def script(world: World) -> None:
         limit_uplinks(world, 20 * UPLINK, 20 * UPLINK, UPLINK / 2)

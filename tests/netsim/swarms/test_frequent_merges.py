@@ -56,7 +56,6 @@ async def start(world, members, *, merges):
     await until(lambda: min(map(height, world.machines[:members])) >= merges, seconds=60)
 
 
-@pytest.mark.extended
 def test_pushes_save_three_trips_and_send_nothing_twice():
     # With steps shorter than a slice, the two schedules would also differ in how long a merge waits for training.
     case = Case(members=4, values=50_000, step_s=SLICE_S, merges=4)
@@ -66,7 +65,6 @@ def test_pushes_save_three_trips_and_send_nothing_twice():
     assert pushed.written_bytes < fetched.written_bytes / 4
 
 
-@pytest.mark.extended
 @pytest.mark.heavy
 def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
     async def script(world):
@@ -84,7 +82,6 @@ def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
     assert simulate(script, machines=3, spec=SPEC, problem=PROBLEM) == []
 
 
-@pytest.mark.extended
 @pytest.mark.heavy
 def test_newcomer_on_a_slow_line_joins_although_merges_continue():
     async def script(world):

@@ -43,7 +43,6 @@ def corpus() -> Corpus:
     return small_corpus()
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "name", ["huge-fragments", pytest.param("lopsided-fragments", marks=pytest.mark.slow)]
 )
@@ -66,7 +65,6 @@ async def test_oversized_weights_are_not_mixed_in(
         assert len(global_weights_by_node(nodes)) == 1
 
 
-@pytest.mark.extended
 async def test_repeatedly_excluded_member_resets_to_the_global_weights(
     autojump_clock: MockClock, corpus: Corpus, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -142,7 +142,6 @@ def test_newcomer_catches_up_at_nearly_link_speed() -> None:
     run_after_merges(main)
 
 
-@pytest.mark.extended
 def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None:
     async def main(world: World) -> None:
         node, _ = await add_newcomer(world, bytes_per_s=STATE_BYTES / 20.0)
@@ -155,7 +154,6 @@ def test_newcomer_catches_up_while_merges_continue_during_its_download() -> None
     run_after_merges(main)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize(
     "share", [pytest.param(0.1, marks=pytest.mark.slow), 0.5, pytest.param(0.9, marks=pytest.mark.slow)]
 )

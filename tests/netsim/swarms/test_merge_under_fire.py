@@ -266,7 +266,6 @@ def test_merges_survive_faults() -> None:
     run_trials(range(4))
 
 
-@pytest.mark.extended
 @pytest.mark.timeout(600)
 def test_large_model_merges_survive_faults(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(recovery, "LARGE_BYTES", 1)

@@ -41,7 +41,6 @@ async def wait_for_merge(node: WeightsNode, height: int) -> None:
         await wait_adopted(node.mode.merger, height)
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("spec", [LIGHT, BY_UPDATES], ids=["weights", "updates"])
 def test_newcomer_has_low_weight_in_its_first_merge_only(spec: RunSpec) -> None:
     weights: Weights = {}

@@ -38,7 +38,6 @@ def run_checked(script: Callable[[World], Awaitable[None]], *, machines: int = 4
     assert simulate(script, spec=PAIRS, machines=machines, seed=seed) == []
 
 
-@pytest.mark.extended
 @pytest.mark.parametrize("machines", [2, 4, 5])
 def test_all_members_meet_and_converge(machines: int) -> None:
     """Pairing is random, so the meeting count and the final variance are medians over five seeds."""

@@ -164,7 +164,6 @@ def test_proposers_that_invent_results_do_not_hold_up_the_merges():
     run(script, machines=5, spec=PUBLIC)
 
 
-@pytest.mark.extended
 def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_it():
     async def nothing(parent, moved):
         return None
@@ -200,7 +199,6 @@ def test_newcomers_earn_their_votes_one_at_a_time_and_cannot_outvote_the_founder
     run(script, spec=msgspec.structs.replace(PUBLIC, outliers="keep"), machines=5, checked=False)
 
 
-@pytest.mark.extended
 def test_the_halves_of_a_public_run_reunite_after_each_has_removed_the_other():
     async def script(world):
         nodes = await start(world)
@@ -316,7 +314,6 @@ def test_one_of_two_members_keeps_its_own_copy_and_says_so():
     run(script, machines=2)
 
 
-@pytest.mark.extended
 def test_an_honest_swarm_that_evaluates_its_merges_rejects_none():
     async def script(world):
         world.measures = ["curve"]

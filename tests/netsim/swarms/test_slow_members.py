@@ -35,7 +35,6 @@ kind = "nesterov"
 STEP_S = 14.0
 
 
-@pytest.mark.extended
 def test_merges_wait_for_slow_steps() -> None:
     async def script(world: World) -> None:
         for number, machine in enumerate(world.machines):
@@ -69,7 +68,6 @@ def test_node_with_slow_steps_checkpoints_its_last_step_on_stop() -> None:
     assert simulate(script, machines=2, spec=SPEC, checked=False) == []
 
 
-@pytest.mark.extended
 def test_newcomer_joins_over_a_slow_link(monkeypatch: pytest.MonkeyPatch) -> None:
     """Downloading the weights takes longer than the merge transfer timeout, and merges continue meanwhile."""
     dimension, transfer_s_max, takes_s = 1 << 18, 40.0, 60.0

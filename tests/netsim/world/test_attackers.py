@@ -24,7 +24,7 @@ from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import NesterovSpec
-from tests.conftest import LogEntries, deterministic_run, mostly_extended
+from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.world.test_world import finished, global_weights_by_node, until
 
 HONEST = 4
@@ -97,10 +97,10 @@ GENERAL = [name for name in ATTACKERS if name not in ROBUST_RUN_ATTACKERS]
 
 @pytest.mark.parametrize(
     ("name", "spec"),
-    mostly_extended(
+    [
         *((name, SPEC) for name in GENERAL),
         *((name, BY_UPDATES) for name in GENERAL if name.endswith(("-inputs", "-sums"))),
-    ),
+    ],
     ids=lambda value: value if isinstance(value, str) else value.outer.__struct_config__.tag,
 )
 def test_honest_members_converge_despite_an_attacker(

@@ -128,7 +128,6 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
         assert torch.equal(again.trainer.read(), weights)
 
 
-@pytest.mark.extended
 async def test_a_model_that_does_not_fit_is_not_fetched(tmp_path: Path) -> None:
     model = tmp_path / "model"
     save_model(model)

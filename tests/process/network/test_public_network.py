@@ -23,7 +23,6 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
 
-@pytest.mark.extended
 @pytest.mark.process
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"

@@ -144,7 +144,6 @@ def test_variance_correction_learns_at_least_as_fast_as_no_communication() -> No
     assert min(outcome.variance_ratio_min for outcome in corrected) > 0.9
 
 
-@pytest.mark.extended
 def test_variance_correction_changes_nothing_from_a_common_initialisation() -> None:
     corrected, plain = (run(rule, seed=0, same_init=True) for rule in ("variance_corrected", "mean"))
     assert corrected.ticks == plain.ticks
