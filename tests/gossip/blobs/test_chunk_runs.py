@@ -95,7 +95,9 @@ async def test_simulated_attacker_corrupts_a_blob_that_could_be_coalesced() -> N
     store = BlobStore(MemoryDisk(), quota_bytes=1 << 30, cache_bytes=1 << 30)
     await store.put(BLOB)
     async with connected() as line:
-        assert isinstance(await fetched(line, serving(CorruptingStore(store))), FetchFailed)
+        failure = await fetched(line, serving(CorruptingStore(store)))
+        assert isinstance(failure, FetchFailed)
+        assert "does not match its hash" in failure.why
 
 
 async def test_chunks_are_not_coalesced_for_a_reader_without_support(monkeypatch: pytest.MonkeyPatch) -> None:
