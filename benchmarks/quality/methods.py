@@ -318,7 +318,7 @@ def rows(methods: Sequence[Method], outcomes: dict[str, list[TrialResult]]) -> l
                 loss,
                 [
                     method.name,
-                    f"{loss:.4f} ± {spread / 2:.4f}",
+                    f"{loss:.4f} ± {spread / 2:.4f}" if len(results) > 1 else f"{loss:.4f}",
                     f"{100 * (loss / baseline_loss - 1):+.1f}",
                     f"{statistics.fmean(outcome.local_loss for outcome in results):.4f}",
                     f"{sent / 1e6:.1f}",

@@ -175,6 +175,7 @@ def test_table_compares_with_data_parallel_training(tmp_path: Path) -> None:
     assert first[:6] == ["data-parallel", "2.0000 ± 0.0000", "+0.0", "3.0000", "100.0", "1 ×"]
     assert second[:6] == ["ours", "2.2000 ± 0.1000", "+10.0", "3.0000", "1.0", "100 ×"]
     assert len(head) == len(second)
+    assert rows(methods, outcomes | {"ours": [outcome_with(2.1, 1e6)]})[2][1] == "2.1000"
     draw(outcomes, tmp_path / "new" / "table.png", baseline="data-parallel", highlighted="ours")
     assert (tmp_path / "new" / "table.png").read_bytes().startswith(b"\x89PNG")
 
