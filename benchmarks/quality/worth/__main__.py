@@ -30,7 +30,6 @@ from benchmarks.sim.experiments import replace_section
 
 PAGE = Path("docs/QUALITY.md")
 RESULTS_FILE = Path("docs/quality/worth.jsonl")
-SEEDS = (1, 2)
 
 
 def main(argv: Sequence[str] | None = None) -> int:
@@ -41,14 +40,15 @@ def main(argv: Sequence[str] | None = None) -> int:
     baseline_trials = Trials(arguments.kept, run_missing=not skips_baselines)
     results, all_baselines = [], {}
     for row in arguments.selected:
-        baselines = _baselines_of(row, baseline_trials, sorted({*SEEDS, *arguments.seeds}))
+        seeds = arguments.seeds or row.workload.seeds
+        baselines = _baselines_of(row, baseline_trials, sorted({*row.workload.seeds, *seeds}))
         all_baselines.update(baselines)
         if arguments.only != "baselines":
             outcomes = [
                 swarms.outcome_with(row, seed, arguments.set)
                 if arguments.set
                 else swarms.stored_outcome(row, seed, trials)
-                for seed in arguments.seeds
+                for seed in seeds
             ]
             results.append(RowResult(row, outcomes, baselines))
     sections = {"worth": worth_table(results), "worth-baselines": baseline_table(all_baselines)}
@@ -88,7 +88,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument(
         "--rows", nargs="+", metavar="PATTERN", help=f"such as '14m-*/4'. The rows are: {names}"
     )
-    parser.add_argument("--seeds", nargs="+", type=int, default=SEEDS, metavar="N")
+    parser.add_argument("--seeds", nargs="+", type=int, metavar="N", help="by default, those of each row")
     parser.add_argument("--only", choices=("baselines", "swarms"), help="run only these trials")
     parser.add_argument(
         "--set",

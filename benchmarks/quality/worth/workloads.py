@@ -76,6 +76,7 @@ class Workload:
     """The learning rate at which the sweep starts."""
     momentum_swept_up_to: int = 1
     """Longer runs of the single machine keep the momentum of the next shorter one."""
+    seeds: tuple[int, ...] = (1, 2)
     vocabulary: int = 2048
     """The number of tokens that a pretrained model predicts."""
     evaluated_bytes: int = 64 << 10
@@ -102,6 +103,7 @@ CODE_14M = Workload(
     lengths=(1, 2, 4, 8),
     first_rate=5e-4,
     momentum_swept_up_to=2,
+    seeds=(1, 2, 3, 4, 5, 6),
 )
 # The conversations last for a little over 800 steps, so a longer run would repeat them.
 CHAT_14M = replace(
@@ -116,6 +118,7 @@ PROSE_70M = replace(
     lengths=(1, 2, 4),
     first_rate=3.5e-4,
     momentum_swept_up_to=1,
+    seeds=(1, 2),
     evaluated_bytes=40 << 10,
 )
 HEADERS_31M = replace(
@@ -134,6 +137,7 @@ FULL = replace(
     lengths=(1, 2, 4),
     first_rate=1e-4,
     momentum_swept_up_to=1,
+    seeds=(1, 2),
 )
 SCRATCH = Workload(
     name="scratch",
