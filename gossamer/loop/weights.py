@@ -32,7 +32,8 @@ class ModelWeights:
         self._parameters = dict(model.named_parameters())
         self._remainders: dict[FoundTensor, Tensor] = {}
         """What rounding has removed from 16-bit tensors. Without it, they would undo every small change."""
-        self._views: tuple[Tensor, list[Tensor]] | None = None
+        self._entries = [each.entry for each in self.merged]
+        self._plan: _CopyPlan | None = None
 
     @property
     def device(self) -> str:
@@ -41,7 +42,8 @@ class ModelWeights:
 
     def follow(self, entries: Sequence[TensorEntry], run: str) -> None:
         """Use the order of the run's tensors. Raises ModelError if they are not this model's."""
-        self.merged, self._views = in_order_of(entries, self.merged, run), None
+        self.merged, self._plan = in_order_of(entries, self.merged, run), None
+        self._entries = [each.entry for each in self.merged]
 
     def reshard(self) -> None:
         """Remove the copies that FSDP2 leaves in place of parameters after a forward pass without a backward pass.
@@ -65,15 +67,13 @@ class ModelWeights:
     @torch.no_grad()
     def execute(self, order: Order, flat: Tensor) -> None:
         """Read, write or add ``flat`` on rank 0, which makes the other ranks call ``obey``."""
-        views = self._views_of(flat)
-        tensors = [_data_of(each.tensor) for each in self.merged]
-        for each, tensor, view in zip(self.merged, tensors, views, strict=True):
-            if tensor.shape != view.shape:
-                raise _changed(f"the shape of {each.name} has changed")
+        plan = self._plan_for(flat)
+        others = [(each, _checked_data(each, view), view) for each, view in plan.others]
+        plan.execute_batch(order)
         apply = {Order.READ: self._read, Order.WRITE: self._write, Order.ADD: self._add}[order]
         if self.is_sharded:
             self._ranks.broadcast_order(order)
-        for each, tensor, view in zip(self.merged, tensors, views, strict=True):
+        for each, tensor, view in others:
             apply(each, values := self._ranks.gather(tensor), view)
             if self.is_sharded and order != Order.READ:
                 self._ranks.store(tensor, values)
@@ -98,12 +98,15 @@ class ModelWeights:
             if each.kind == "buffer" and not is_sharded(tensor := _data_of(each.tensor)):
                 self._ranks.store(tensor, tensor)
 
-    def _views_of(self, flat: Tensor) -> list[Tensor]:
-        if self._views is None or self._views[0] is not flat:
-            entries = [each.entry for each in self.merged]
-            parts = torch.split(flat, [entry.size for entry in entries])
-            self._views = flat, [part.view(entry.shape) for part, entry in zip(parts, entries, strict=True)]
-        return self._views[1]
+    def _plan_for(self, flat: Tensor) -> _CopyPlan:
+        if self._plan is None or not self._plan.is_valid_for(flat):
+            plan = _CopyPlan(flat)
+            parts = torch.split(flat, [entry.size for entry in self._entries])
+            for each, entry, part in zip(self.merged, self._entries, parts, strict=True):
+                is_special = self.is_sharded or each.kind == "buffer" or each in self._remainders
+                plan.add(each, part.view(entry.shape), may_batch=not is_special)
+            self._plan = plan
+        return self._plan
 
     def _read(self, each: FoundTensor, values: Tensor, out: Tensor) -> Tensor:
         out.copy_(values)
@@ -126,6 +129,52 @@ class ModelWeights:
             # The change is relative to an earlier snapshot, and the buffer may have fallen since.
             new = torch.maximum(new, BUFFER_FLOOR * old)
         self._write(each, values, new)
+
+
+class _CopyPlan:
+    """Pairs tensors with their views of ``flat``.
+
+    Those in fp32 on the CPU form a batch, because a call for each takes longer than the arithmetic on small ones.
+    """
+
+    def __init__(self, flat: Tensor) -> None:
+        self._flat = flat
+        self._batch: dict[FoundTensor, Tensor] = {}
+        self._views: list[Tensor] = []
+        self.others: list[tuple[FoundTensor, Tensor]] = []
+
+    def add(self, each: FoundTensor, view: Tensor, *, may_batch: bool) -> None:
+        if may_batch and type(each.tensor) is nn.Parameter and _is_cpu_fp32(each.tensor):
+            self._batch[each] = _checked_data(each, view)
+            self._views.append(view)
+        else:
+            self.others.append((each, view))
+
+    def is_valid_for(self, flat: Tensor) -> bool:
+        """Return False if the buffer is new, or if the program has moved or converted a tensor of the batch."""
+        return flat is self._flat and all(
+            (tensor := each.tensor).is_cpu and data.is_set_to(tensor) for each, data in self._batch.items()
+        )
+
+    def execute_batch(self, order: Order) -> None:
+        if not (tensors := list(self._batch.values())):
+            return
+        if order == Order.READ:
+            torch._foreach_copy_(self._views, tensors)
+        elif order == Order.WRITE:
+            torch._foreach_copy_(tensors, self._views)
+        else:
+            torch._foreach_add_(tensors, self._views)
+
+
+def _is_cpu_fp32(tensor: Tensor) -> bool:
+    return tensor.is_cpu and tensor.dtype == torch.float32
+
+
+def _checked_data(each: FoundTensor, view: Tensor) -> Tensor:
+    if (tensor := _data_of(each.tensor)).shape != view.shape:
+        raise _changed(f"the shape of {each.name} has changed")
+    return tensor
 
 
 def _data_of(tensor: Tensor) -> Tensor:

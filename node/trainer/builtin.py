@@ -51,6 +51,8 @@ class TrainerServer:
     def __init__(self, channel: Channel) -> None:
         self._endpoint = Endpoint(channel, on_command=self._on_command, progress=self._progress)
         self._background = ThreadPoolExecutor(BACKGROUND_THREADS, thread_name_prefix="background")
+        self._copier = ThreadPoolExecutor(1, thread_name_prefix="copier")
+        """Separate from the background threads, so that a merge never waits for an export or a chat."""
         self._unreported = NO_STEPS
         self._stepped_s = 0.0
         self._parts: Iterator[Data] = iter(())
@@ -61,7 +63,9 @@ class TrainerServer:
         forward_logs(endpoint.send)
         endpoint.start()
         while True:
-            if job := endpoint.next_job():
+            if (job := endpoint.next_job()) and isinstance(job.command, protocol.Read):
+                self._read(job)
+            elif job:
                 self._answer(job)
             elif self._may_step():
                 self._take_slice()
@@ -140,6 +144,27 @@ class TrainerServer:
             return self._service.needs_training_thread(command.request)
         return not is_thread_safe(self.trainer.device)
 
+    def _read(self, job: Job) -> None:
+        """Copy the weights into the buffer, during the next forward pass if they are on the CPU.
+
+        A GPU would queue such a copy behind that pass, which delays the merge and saves nothing.
+        """
+        endpoint = self._endpoint
+        copy, reply = self.trainer.lazy_read_into(endpoint.buffer), endpoint.reply_later(job)
+
+        def finish() -> None:
+            try:
+                copy()
+            except Exception as error:
+                endpoint.fail(job, explained(error))
+            else:
+                reply()
+
+        if self.trainer.device.type == "cpu":
+            self._copier.submit(finish)
+        else:
+            finish()
+
     def _answer(self, job: Job) -> None:
         try:
             result = self._execute(job.command, job.payload)
@@ -167,8 +192,6 @@ class TrainerServer:
                 self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
             case protocol.Build(folder=folder):
                 return self._start(self._builder.build(folder))
-            case protocol.Read():
-                self.trainer.read_into(endpoint.buffer)
             case protocol.Write():
                 self.trainer.write(endpoint.buffer)
             case protocol.Add():

@@ -27,6 +27,8 @@ TOKEN_WAIT_S = 2.0
 MESSAGE_BYTES_MAX = 64 << 20
 PAYLOAD_BYTES_MAX = 1 << 36
 """A checkpoint of the largest model is smaller."""
+READ_AHEAD_BYTES = 4096
+"""A small frame is received in one system call. After each call, the thread takes the GIL from the training thread."""
 _LENGTHS = struct.Struct("<IQ")
 
 
@@ -51,6 +53,7 @@ class Channel:
         connection.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
         self._socket = connection
         self._sending = threading.Lock()
+        self._unread = memoryview(b"")
 
     @classmethod
     def connect(cls, port: int, token: bytes) -> Channel:
@@ -81,7 +84,11 @@ class Channel:
             raise ChannelClosed from error
 
     def _read(self, size: int) -> memoryview:
-        rest = data = allocate_buffer(size)
+        if not self._unread and 0 < size <= READ_AHEAD_BYTES:
+            self._unread = memoryview(self._socket.recv(READ_AHEAD_BYTES))
+        head, self._unread = self._unread[:size], self._unread[size:]
+        data = allocate_buffer(size)
+        data[: len(head)], rest = head, data[len(head) :]
         while len(rest):
             received = self._socket.recv_into(rest, min(len(rest), 1 << 30), socket.MSG_WAITALL)
             if not received:

@@ -11,6 +11,7 @@ import threading
 import time
 from collections import deque
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import msgspec
@@ -34,8 +35,8 @@ from gossamer.node.trainer.protocol import (
 )
 from gossamer.node.trainer.shared_buffer import map_buffer
 
-REPORT_S = 0.1
-"""Steps are reported at most this often, except at the limit."""
+REPORT_S = 0.25
+"""Steps are reported at most this often, except at the limit. A report costs the trainer about 0.2 ms."""
 
 
 class Job(NamedTuple):
@@ -107,6 +108,10 @@ class Endpoint:
 
     def reply(self, job: Job, result: object = None, payload: Sequence[Data] = ()) -> None:
         self.send(Reply(job.number, self.tokens, msgspec.Raw(encode(result))), payload)
+
+    def reply_later(self, job: Job) -> Callable[[], None]:
+        """Return a function that sends an empty reply with the token count of this moment."""
+        return partial(self.send, Reply(job.number, self.tokens))
 
     def fail(self, job: Job, error: GossamerError) -> None:
         self.send(Reply(job.number, self.tokens, failure=Failure.of(error)))

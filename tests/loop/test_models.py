@@ -172,6 +172,18 @@ def test_a_changed_model_is_reported(change, cause):
         weights.check_unchanged()
 
 
+@pytest.mark.parametrize("move", [torch.clone, torch.Tensor.double, torch.Tensor.bfloat16, torch.t])
+def test_a_merge_reaches_a_parameter_whose_data_was_replaced(move):
+    model = nn.Linear(2, 2, bias=False)
+    weights, flat = ModelWeights(model, (), Ranks()), torch.arange(4.0)
+    weights.execute(Order.WRITE, flat)
+    model.weight.data = move(model.weight.data)
+    expected = model.weight.flatten() + flat
+    weights.execute(Order.ADD, flat)
+    weights.execute(Order.READ, flat)
+    assert model.weight.flatten().tolist() == flat.tolist() == expected.tolist()
+
+
 def test_nothing_is_written_if_a_shape_has_changed():
     model = Model()
     weights, flat = weights_of(model)

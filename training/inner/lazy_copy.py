@@ -18,7 +18,10 @@ COPY_BLOCK = 1 << 22
 
 
 class LazyCopy:
-    def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> None:
+    """A copy that ``is_exact`` must not include any later step, even if training has to wait for it."""
+
+    def __init__(self, pairs: Iterable[tuple[Tensor, Tensor]], *, is_exact: bool = False) -> None:
+        self.is_exact = is_exact
         self._remaining = deque(
             (destination[start : start + COPY_BLOCK], values[start : start + COPY_BLOCK])
             for destination, values in pairs
@@ -43,13 +46,13 @@ class PendingCopies:
     def __init__(self) -> None:
         self._pending: list[weakref.ref[LazyCopy]] = []
 
-    def begin(self, pairs: Iterable[tuple[Tensor, Tensor]]) -> LazyCopy:
-        copy = LazyCopy(pairs)
+    def begin(self, pairs: Iterable[tuple[Tensor, Tensor]], *, is_exact: bool = False) -> LazyCopy:
+        copy = LazyCopy(pairs, is_exact=is_exact)
         self._pending = [*(ref for ref in self._pending if ref()), weakref.ref(copy)]
         return copy
 
-    def finish(self) -> None:
-        """Complete every copy that is still referenced."""
-        while self._pending:
-            if copy := self._pending.pop()():
+    def finish(self, *, only_exact: bool = False) -> None:
+        """Complete the copies that are still referenced."""
+        for ref in self._pending:
+            if (copy := ref()) and (copy.is_exact or not only_exact):
                 copy.finish()

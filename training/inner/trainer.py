@@ -231,9 +231,8 @@ class Trainer:
         return sum(losses, torch.zeros((), device=self.device)), targets_count
 
     def _before_update(self) -> None:
-        """Finish pending copies of a small model, so that each reflects a single step."""
-        if not self._is_large:
-            self._pending_copies.finish()
+        """Finish the pending copies that must reflect a single step. For a small model, all of them do."""
+        self._pending_copies.finish(only_exact=self._is_large)
 
     @property
     def _is_large(self) -> bool:
@@ -281,8 +280,9 @@ class Trainer:
     def use_weights(self, use: Callable[[Tensor], T]) -> T:
         return use(self.peek(slice(None)))
 
-    def read_into(self, out: Tensor) -> None:
-        out.copy_(self._live)
+    def lazy_read_into(self, out: Tensor) -> Callable[[], None]:
+        """Start copying the weights as they are now. The result completes the copy, and any thread may call it."""
+        return self._pending_copies.begin([(out, self._live)], is_exact=True).finish
 
     def add_change(self, change: Tensor) -> None:
         """Add a change to all weights that is known to be finite, in blocks to spare the device's memory."""

@@ -195,6 +195,16 @@ def test_a_connection_without_the_token_is_refused():
         assert listener.accept(60) is None
 
 
+def test_frames_of_any_size_arrive_whole_and_in_order():
+    rng = random.Random(0)
+    payloads = [rng.randbytes(rng.choice([0, 1, 4083, 4084, 4096, 4097, 300_000])) for _ in range(200)]
+    with channels() as (ours, theirs):
+        sender = threading.Thread(target=lambda: [theirs.send(n, [each]) for n, each in enumerate(payloads)])
+        sender.start()
+        assert [ours.receive(int) for _ in payloads] == list(enumerate(payloads))
+        sender.join()
+
+
 def test_damaged_frames_end_the_connection():
     rng, outcomes = random.Random(0), set()
     message = encode(protocol.Request(1, protocol.Train(5, division=protocol.DataDivision([1], 2.0, []))))

@@ -164,3 +164,17 @@ def test_a_trainer_that_runs_ahead_stops_at_its_limit_and_reports_every_step(lea
     assert steps + remote.pause().steps == remote.step == 40
     steps += remote.advance(100_000).steps + remote.pause().steps
     assert steps == remote.step == remote.checkpoint()[0]
+
+
+def test_weights_read_during_training_are_those_of_the_reported_tokens(learners):
+    remote, reads = learners["own process"], {}
+    initial = remote.save()
+    remote.advance(200)
+    for _ in range(10):
+        weights = remote.use_weights(torch.clone)
+        reads[remote.tokens // 32] = weights
+    remote.pause()
+    remote.load(initial)
+    for step, weights in reads.items():
+        remote.run_slice(step - remote.step)
+        assert torch.equal(remote.read(), weights)

@@ -172,6 +172,17 @@ def test_lazy_read_of_a_large_model_may_include_later_steps_only(
     assert not torch.equal(trainer.read(), learned)
 
 
+@pytest.mark.parametrize("large_bytes", [0, 1 << 40])
+def test_copy_for_the_node_never_includes_a_later_step(trainer, monkeypatch, large_bytes):
+    monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", large_bytes)
+    before, out = trainer.read(), torch.zeros(trainer.layout.total)
+    finish = trainer.lazy_read_into(out)
+    trainer.run_slice(2)
+    finish()
+    assert torch.equal(out, before)
+    assert not torch.equal(trainer.read(), before)
+
+
 def test_peers_start_differently_unless_the_run_shares_its_initial_weights(
     spec: RunSpec, make_trainer: MakeTrainer
 ) -> None:
