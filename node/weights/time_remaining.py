@@ -20,10 +20,11 @@ def remaining_s(
     merges: MergeTracker,
     *,
     is_final: bool,
+    evaluation_s: float | None,
 ) -> float | None:
     """Return the estimated seconds until ``node`` is finished, or None if that is unknown.
 
-    ``is_final`` is true once the final merge is committed.
+    ``is_final`` is true once the final merge is committed. ``evaluation_s`` is None unless an evaluation was timed.
     """
     if node.phase == "finished":
         return 0.0
@@ -31,7 +32,9 @@ def remaining_s(
     if not members or node.phase not in ("training", "merging"):
         return None
     evaluations = sum(loss in node.options.measures for loss in ("own", "merged"))
-    closing_s = evaluations * evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
+    if evaluation_s is None:
+        evaluation_s = evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
+    closing_s = evaluations * evaluation_s
     closing_s += 0.0 if merges.last is None else merges.last.duration_s
     if node.phase == "merging":
         # An overdue final merge may be waiting for a quorum, and nothing predicts how long.

@@ -70,6 +70,19 @@ def test_estimate_is_within_a_fifth_after_the_first_tenth(preset, speeds):
     assert simulate(script, machines=len(speeds), spec=spec, checked=False) == []
 
 
+@pytest.mark.parametrize("evaluate_s", [0.1, 40.0])
+def test_first_evaluation_of_a_pretrained_model_predicts_the_final_ones(monkeypatch, evaluate_s):
+    async def script(world):
+        world.measures = ["start", "own", "merged"]
+        world.machines[0].costs = Costs(step_s=2.0, evaluate_s=evaluate_s)
+        (node,) = await world.start_all()
+        assert await worst_error(node) < 0.1
+
+    monkeypatch.setattr("gossamer.node.weights.mode.WeightsMode._is_pretrained", lambda _: True)
+    spec = parse_run_spec(SPEC.format(preset="adaptive"))
+    assert simulate(script, machines=1, spec=spec, checked=False) == []
+
+
 def test_status_does_not_expand_the_schedule_again(monkeypatch):
     """A long run has tens of thousands of merge points, and the event loop asks for the status every second."""
 
