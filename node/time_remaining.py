@@ -25,8 +25,8 @@ WINDOW_STEPS_MIN = 8
 SAMPLES_PER_RUN = 400
 STEPS_PER_S_MIN = 1e-6
 """A lower advertised speed counts as unknown, which keeps every estimate finite."""
-FORWARD_SHARE = 0.4
-"""The time of a forward pass as a share of a training step: a third in full training, nearly half with LoRA."""
+FORWARD_SHARE, FORWARD_SHARE_LORA = 0.4, 0.5
+"""The time of a forward pass as a share of a training step. LoRA computes no gradients for the frozen weights."""
 BYTES_PER_TOKEN = 4
 
 Heartbeats = Sequence[tuple[PeerId, Heartbeat, float]]
@@ -172,4 +172,6 @@ def evaluation_steps(spec: RunSpec, held_out_bytes: int) -> float:
     if isinstance(spec.model, MlpSpec | CustomSpec):
         return 0.0  # An MLP's evaluation is one large batch, and a user's model is not evaluated.
     tokens = held_out_bytes / (BYTES_PER_TOKEN if isinstance(spec.model, HuggingFaceSpec) else 1)
-    return FORWARD_SHARE * tokens / (sequences_per_step(spec) * spec.model.context)
+    has_lora = isinstance(spec.model, HuggingFaceSpec) and spec.model.lora is not UNSET
+    share = FORWARD_SHARE_LORA if has_lora else FORWARD_SHARE
+    return share * tokens / (sequences_per_step(spec) * spec.model.context)

@@ -212,7 +212,8 @@ class TrainerServer:
             case protocol.Evaluate(bytes_max=bytes_max):
                 return self.trainer.evaluate(self._values(command.uses_buffer), bytes_max=bytes_max)
             case protocol.ChooseSample():
-                return protocol.SampleFacts(self._sample.digest, self._sample.size, len(self._sample.pieces))
+                sample = self._sample
+                return protocol.SampleFacts(sample.digest, sample.size, len(sample.pieces), sample.share)
             case protocol.EvaluatePiece(piece=piece):
                 return self._sample.pieces[piece](self._values(command.uses_buffer)).tolist()
             case protocol.BeginCheckpoint():

@@ -154,7 +154,7 @@ class BuiltinLearner(AttachedLearner):
     def held_out_sample(self) -> HeldOutSample:
         facts: SampleFacts = self._call(ChooseSample()).result(SampleFacts)
         pieces = [partial(self._evaluate_piece, piece) for piece in range(facts.pieces)]
-        return HeldOutSample(facts.digest, facts.size, pieces)
+        return HeldOutSample(facts.digest, facts.size, pieces, facts.share)
 
     def _evaluate_piece(self, piece: int, values: Tensor | None) -> Tensor:
         return torch.tensor(

@@ -163,6 +163,7 @@ class SampleFacts(msgspec.Struct, frozen=True):
     digest: bytes
     size: int
     pieces: int
+    share: float
 
 
 class EvaluatePiece(BetweenSteps, frozen=True):

@@ -7,6 +7,8 @@ evaluated in pieces of at most one batch, which take turns with inner steps and 
 from __future__ import annotations
 
 import math
+import statistics
+from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -34,6 +36,7 @@ TIME_SHARE = 0.025
 GAP_SHARE = 0.02
 """Points are at least this fraction of the steps so far apart, so that a long run writes the best merge rarely."""
 BLOCKS = 16
+TIMINGS_KEPT = 5
 LOSS_MAX = 1000.0
 """The loss of a single target is capped at this value, which also stands in for one that is not a number."""
 
@@ -78,6 +81,7 @@ class CurveRecorder:
         """Held while measuring or using the files."""
         self._merges_in, self._merges_out = trio.open_memory_channel[AdoptedMerge](0)
         self._slice_ended_s = -math.inf
+        self._timings_s: deque[float] = deque(maxlen=TIMINGS_KEPT)
         self.budget = TimeBudget()
         self.curve = Curve()
         self.problem = ""
@@ -102,6 +106,15 @@ class CurveRecorder:
         """Record that a slice of inner steps has just ended."""
         self.budget.training_s += seconds
         self._slice_ended_s = trio.current_time()
+
+    def closing_s(self, evaluations: int) -> float | None:
+        """Predict the time for the final point and for ``evaluations`` passes over all of the held-out data.
+
+        It uses the points measured during training, under the machine's current load, and is None without any.
+        """
+        if self._sample is None or not self._timings_s:
+            return None
+        return statistics.median_low(self._timings_s) * (1 + evaluations / self._sample.share)
 
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
@@ -155,6 +168,7 @@ class CurveRecorder:
             measurement, seconds = await self._measure(weights, step=step, height=report.height)
             if not is_final:
                 self.budget.spend(seconds)
+                self._timings_s.append(seconds)
             curve = self.curve.with_point(measurement, is_final=is_final)
             if curve.is_rising and not self.curve.is_rising:
                 log.warning("problem", text=curve.problem())

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterable
 from functools import partial
 from typing import TypeVar
 
-import trio
 from torch import Tensor
 
 from gossamer.node.compute import Compute
@@ -35,8 +34,6 @@ class LiveWeights:
         self.costs = costs
         self.measures = measures
         self._compute = compute
-        self.evaluation_s: float | None = None
-        """How long the last evaluation on all of the held-out data took."""
 
     async def train(self, steps: int, steps_max: int) -> SliceReport:
         """Take about ``steps`` inner steps. A trainer in another process may go on, up to ``steps_max`` in all."""
@@ -75,8 +72,4 @@ class LiveWeights:
     async def held_out_loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of ``values`` or the live weights, on all the data or about ``bytes_max`` of it."""
         evaluate = partial(self.trainer.evaluate, values, bytes_max=bytes_max)
-        began_s = trio.current_time()
-        loss = await self._compute.run(evaluate, worker="train", cost_s=self.costs.evaluate_s)
-        if bytes_max is None:
-            self.evaluation_s = trio.current_time() - began_s
-        return loss
+        return await self._compute.run(evaluate, worker="train", cost_s=self.costs.evaluate_s)

@@ -329,12 +329,7 @@ class WeightsMode:
             measuring=self._node.phase == "merging" and has_final_weights,
             mixing=self.schedule.exchanging,
             remaining_s=remaining_s(
-                self._node,
-                self.schedule,
-                common.held_out_bytes,
-                merges,
-                is_final=is_final,
-                evaluation_s=self.live.evaluation_s,
+                self._node, self.schedule, common.held_out_bytes, merges, self.recorder, is_final=is_final
             ),
             mixes=exchanger.mixes,
             mixes_failed=exchanger.mixes_failed,

@@ -9,6 +9,7 @@ import trio
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
+from gossamer.node.weights.held_out_curve import CurveRecorder
 from gossamer.node.weights.merges import MergeTracker
 from gossamer.node.weights.schedule import NodeSchedule
 
@@ -18,13 +19,13 @@ def remaining_s(
     schedule: NodeSchedule,
     held_out_bytes: int | None,
     merges: MergeTracker,
+    recorder: CurveRecorder,
     *,
     is_final: bool,
-    evaluation_s: float | None,
 ) -> float | None:
     """Return the estimated seconds until ``node`` is finished, or None if that is unknown.
 
-    ``is_final`` is true once the final merge is committed. ``evaluation_s`` is None unless an evaluation was timed.
+    ``is_final`` is true once the final merge is committed.
     """
     if node.phase == "finished":
         return 0.0
@@ -32,9 +33,9 @@ def remaining_s(
     if not members or node.phase not in ("training", "merging"):
         return None
     evaluations = sum(loss in node.options.measures for loss in ("own", "merged"))
-    if evaluation_s is None:
-        evaluation_s = evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
-    closing_s = evaluations * evaluation_s
+    closing_s = recorder.closing_s(evaluations)
+    if closing_s is None:
+        closing_s = evaluations * evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
     closing_s += 0.0 if merges.last is None else merges.last.duration_s
     if node.phase == "merging":
         # An overdue final merge may be waiting for a quorum, and nothing predicts how long.

@@ -1,13 +1,17 @@
 """The estimate of the time remaining, alone and against whole swarms in virtual time."""
 
+from dataclasses import replace
+
 import pytest
 import trio
 
+from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.status import rough_duration
 from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
+from gossamer.node.weights.live import PIECE_STEPS
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.spec.schedules import Schedule
 from tests.netsim.checked_world import simulate
@@ -70,15 +74,16 @@ def test_estimate_is_within_a_fifth_after_the_first_tenth(preset, speeds):
     assert simulate(script, machines=len(speeds), spec=spec, checked=False) == []
 
 
-@pytest.mark.parametrize("evaluate_s", [0.1, 40.0])
-def test_first_evaluation_of_a_pretrained_model_predicts_the_final_ones(monkeypatch, evaluate_s):
+@pytest.mark.parametrize("share", [1.0, 0.02])
+def test_points_of_the_curve_predict_the_final_evaluations(monkeypatch, share):
     async def script(world):
-        world.measures = ["start", "own", "merged"]
-        world.machines[0].costs = Costs(step_s=2.0, evaluate_s=evaluate_s)
+        world.measures = ["curve", "own", "merged"]
+        world.machines[0].costs = Costs(step_s=2.0, evaluate_s=2.0 * PIECE_STEPS / share)
         (node,) = await world.start_all()
         assert await worst_error(node) < 0.1
 
-    monkeypatch.setattr("gossamer.node.weights.mode.WeightsMode._is_pretrained", lambda _: True)
+    sample_of = Quadratic.held_out_sample
+    monkeypatch.setattr(Quadratic, "held_out_sample", lambda self: replace(sample_of(self), share=share))
     spec = parse_run_spec(SPEC.format(preset="adaptive"))
     assert simulate(script, machines=1, spec=spec, checked=False) == []
 

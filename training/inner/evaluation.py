@@ -95,6 +95,7 @@ def held_out_sample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
         size=len(targets),
         pieces=[partial(evaluate, batch) for batch in chosen],
+        share=count / len(candidates),
     )
 
 

@@ -63,6 +63,8 @@ class HeldOutSample:
     """The number of targets."""
     pieces: Sequence[Callable[[Tensor | None], Tensor]]
     """Each takes flat weights, or None for the live weights, and returns the loss of each of its targets."""
+    share: float = 1.0
+    """About what fraction of the held-out data it is."""
 
 
 class Learner(Protocol):

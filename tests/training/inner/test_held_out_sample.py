@@ -30,6 +30,12 @@ def test_sample_grows_with_the_run_in_pieces_of_at_most_a_batch(steps, rows):
     assert max(sizes) <= BATCH * CONTEXT
 
 
+def test_share_is_the_fraction_of_the_held_out_targets():
+    part, whole = trainer_of(200).held_out_sample(), trainer_of(10**6).held_out_sample()
+    assert whole.share == 1
+    assert part.share == pytest.approx(part.size / whole.size)
+
+
 def test_members_with_the_same_data_choose_the_same_sample():
     digest = trainer_of(200).held_out_sample().digest
     assert trainer_of(200, peer="b").held_out_sample().digest == digest
