@@ -1,6 +1,6 @@
 """How much of its speed a trainer keeps while its node merges, with a core to spare. Needs root and two cores.
 
-    python -m benchmarks.throughput.overlap [--pairs 100] [--only program|built-in]
+    python -m benchmarks.throughput.overlap [--pairs 400] [--only program|built-in] [--traffic with|without] [--idle]
 
 Two members in network namespaces merge the default run's model as often as their 20 Mbit/s lines allow. The measured
 member's training thread has one core, and everything else shares the other. In a second run, its node also sends and
@@ -12,8 +12,8 @@ The second compares the share of the time that went into the steps' arithmetic, 
 see slower arithmetic. The exit code is 1 if the first figure is below 0.99, or below 0.97 with the traffic.
 
 Virtual cores may share hardware, so that any work on one slows the other. A control without Gossamer shows by how much.
-To keep that out of the comparison, a loop of the lowest priority keeps the other core busy in all windows, unless you
-pass --idle.
+To keep that out of the comparison, an identical but unrelated swarm uses the other core while the nodes are suspended,
+unless you pass --idle. The homes are in shared memory, because emulating a disk takes time from both virtual cores.
 """
 
 from __future__ import annotations
@@ -27,11 +27,13 @@ import tempfile
 import time
 from collections.abc import Iterator, Sequence
 from pathlib import Path
+from typing import NamedTuple
 from unittest import mock
 
 import numpy as np
 import psutil
 import torch
+from msgspec.structs import replace
 
 from benchmarks.shaped_links import Daemon, ShapedHost, shaped_hosts
 from benchmarks.throughput.timed_trainer import SPEC
@@ -40,6 +42,7 @@ from gossamer.loop.frozen import frozen_digests
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.status import NodeStatus
+from gossamer.node.trainer.shared_buffer import SHARED_MEMORY
 from gossamer.training.models.gpt import GPT
 from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec
@@ -47,9 +50,11 @@ from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 from gossamer.training.spec.tensor_table import pack_table
 
 MBIT_PER_S = 20
-MERGING_S, SUSPENDED_S = 0.3, 0.25
+MERGING_S, SUSPENDED_S = 0.3, 0.35
 SPILL_S = 0.05
-"""The start of a suspension counts as merging, because the trainer may still be serving a command."""
+"""Time lost at the start of a suspension is charged to merging, because the trainer may still be serving a command."""
+BATCHES = 25
+CONTROL_PAIRS_MAX = 50
 START_S_MAX = 120.0
 KEPT_MIN = {False: 0.99, True: 0.97}
 """The targets, without and with the traffic."""
@@ -110,60 +115,94 @@ class Steps:
 
     def report(self, edges_s: Sequence[float]) -> float:
         """Print both figures and return the first. ``edges_s`` divide the windows: quiet, merging, ..., quiet."""
-        ratios = []
+        ratios, undiluted = [], (MERGING_S + SPILL_S) / MERGING_S
         for name, total in self._totals.items():
             rates = np.diff(np.interp(edges_s, self._ends_s, total)) / np.diff(edges_s)
             merging, quiet = rates[1::2], (rates[:-1:2] + rates[2::2]) / 2
-            error = np.std(merging - quiet, ddof=1) / np.sqrt(len(merging)) / quiet.mean()
-            ratios.append(merging.mean() / quiet.mean())
+            changes = undiluted * (merging - quiet) / quiet.mean()
+            # Neighbouring pairs share a quiet window, so the error is estimated from batches of them.
+            batches = [batch.mean() for batch in np.array_split(changes, min(BATCHES, len(changes)))]
+            error = np.std(batches, ddof=1) / np.sqrt(len(batches))
+            ratios.append(1 + changes.mean())
             print(f"  {name:<20} {ratios[-1]:.4f} ± {error:.4f} (standard error)", flush=True)
         return ratios[0]
 
 
-def alternate(processes: Sequence[psutil.Process], pairs: int) -> list[float]:
-    edges_s = [*suspend(processes)]
-    for _ in range(pairs):
-        time.sleep(MERGING_S)
-        edges_s += suspend(processes)
-    time.sleep(MERGING_S)
+def alternate(
+    processes: Sequence[psutil.Process], pairs: int, substitutes: Sequence[psutil.Process] = ()
+) -> list[float]:
+    """Run ``processes`` and ``substitutes`` in turn. Return the edges of the windows that the former did not affect."""
+    edges_s = []
+    try:
+        for _ in range(pairs + 1):
+            switch(processes, substitutes)
+            time.sleep(SPILL_S)
+            edges_s.append(time.perf_counter())
+            time.sleep(SUSPENDED_S - SPILL_S)
+            edges_s.append(time.perf_counter())
+            switch(substitutes, processes)
+            time.sleep(MERGING_S)
+    finally:
+        switch((), [*processes, *substitutes])
     return edges_s
 
 
-def suspend(processes: Sequence[psutil.Process]) -> tuple[float, float]:
-    """Suspend ``processes`` briefly, and return the start and end of the time in which they had no effect."""
-    for process in processes:
+def switch(suspended: Sequence[psutil.Process], resumed: Sequence[psutil.Process]) -> None:
+    for process in suspended:
         process.suspend()
-    try:
-        time.sleep(SPILL_S)
-        began_s = time.perf_counter()
-        time.sleep(SUSPENDED_S - SPILL_S)
-        return began_s, time.perf_counter()
-    finally:
-        for process in processes:
-            process.resume()
+    for process in resumed:
+        process.resume()
+
+
+class Pair(NamedTuple):
+    founder: Daemon
+    processes: list[psutil.Process]
+    """The nodes and their children, except the founder's trainer."""
+
+
+@contextlib.contextmanager
+def merging_pair(
+    hosts: Sequence[ShapedHost], folder: Path, spec: RunSpec, environment: dict[str, str]
+) -> Iterator[Pair]:
+    """Start two members and wait until they merge. ``environment`` is the founder's."""
+    with (
+        member(hosts[0], folder, spec, environment, None) as founder,
+        member(hosts[1], folder, spec, {}, founder) as other,
+    ):
+        deadline_s = time.perf_counter() + START_S_MAX
+        while (status := status_of(other)).merges < 5 or len(status.last_merge.contributors) < 2:
+            if time.perf_counter() > deadline_s:
+                raise SystemExit(f"the members do not merge: {other.log_tail()}")
+            time.sleep(0.5)
+        traffic = [child for child in founder.process.children() if TRAINER not in child.cmdline()]
+        yield Pair(founder, [founder.process, *traffic, other.process, *other.process.children()])
 
 
 def bytes_moved(file: Path) -> int:
     return int(file.read_text().split()[-1]) if file.exists() else 0
 
 
-def measure(kind: str, pairs: int, *, with_traffic: bool) -> bool:
+def measure(kind: str, pairs: int, *, with_traffic: bool, idle: bool) -> bool:
     """Print the share of its speed that the trainer keeps, and return whether it meets the target."""
-    with tempfile.TemporaryDirectory() as name, shaped_hosts([MBIT_PER_S] * 2) as hosts:
-        folder, spec = Path(name), spec_of(kind)
+    with contextlib.ExitStack() as stack:
+        folder = Path(stack.enter_context(tempfile.TemporaryDirectory(dir=SHARED_MEMORY)))
+        hosts, spec = stack.enter_context(shaped_hosts([MBIT_PER_S] * 4)), spec_of(kind)
         steps_file, traffic_file = folder / "steps", folder / "traffic"
-        own = {"STEPS_FILE": str(steps_file)} | ({"TRAFFIC_FILE": str(traffic_file)} if with_traffic else {})
-        with (
-            member(hosts[0], folder, spec, own, None) as ours,
-            member(hosts[1], folder, spec, {}, ours) as other,
-        ):
-            while (status := status_of(other)).merges < 5 or len(status.last_merge.contributors) < 2:
-                time.sleep(0.5)
-            traffic = [child for child in ours.process.children() if TRAINER not in child.cmdline()]
-            others = [ours.process, *traffic, other.process, *other.process.children()]
-            before, moved = status_of(ours), bytes_moved(traffic_file)
-            edges_s = alternate(others, pairs)
-            after, moved = status_of(ours), bytes_moved(traffic_file) - moved
+
+        def traffic(file: Path) -> dict[str, str]:
+            return {"TRAFFIC_FILE": str(file)} if with_traffic else {}
+
+        substitutes = []
+        if not idle:
+            unrelated = merging_pair(
+                hosts[2:], folder, replace(spec, name="unrelated"), traffic(folder / "unrelated")
+            )
+            substitutes = stack.enter_context(unrelated).processes
+        own = {"STEPS_FILE": str(steps_file)} | traffic(traffic_file)
+        ours, processes = stack.enter_context(merging_pair(hosts[:2], folder, spec, own))
+        before, moved = status_of(ours), bytes_moved(traffic_file)
+        edges_s = alternate(processes, pairs, substitutes)
+        after, moved = status_of(ours), bytes_moved(traffic_file) - moved
         steps, active_s = Steps(steps_file), (pairs + 1) * MERGING_S
     print(
         f"{kind}, per second that the nodes ran: {(after.merges - before.merges) / active_s:.1f} merges,"
@@ -190,36 +229,26 @@ def control(pairs: int) -> None:
         Steps(file).report(edges_s)
 
 
-@contextlib.contextmanager
-def filler() -> Iterator[None]:
-    """Use up the time that no other process wants on this process's core."""
-    with subprocess.Popen([sys.executable, "-c", "while True: pass"]) as loop:
-        try:
-            os.sched_setscheduler(loop.pid, os.SCHED_IDLE, os.sched_param(0))
-            yield
-        finally:
-            loop.kill()
-
-
 def main() -> int:
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
-    parser.add_argument("--pairs", type=int, default=100)
+    parser.add_argument("--pairs", type=int, default=400)
     parser.add_argument(
         "--idle", action="store_true", help="leave the other core idle while the nodes are suspended"
     )
     parser.add_argument("--only", choices=("program", "built-in"))
+    parser.add_argument("--traffic", choices=("with", "without"), help="measure only this case")
     arguments = parser.parse_args()
     os.sched_setaffinity(0, {1})
     kinds = [arguments.only] if arguments.only else ["program", "built-in"]
-    with contextlib.nullcontext() if arguments.idle else filler():
-        met = [
-            measure(kind, arguments.pairs, with_traffic=traffic)
-            for kind in kinds
-            for traffic in (False, True)
-        ]
-    control(arguments.pairs)
+    loads = [arguments.traffic == "with"] if arguments.traffic else [False, True]
+    met = [
+        measure(kind, arguments.pairs, with_traffic=traffic, idle=arguments.idle)
+        for kind in kinds
+        for traffic in loads
+    ]
+    control(min(arguments.pairs, CONTROL_PAIRS_MAX))
     return int(not all(met))
 
 

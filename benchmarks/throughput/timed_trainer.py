@@ -11,6 +11,7 @@ import contextlib
 import itertools
 import os
 import sys
+import threading
 import time
 from collections.abc import Callable
 from typing import Any
@@ -29,9 +30,22 @@ from gossamer.training.spec.sections import AdamWSpec
 OTHER_STEP_S = 0.03
 _DEFAULT = default_run("overlap")
 SPEC = replace(
-    _DEFAULT, optimizer=AdamWSpec(learning_rate=1e-4), train=replace(_DEFAULT.train, batch=1, steps=20_000)
+    _DEFAULT, optimizer=AdamWSpec(learning_rate=1e-4), train=replace(_DEFAULT.train, batch=1, steps=40_000)
 )
 """The default run with short steps, so that the connection limits the merges and a window has many steps."""
+
+
+def take_first_core() -> None:
+    """Move this thread to the first core. Threads that it starts would inherit that, so they are moved back."""
+    start, other_cores = threading.Thread.start, os.sched_getaffinity(0)
+
+    def start_on_other_cores(thread: threading.Thread) -> None:
+        start(thread)
+        with contextlib.suppress(ProcessLookupError):
+            os.sched_setaffinity(thread.native_id, other_cores)
+
+    threading.Thread.start = start_on_other_cores
+    os.sched_setaffinity(0, {0})
 
 
 def step_timer() -> Callable[[float], None]:
@@ -39,7 +53,7 @@ def step_timer() -> Callable[[float], None]:
 
     def note_step(cpu_s: float) -> None:
         if not next(counter):
-            os.sched_setaffinity(0, {0})
+            take_first_core()
         os.write(descriptor, b"%f %f\n" % (time.perf_counter(), cpu_s))
 
     return note_step
