@@ -96,7 +96,7 @@ def _is_always_canonical(kind: inspect.Type) -> bool:
             return keys == _sorted(keys) and all(_is_always_canonical(field.type) for field in kind.fields)
         case inspect.UnionType():
             return all(_is_always_canonical(member) for member in kind.types)
-        case inspect.ListType():
+        case inspect.ListType() | inspect.VarTupleType():
             return _is_always_canonical(kind.item_type)
         case _:
             return isinstance(

@@ -179,9 +179,12 @@ class BlobStore:
         self._entries[ref] = _Entry()
         self._bytes_held += ref.size
 
+    def is_synced(self, ref: BlobRef) -> bool:
+        return ref in self._entries and self._entries[ref].synced
+
     async def sync(self, *refs: BlobRef) -> None:
         """Sync stored blobs to disk, concurrently as each sync is slow. Raises BlobMissing, StoreFull or OSError."""
-        unsynced = [ref for ref in refs if ref not in self._entries or not self._entries[ref].synced]
+        unsynced = [ref for ref in refs if not self.is_synced(ref)]
         contents = {ref: self._memory.get(ref) or await self.view(ref) for ref in unsynced}
         failures: list[GossamerError | OSError] = []
 

@@ -27,6 +27,7 @@ from gossamer.gossip.disk import PartReader
 
 BLOCK_BYTES = 4096
 """Direct I/O requires whole blocks, written from block-aligned memory."""
+DIRECT_BYTES_MIN = 1 << 18
 WRITE_BYTES = 4 << 20
 _DIRECT = getattr(os, "O_DIRECT", 0)
 _TEMPORARY_SUFFIX = ".part"
@@ -103,7 +104,7 @@ class AtomicFile:
 
     def append(self, data: Data) -> None:
         rest = memoryview(data)
-        if self._direct and len(rest) >= REUSED_BYTES_MIN:
+        if self._direct and len(rest) >= DIRECT_BYTES_MIN:
             start, head = self._size, -self._size % BLOCK_BYTES
             self._write(rest[:head])
             self._write_blocks(rest[head : len(rest) - (len(rest) - head) % BLOCK_BYTES])
@@ -113,7 +114,7 @@ class AtomicFile:
     def _write_blocks(self, data: memoryview) -> None:
         """Write whole blocks with direct I/O. Stop early if the file system rejects it."""
         is_aligned = np.asarray(data).ctypes.data % BLOCK_BYTES == 0
-        aligned = None if is_aligned else allocate_buffer(WRITE_BYTES)
+        aligned = None if is_aligned else allocate_buffer(min(max(len(data), REUSED_BYTES_MIN), WRITE_BYTES))
         try:
             fcntl.fcntl(self._descriptor, fcntl.F_SETFL, _DIRECT)
             for start in range(0, len(data), WRITE_BYTES):

@@ -34,7 +34,7 @@ MERGES_RETAINED_MAX = 8
 """The limit including older results that peers are fetching, while the store has space. A download spans merges."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
-WRITE_AHEAD_BYTES_MIN = 1 << 18
+WRITE_AHEAD_BYTES_MIN = 1 << 20
 """Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
 ATTEMPT_BLOBS_MAX = 4096
 """Limit on the tracked blobs of merge attempts. Older ones stay in the store until they are evicted."""
@@ -137,7 +137,7 @@ class ResultRetention:
 
     async def write_ahead(self, update: BlobRef, apply: Callable[[], Awaitable[BlobRef]]) -> BlobRef:
         """Return the result of ``apply``, and meanwhile write ``update`` to disk so that ``secure`` need not wait."""
-        if update.size < WRITE_AHEAD_BYTES_MIN:
+        if update.size < WRITE_AHEAD_BYTES_MIN or self._store.is_synced(update):
             return await apply()
 
         async def write() -> None:

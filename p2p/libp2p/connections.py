@@ -236,6 +236,8 @@ class ConnectionTable:
 
     async def request_size(self, peer: PeerId) -> int | None:
         """See ``Transport.request_size``. Waits up to the dial timeout for a circuit to be replaced."""
+        if (conn := self.best(peer)) is None or conn.budget is None:
+            return None
         with trio.move_on_after(self._limits.dial_timeout_s):
             while (conn := self.best(peer)) and conn.budget and conn.budget.nearly_exhausted:
                 await self._changed.park()

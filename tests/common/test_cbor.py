@@ -43,7 +43,7 @@ class Leaf(WireMessage, frozen=True):
 class Tree(WireMessage, frozen=True):
     trees: list[Leaf]
     any: Leaf | None
-    no: int
+    no: tuple[int, ...]
 
 
 class Weighted(WireMessage, frozen=True):
@@ -68,7 +68,12 @@ LEAVES = st.builds(
     mid=st.none() | st.text(),
     on=st.booleans(),
 )
-TREES = st.builds(Tree, trees=st.lists(LEAVES, max_size=3), any=st.none() | LEAVES, no=st.integers(0, 1000))
+TREES = st.builds(
+    Tree,
+    trees=st.lists(LEAVES, max_size=3),
+    any=st.none() | LEAVES,
+    no=st.lists(st.integers(-1000, 1000)).map(tuple),
+)
 WEIGHTED = st.builds(Weighted, weight=st.floats(allow_nan=False, allow_infinity=False), leaf=LEAVES)
 POINTS = st.builds(
     Point,
