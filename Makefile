@@ -122,7 +122,7 @@ $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 # Dependencies take three steps so that none needs a C compiler (see scripts/requirements.py).
 # Bytecode is compiled on all cores instead of serially by pip, skipping rarely imported modules and ignoring files that are
 # not valid Python. Our own modules are included, or every start would recompile them under PYTHONDONTWRITEBYTECODE.
-$(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py setup.py training/kernels.c
+$(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py setup.py training/kernels.c training/kernels_avx2.h
 	PYTHON=$(PYTHON) bash scripts/preflight.sh
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(PIP) $$(grep '^pip==' constraints.txt)

@@ -20,6 +20,7 @@ setup(
         Extension(
             "gossamer.training._kernels",
             ["training/kernels.c"],
+            depends=["training/kernels_avx2.h"],
             # Python's default flags include -fwrapv, which prevents vectorising loops over indices.
             extra_compile_args=["-O3", "-ffp-contract=off", "-fno-wrapv"],
             optional=True,

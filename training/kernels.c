@@ -10,6 +10,9 @@
 
 /* With glibc, the loader picks the best variant for the CPU. Elsewhere the compiler flags decide. */
 #if !defined(__x86_64__) || !defined(__GNUC__) || defined(__clang__) || !defined(__GLIBC__)
+#define PORTABLE 1
+#endif
+#ifdef PORTABLE
 #define WIDE
 #elif __GNUC__ >= 12
 #define WIDE __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
@@ -18,6 +21,8 @@
 #endif
 #define INLINE static inline __attribute__((always_inline))
 #define ALIGNED _Alignas(64)
+
+const int interface_version = 1; /* Raise it when the arguments of a kernel change. */
 
 enum { BLOCK = 256, TILE = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
 
@@ -82,156 +87,6 @@ INLINE float sum_by_halves(const float *values) {
 #pragma GCC unroll 2
     for (int i = 0; i < LANES; i++) lanes[i] = sum_of_16(values + i, LANES);
     return sum_of_16(lanes, 1);
-}
-
-/* Encode `values`, minus `subtrahend` if it is not NULL, as NF2. Return 0 if a value is not finite. */
-WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, float small, float large, float limit,
-                  float large_square, float small_square, float scale_max, float *scales, uint8_t *packed) {
-    ALIGNED float buffer[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
-    uint8_t codes[BLOCK];
-    for (int64_t start = 0; start < count; start += BLOCK) {
-        const float *from = subtrahend ? difference_at(values, subtrahend, start, count, buffer)
-                                       : block_at(values, start, count, buffer);
-        int here = at_most(count - start, BLOCK);
-        uint32_t bits = largest_of(from);
-        if (bits >= INFINITE) return 0;
-        float largest;
-        memcpy(&largest, &bits, sizeof largest);
-        fetch_ahead(values + start);
-        float unit = largest < SMALLEST_NORMAL ? SMALLEST_NORMAL : largest;
-        for (int i = 0; i < BLOCK; i++) {
-            sizes[i] = fabsf(from[i]) / unit;
-            squares[i] = sizes[i] * sizes[i];
-        }
-        float threshold = sqrtf(sum_by_halves(squares) / (float)here) * limit;
-        if (subtrahend) fetch_ahead(subtrahend + start);
-        int larges_count = 0;
-        for (int i = 0; i < BLOCK; i++) {
-            int is_large = sizes[i] > threshold;
-            larges_count += is_large;
-            larges[i] = is_large ? sizes[i] : 0.0f;
-            codes[i] = (uint8_t)(is_large | (from[i] < 0.0f) << 1);
-        }
-        float product = sum_by_halves(sizes) * small;
-        product += sum_by_halves(larges) * large;
-        float weight = (float)larges_count * large_square;
-        weight += (float)here * small_square;
-        float scale = product / weight * largest;
-        scales[start / BLOCK] = scale < scale_max ? scale : scale_max;
-        uint8_t quads[BLOCK / 4];
-        for (int i = 0; i < BLOCK / 4; i++) {
-            uint32_t four;
-            memcpy(&four, codes + 4 * i, sizeof four);
-            quads[i] = (uint8_t)(four | four >> 6 | four >> 12 | four >> 18);
-        }
-        if (here == BLOCK) memcpy(packed + start / 4, quads, sizeof quads);
-        else memcpy(packed + start / 4, quads, (size_t)(here + 3) / 4);
-    }
-    return 1;
-}
-
-/* Encode `values` as E3M0. Return 0 if a value is not finite. */
-WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
-    ALIGNED float buffer[BLOCK];
-    uint8_t codes[BLOCK];
-    for (int64_t start = 0; start < count; start += BLOCK) {
-        const float *from = block_at(values, start, count, buffer);
-        uint32_t bits = largest_of(from);
-        if (bits >= INFINITE) return 0;
-        float largest;
-        memcpy(&largest, &bits, sizeof largest);
-        scales[start / BLOCK] = largest;
-        float inverse = 1.0f / largest;
-        if (bits_of(inverse) >= INFINITE) inverse = 0.0f;
-        for (int i = 0; i < BLOCK; i++) {
-            uint32_t part = bits_of(from[i] * inverse);
-            /* Adding half the mantissa range rounds the exponent to the nearest power of two. */
-            int32_t power = (int32_t)(((part & SIGNLESS) + (1u << 22)) >> 23) - (127 - 7);
-            power = power < 0 ? 0 : power > 7 ? 7 : power;
-            codes[i] = (uint8_t)((uint32_t)power | (part >> 28 & 8u));
-        }
-        uint8_t *to = packed + start / 2;
-        for (int i = 0; i < (at_most(count - start, BLOCK) + 1) / 2; i++)
-            to[i] = (uint8_t)(codes[2 * i] | codes[2 * i + 1] << 4);
-    }
-    return 1;
-}
-
-/* An input vector, either fp32 or quantized. */
-struct input {
-    const float *values; /* NULL if the input is quantized. */
-    const float *scales; /* One per block. */
-    const uint8_t *packed;
-    const float *levels; /* For each byte value, the levels that it encodes. */
-    int64_t each;        /* Values per byte: 2 or 4. */
-};
-
-INLINE void decode(const struct input *from, int64_t start, int64_t count, int each, float *values) {
-    const float *levels = from->levels;
-    for (int64_t at = 0; at < count; at += BLOCK) {
-        float scale = from->scales[(start + at) / BLOCK];
-        const uint8_t *packed = from->packed + (start + at) / each;
-        int here = at_most(count - at, BLOCK), whole = here / each;
-        float *to = values + at;
-        for (int i = 0; i < whole; i++) {
-            /* Copy through a temporary so that the compiler can use one vector load and store. */
-            float together[4];
-            memcpy(together, levels + packed[i] * each, (size_t)each * sizeof *together);
-            for (int j = 0; j < each; j++) together[j] *= scale;
-            memcpy(to + i * each, together, (size_t)each * sizeof *together);
-        }
-        for (int i = whole * each; i < here; i++) to[i] = levels[packed[whole] * each + i % each] * scale;
-    }
-}
-
-/* Decode whole NF2 blocks, 16 values at a time, from their magnitude and sign bits without the table. */
-INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
-    static const uint32_t places[LANES] = {
-        1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
-        1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30,
-    };
-    for (int64_t at = 0; at < count; at += BLOCK) {
-        float scale = from->scales[(start + at) / BLOCK];
-        uint32_t small = bits_of(from->levels[0] * scale), to_large = small ^ bits_of(from->levels[4] * scale);
-        const uint8_t *packed = from->packed + (start + at) / 4;
-        for (int word = 0; word < BLOCK / LANES; word++) {
-            uint32_t codes;
-            memcpy(&codes, packed + 4 * word, sizeof codes);
-#pragma GCC unroll 2
-            for (int i = 0; i < LANES; i++) {
-                uint32_t is_large = -(uint32_t)((codes & places[i]) != 0);
-                uint32_t is_negative = -(uint32_t)((codes & places[i] << 1) != 0);
-                uint32_t bits = small ^ (to_large & is_large) ^ (~SIGNLESS & is_negative);
-                memcpy(values + at + word * LANES + i, &bits, sizeof bits);
-            }
-        }
-    }
-}
-
-/* `start` must be a multiple of BLOCK. */
-INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
-    if (from->each == 4 && count % BLOCK == 0) decode_signed(from, start, count, values);
-    else if (from->each == 4) decode(from, start, count, 4, values);
-    else decode(from, start, count, 2, values);
-}
-
-WIDE void unpack(const struct input *from, int64_t count, float *values) { unpack_at(from, 0, count, values); }
-
-/* Return the values at `start`, a multiple of BLOCK. Quantized values are decoded into `buffer`. */
-INLINE const float *read_at(const struct input *from, int64_t start, int here, float *buffer) {
-    if (from->values) return from->values + start;
-    unpack_at(from, start, here, buffer);
-    return buffer;
-}
-
-/* Average one tile. */
-INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int here,
-                       float *out) {
-    ALIGNED double sums[TILE];
-    for (int i = 0; i < here; i++) sums[i] = 0.0 + (double)inputs[0][i] * weights[0];
-    for (int input = 1; input < inputs_count; input++)
-        for (int i = 0; i < here; i++) sums[i] += (double)inputs[input][i] * weights[input];
-    for (int i = 0; i < here; i++) out[i] = (float)(sums[i] / weight_sum);
 }
 
 /* Reduce the partial sums of a vectorized loop. */
@@ -304,13 +159,230 @@ INLINE void tally_up(struct tally *tally, const float *values, int count) {
     tally->start = stop;
 }
 
+/* If `tally` is not NULL and a tile of the `count` values ends at `done`, accumulate that tile. */
+INLINE void tally_tiles(struct tally *tally, const float *values, int64_t done, int64_t count) {
+    int64_t first = (done - 1) / TILE * TILE;
+    if (tally && (done == count || done % TILE == 0)) tally_up(tally, values + first, (int)(done - first));
+}
+
+/* An input vector, either fp32 or quantized. */
+struct input {
+    const float *values; /* NULL if the input is quantized. */
+    const float *scales; /* One per block. */
+    const uint8_t *packed;
+    const float *levels; /* For each byte value, the levels that it encodes. */
+    int64_t each;        /* Values per byte: 2 or 4. */
+};
+
+/* A whole block of NF2 codes, and its two magnitudes. */
+struct nf2_block {
+    const uint8_t *packed;
+    float small, large;
+};
+
+INLINE struct nf2_block nf2_block_at(const struct input *from, int64_t start) {
+    float scale = from->scales[start / BLOCK];
+    return (struct nf2_block){from->packed + start / 4, from->levels[0] * scale, from->levels[4] * scale};
+}
+
+/* Return the codes of the 16 values from `at` on. */
+INLINE uint32_t codes_at(struct nf2_block from, int at) {
+    uint32_t codes;
+    memcpy(&codes, from.packed + at / 4, sizeof codes);
+    return codes;
+}
+
+INLINE int are_nf2(const struct input *inputs, int inputs_count) {
+    for (int input = 0; input < inputs_count; input++)
+        if (inputs[input].each != 4) return 0;
+    return 1;
+}
+
+/* TRY_AVX2(call) makes the call and is true if the CPU has AVX2. Otherwise it is false. */
+#ifdef PORTABLE
+#define TRY_AVX2(call) 0
+#else
+#include "kernels_avx2.h"
+#define TRY_AVX2(call) (__builtin_cpu_supports("avx2") && ((call), 1))
+#endif
+
+/* Count the large-magnitude codes in a whole NF2 block. */
+INLINE int large_ones(const uint8_t *packed) {
+    int count = 0;
+    for (int i = 0; i < BLOCK / 4; i += 8) {
+        uint64_t codes;
+        memcpy(&codes, packed + i, sizeof codes);
+        count += __builtin_popcountll(codes & UINT64_C(0x5555555555555555));
+    }
+    return count;
+}
+
+/* Write a block's NF2 codes, and copy `sizes` to `larges` with zeros for those that do not exceed `threshold`. */
+INLINE void classify(const float *values, const float *sizes, float threshold, float *larges, uint8_t *packed) {
+    if (TRY_AVX2(classify_avx2(values, sizes, threshold, larges, packed))) return;
+    uint8_t codes[BLOCK];
+    for (int i = 0; i < BLOCK; i++) {
+        int is_large = sizes[i] > threshold;
+        larges[i] = is_large ? sizes[i] : 0.0f;
+        codes[i] = (uint8_t)(is_large | (values[i] < 0.0f) << 1);
+    }
+    for (int i = 0; i < BLOCK / 4; i++) {
+        uint32_t four;
+        memcpy(&four, codes + 4 * i, sizeof four);
+        packed[i] = (uint8_t)(four | four >> 6 | four >> 12 | four >> 18);
+    }
+}
+
+/* Encode `values`, minus `subtrahend` if it is not NULL, as NF2. Accumulate the subtrahend into `tally` if that is not
+ * NULL. Return 0 if a value is not finite. */
+WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, struct tally *tally, float small,
+                  float large, float limit, float large_square, float small_square, float scale_max, float *scales,
+                  uint8_t *packed) {
+    ALIGNED float buffer[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
+    uint8_t quads[BLOCK / 4];
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        const float *from = subtrahend ? difference_at(values, subtrahend, start, count, buffer)
+                                       : block_at(values, start, count, buffer);
+        int here = at_most(count - start, BLOCK);
+        uint32_t bits = largest_of(from);
+        if (bits >= INFINITE) return 0;
+        float largest;
+        memcpy(&largest, &bits, sizeof largest);
+        fetch_ahead(values + start);
+        float unit = largest < SMALLEST_NORMAL ? SMALLEST_NORMAL : largest;
+        for (int i = 0; i < BLOCK; i++) {
+            sizes[i] = fabsf(from[i]) / unit;
+            squares[i] = sizes[i] * sizes[i];
+        }
+        float threshold = sqrtf(sum_by_halves(squares) / (float)here) * limit;
+        if (subtrahend) fetch_ahead(subtrahend + start);
+        classify(from, sizes, threshold, larges, quads);
+        float product = sum_by_halves(sizes) * small;
+        product += sum_by_halves(larges) * large;
+        float weight = (float)large_ones(quads) * large_square;
+        weight += (float)here * small_square;
+        float scale = product / weight * largest;
+        scales[start / BLOCK] = scale < scale_max ? scale : scale_max;
+        if (here == BLOCK) memcpy(packed + start / 4, quads, sizeof quads);
+        else memcpy(packed + start / 4, quads, (size_t)(here + 3) / 4);
+        tally_tiles(tally, subtrahend, start + here, count);
+    }
+    return 1;
+}
+
+/* Encode `values` as E3M0. Return 0 if a value is not finite. */
+WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
+    ALIGNED float buffer[BLOCK];
+    uint8_t codes[BLOCK];
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        const float *from = block_at(values, start, count, buffer);
+        uint32_t bits = largest_of(from);
+        if (bits >= INFINITE) return 0;
+        float largest;
+        memcpy(&largest, &bits, sizeof largest);
+        scales[start / BLOCK] = largest;
+        float inverse = 1.0f / largest;
+        if (bits_of(inverse) >= INFINITE) inverse = 0.0f;
+        for (int i = 0; i < BLOCK; i++) {
+            uint32_t part = bits_of(from[i] * inverse);
+            /* Adding half the mantissa range rounds the exponent to the nearest power of two. */
+            int32_t power = (int32_t)(((part & SIGNLESS) + (1u << 22)) >> 23) - (127 - 7);
+            power = power < 0 ? 0 : power > 7 ? 7 : power;
+            codes[i] = (uint8_t)((uint32_t)power | (part >> 28 & 8u));
+        }
+        uint8_t *to = packed + start / 2;
+        for (int i = 0; i < (at_most(count - start, BLOCK) + 1) / 2; i++)
+            to[i] = (uint8_t)(codes[2 * i] | codes[2 * i + 1] << 4);
+    }
+    return 1;
+}
+
+INLINE void decode(const struct input *from, int64_t start, int64_t count, int each, float *values) {
+    const float *levels = from->levels;
+    for (int64_t at = 0; at < count; at += BLOCK) {
+        float scale = from->scales[(start + at) / BLOCK];
+        const uint8_t *packed = from->packed + (start + at) / each;
+        int here = at_most(count - at, BLOCK), whole = here / each;
+        float *to = values + at;
+        for (int i = 0; i < whole; i++) {
+            /* Copy through a temporary so that the compiler can use one vector load and store. */
+            float together[4];
+            memcpy(together, levels + packed[i] * each, (size_t)each * sizeof *together);
+            for (int j = 0; j < each; j++) together[j] *= scale;
+            memcpy(to + i * each, together, (size_t)each * sizeof *together);
+        }
+        for (int i = whole * each; i < here; i++) to[i] = levels[packed[whole] * each + i % each] * scale;
+    }
+}
+
+/* Decode whole NF2 blocks, 16 values at a time, from their magnitude and sign bits without the table. */
+INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
+    static const uint32_t places[LANES] = {
+        1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
+        1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30,
+    };
+    for (int64_t at = 0; at < count; at += BLOCK) {
+        struct nf2_block block = nf2_block_at(from, start + at);
+        if (TRY_AVX2(decode_avx2(block, values + at))) continue;
+        uint32_t small = bits_of(block.small), to_large = small ^ bits_of(block.large);
+        for (int word = 0; word < BLOCK / LANES; word++) {
+            uint32_t codes = codes_at(block, word * LANES);
+#pragma GCC unroll 2
+            for (int i = 0; i < LANES; i++) {
+                uint32_t is_large = -(uint32_t)((codes & places[i]) != 0);
+                uint32_t is_negative = -(uint32_t)((codes & places[i] << 1) != 0);
+                uint32_t bits = small ^ (to_large & is_large) ^ (~SIGNLESS & is_negative);
+                memcpy(values + at + word * LANES + i, &bits, sizeof bits);
+            }
+        }
+    }
+}
+
+/* `start` must be a multiple of BLOCK. */
+INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
+    if (from->each == 4 && count % BLOCK == 0) decode_signed(from, start, count, values);
+    else if (from->each == 4) decode(from, start, count, 4, values);
+    else decode(from, start, count, 2, values);
+}
+
+/* Decode `ranges` and concatenate them. */
+WIDE void unpack(const struct input *from, const int64_t (*ranges)[2], int64_t ranges_count, float *values) {
+    for (int64_t row = 0; row < ranges_count; row++) {
+        int64_t count = ranges[row][1] - ranges[row][0];
+        unpack_at(from, ranges[row][0], count, values);
+        values += count;
+    }
+}
+
+/* Return the values at `start`, a multiple of BLOCK. Quantized values are decoded into `buffer`. */
+INLINE const float *read_at(const struct input *from, int64_t start, int here, float *buffer) {
+    if (from->values) return from->values + start;
+    unpack_at(from, start, here, buffer);
+    return buffer;
+}
+
+/* Average one tile. */
+INLINE void average_of(const float *const *inputs, const double *weights, int inputs_count, double weight_sum, int here,
+                       float *out) {
+    ALIGNED double sums[TILE];
+    for (int i = 0; i < here; i++) sums[i] = 0.0 + (double)inputs[0][i] * weights[0];
+    for (int input = 1; input < inputs_count; input++)
+        for (int i = 0; i < here; i++) sums[i] += (double)inputs[input][i] * weights[input];
+    for (int i = 0; i < here; i++) out[i] = (float)(sums[i] / weight_sum);
+}
+
 /* Compute the weighted average. With `factors`, also add to `dots` each input's dot product with the factor-weighted
  * sum of all inputs, and return that sum's squared norm. `buffers` holds a tile per input, and `pointers` a pointer. */
 WIDE double average(const struct input *inputs, const double *weights, const float *factors, int inputs_count,
                     double weight_sum, int64_t count, float *buffers, const float **pointers, float *out,
                     double *dots) {
     double square = 0.0;
-    for (int64_t start = 0; start < count; start += TILE) {
+    int64_t start = 0;
+    if (!factors && are_nf2(inputs, inputs_count))
+        while (start + BLOCK <= count &&
+               TRY_AVX2(average_nf2_avx2(inputs, weights, inputs_count, weight_sum, start, out + start)))
+            start += BLOCK;
+    for (; start < count; start += TILE) {
         int here = at_most(count - start, TILE);
         for (int input = 0; input < inputs_count; input++)
             pointers[input] = read_at(inputs + input, start, here, buffers + (int64_t)input * TILE);
@@ -350,8 +422,13 @@ WIDE void ordered_squares(const struct input *inputs, const double *weights, int
                           const float **pointers, double *sums) {
     float *mean = buffers + (int64_t)inputs_count * TILE;
     pointers[inputs_count] = mean;
-    for (int64_t start = 0, row = 0; start < count; start += TILE) {
-        int here = at_most(count - start, TILE);
+    for (int64_t start = 0, row = 0; start < count && row < ranges_count; start += BLOCK) {
+        int here = at_most(count - start, BLOCK);
+        int is_inside = here == BLOCK && ranges[row][0] <= start && start + BLOCK < ranges[row][1];
+        if (is_inside && are_nf2(inputs, inputs_count) &&
+            TRY_AVX2(average_nf2_avx2(inputs, weights, inputs_count, weight_sum, start, mean)) &&
+            TRY_AVX2(add_nf2_squares_avx2(inputs, inputs_count, start, mean, sums + row * (inputs_count + 1))))
+            continue;
         for (int input = 0; input < inputs_count; input++)
             pointers[input] = read_at(inputs + input, start, here, buffers + (int64_t)input * TILE);
         average_of(pointers, weights, inputs_count, weight_sum, here, mean);
@@ -385,27 +462,34 @@ WIDE void nesterov(const float *parent, const struct input *delta, const float *
         fetch_ahead(momentum + start);
         for (int64_t i = 0, at = start; i < here; i++, at++)
             next_parent[at] = stepped(parent[at], deltas[i], momentum[at], mu, rest, pull, next_momentum + at);
-        int64_t done = start + here, counted = start / TILE * TILE;
-        if (tally && (done == count || done % TILE == 0)) tally_up(tally, next_parent + counted, done - counted);
+        tally_tiles(tally, next_parent, start + here, count);
     }
 }
 
-/* live <- live - (base - subtrahend) + the global weights that `nesterov` would produce. */
+/* live <- live - (base - subtrahend) + the global weights that `nesterov` would produce. With `from_zero`, the old
+ * values of `live` count as zero and are not read. */
 WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
-                 float rest, float pull, const float *base, const struct input *subtrahend, float *restrict live) {
-    ALIGNED float buffer[BLOCK], subtrahend_buffer[BLOCK] = {0.0f}, next_momentum;
+                 float rest, float pull, const float *base, const struct input *subtrahend, int from_zero,
+                 float *live) {
+    static const float zeros[BLOCK];
+    ALIGNED float buffer[BLOCK], subtrahend_buffer[BLOCK], result[BLOCK], next_momentum;
+    int may_stream = from_zero && (uintptr_t)live % 32 == 0;
     for (int64_t start = 0; start < count; start += BLOCK) {
         int here = at_most(count - start, BLOCK);
         fetch_ahead(parent + start);
         const float *deltas = read_at(delta, start, here, buffer);
         fetch_ahead(momentum + start);
-        const float *off = subtrahend ? read_at(subtrahend, start, here, subtrahend_buffer) : subtrahend_buffer;
-        fetch_ahead(live + start);
+        const float *off = subtrahend ? read_at(subtrahend, start, here, subtrahend_buffer) : zeros;
+        const float *old = from_zero ? zeros : live + start;
+        if (!may_stream) fetch_ahead(live + start);
         for (int64_t i = 0, at = start; i < here; i++, at++) {
             float global_weight = stepped(parent[at], deltas[i], momentum[at], mu, rest, pull, &next_momentum);
-            live[at] = live[at] - (base[at] - off[i]) + global_weight;
+            result[i] = old[i] - (base[at] - off[i]) + global_weight;
         }
+        if (may_stream && here == BLOCK && TRY_AVX2(stream_avx2(result, live + start))) continue;
+        memcpy(live + start, result, (size_t)here * sizeof *result);
     }
+    (void)TRY_AVX2(_mm_sfence()); /* Streaming stores are not ordered with later ones. */
 }
 
 /* Accumulate `values`, minus `subtrahend` if it is not NULL. Return the subtrahend's squared norm. */
@@ -433,17 +517,6 @@ WIDE void subtract(const float *values, const struct input *subtrahend, int64_t 
         const float *off = read_at(subtrahend, start, here, buffer);
         for (int i = 0; i < here; i++) out[start + i] = values[start + i] - off[i];
     }
-}
-
-/* Count the large-magnitude codes in a whole NF2 block. */
-INLINE int large_ones(const uint8_t *packed) {
-    int count = 0;
-    for (int i = 0; i < BLOCK / 4; i += 8) {
-        uint64_t codes;
-        memcpy(&codes, packed + i, sizeof codes);
-        count += __builtin_popcountll(codes & UINT64_C(0x5555555555555555));
-    }
-    return count;
 }
 
 /* Compute each quantized block's sum of squares. */

@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import ctypes
 import sysconfig
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
@@ -24,12 +24,17 @@ BLOCK = 256
 """Quantization block size: the number of values that share a scale."""
 
 _FILE = Path(__file__).with_name(f"_kernels{sysconfig.get_config_var('EXT_SUFFIX')}")
+_INTERFACE_VERSION = 1
+"""Must equal ``interface_version`` in ``kernels.c``. A checkout may hold a library built from older sources."""
 _TILE = 1024
 """Values that a kernel processes at a time, sized for the L1 cache. Must equal ``TILE`` in ``kernels.c``."""
 _POINTER, _COUNT, _FLOAT, _DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_float, ctypes.c_double
 
 
 class _Input(ctypes.Structure):
+    values: int
+    scales: int
+    packed: int
     _fields_ = (
         ("values", _POINTER),
         ("scales", _POINTER),
@@ -38,6 +43,14 @@ class _Input(ctypes.Structure):
         ("each", _COUNT),
     )
 
+    def advance(self, count: int) -> None:
+        """Skip ``count`` values, a multiple of ``BLOCK``."""
+        if self.each:
+            self.scales += 4 * (count // BLOCK)
+            self.packed += count // self.each
+        else:
+            self.values += 4 * count
+
 
 class _Tally(ctypes.Structure):
     _fields_ = (("spans", _POINTER), ("parts", _POINTER), ("tensors", _COUNT), ("start", _COUNT))
@@ -45,13 +58,13 @@ class _Tally(ctypes.Structure):
 
 _INPUTS, _TALLY = ctypes.POINTER(_Input), ctypes.POINTER(_Tally)
 _ARGUMENTS = {
-    "nf2_pack": (_POINTER, _COUNT, _POINTER, *[_FLOAT] * 6, _POINTER, _POINTER),
+    "nf2_pack": (_POINTER, _COUNT, _POINTER, _TALLY, *[_FLOAT] * 6, _POINTER, _POINTER),
     "e3m0_pack": (_POINTER, _COUNT, _POINTER, _POINTER),
-    "unpack": (_INPUTS, _COUNT, _POINTER),
+    "unpack": (_INPUTS, _POINTER, _COUNT, _POINTER),
     "average": (_INPUTS, _POINTER, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, *[_POINTER] * 4),
     "ordered_squares": (_INPUTS, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, _POINTER, _COUNT, *[_POINTER] * 3),
     "nesterov": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _POINTER, _TALLY),
-    "rebase": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _INPUTS, _POINTER),
+    "rebase": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _INPUTS, ctypes.c_int, _POINTER),
     "count_values": (_POINTER, _INPUTS, _COUNT, _TALLY),
     "subtract": (_POINTER, _INPUTS, _COUNT, _POINTER),
     "squares": (_INPUTS, _COUNT, _POINTER),
@@ -80,8 +93,12 @@ class PackedValues:
         return PackedValues(self.scales, self.codes, self.levels, at.stop - at.start, self.start + at.start)
 
     def unpacked(self) -> Tensor:
-        values = torch.empty(self.count)
-        _library.unpack(_input(self), self.count, values.data_ptr())
+        return self.gather([slice(0, self.count)])
+
+    def gather(self, parts: Sequence[slice]) -> Tensor:
+        """Decode and concatenate ``parts``, which must start at block boundaries."""
+        values = torch.empty(sum(at.stop - at.start for at in parts))
+        _library.unpack(_input(self), _ranges(parts), len(parts), values.data_ptr())
         return values
 
     def squares(self) -> Tensor:
@@ -116,8 +133,10 @@ def _load() -> ctypes.CDLL | None:
         library = ctypes.CDLL(str(_FILE))
         for name, arguments in _ARGUMENTS.items():
             getattr(library, name).argtypes = arguments
+        if ctypes.c_int.in_dll(library, "interface_version").value != _INTERFACE_VERSION:
+            return None
         library.average.restype = library.count_values.restype = _DOUBLE
-    except (OSError, AttributeError):  # The library was not compiled, or is from another version.
+    except (OSError, AttributeError, ValueError):  # The library was not compiled, or is from another version.
         return None
     return library
 
@@ -136,7 +155,7 @@ def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_byte
     return bytes(out) if encode_into(out, kernel, values, *extra) else None
 
 
-def encode_into(out: memoryview, kernel: str, values: Tensor, *extra: float | Tensor | None) -> bool:
+def encode_into(out: memoryview, kernel: str, values: Tensor, *extra: float | Tensor | _Tally | None) -> bool:
     """Like ``encode``, but write to a buffer of the encoded size. Return whether all values are finite."""
     values, scales = values.contiguous(), ctypes.addressof((ctypes.c_char * 0).from_buffer(out))
     packed = scales + 4 * -(-len(values) // BLOCK)
@@ -168,7 +187,7 @@ def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice
     count, columns = count_of(inputs[0][0]), len(inputs) + 1
     structs = (_Input * len(inputs))(*[_input(values) for values, _ in inputs])
     weights = [weight for _, weight in inputs]
-    ends = (_COUNT * (2 * len(ranges)))(*[end for at in ranges for end in (at.start, at.stop)])
+    ends = _ranges(ranges)
     buffers, pointers = torch.empty(columns * _TILE), (_POINTER * columns)()
     sums = torch.zeros(len(ranges), columns, dtype=torch.float64)
     averaged = structs, (_DOUBLE * len(inputs))(*weights), len(inputs), sum(weights), count
@@ -216,14 +235,32 @@ def nesterov(
     _library.nesterov(*_arguments(step), global_weights.data_ptr(), momentum.data_ptr(), tally)
 
 
-def rebase(live: Tensor, step: OuterStep, base: Tensor, subtrahend: Values | None) -> None:
+def nesterov_in_blocks(
+    step: OuterStep, global_weights: Tensor, momentum: Tensor, counter: MomentCounter
+) -> Iterator[slice]:
+    """Like ``nesterov``, but the outputs hold one block at a time. Yield each block's range after computing it.
+
+    Blocks must start at multiples of ``BLOCK``. Pointers advance here, because slicing tensors is slow.
+    """
+    parent, delta, old_momentum, count, *constants = _arguments(step)
+    size, outputs = len(momentum), (global_weights.data_ptr(), momentum.data_ptr(), counter.tally)
+    for start in range(0, count, size):
+        here = min(size, count - start)
+        _library.nesterov(parent + 4 * start, delta, old_momentum + 4 * start, here, *constants, *outputs)
+        yield slice(start, start + here)
+        delta.advance(size)
+
+
+def rebase(
+    live: Tensor, step: OuterStep, base: Tensor, subtrahend: Values | None, *, from_zero: bool
+) -> None:
     """Compute ``live <- live - (base - subtrahend) + w`` in place, where w is the result of ``step``."""
     assert live.numel() == base.numel() == len(step)
     struct = None if subtrahend is None else _input(subtrahend)
-    _library.rebase(*_arguments(step), base.data_ptr(), struct, live.data_ptr())
+    _library.rebase(*_arguments(step), base.data_ptr(), struct, from_zero, live.data_ptr())
 
 
-def _arguments(step: OuterStep) -> tuple[object, ...]:
+def _arguments(step: OuterStep) -> tuple[Any, ...]:
     assert all(values.is_contiguous() for values in (step.parent, step.momentum))
     constants = step.momentum_factor, 1.0 - step.rate, step.rate * step.momentum_factor
     return step.parent.data_ptr(), _input(step.delta), step.momentum.data_ptr(), len(step), *constants
@@ -239,6 +276,10 @@ def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequenc
     halves = (_COUNT * (2 * len(keys)))(*[half for key in keys for half in key])
     wrapped = (ctypes.c_uint32 * len(keys))(*[coefficient % (1 << 32) for coefficient in coefficients])
     _library.move(numbers.data_ptr(), halves, wrapped, len(keys), first, len(numbers))
+
+
+def _ranges(ranges: Sequence[slice]) -> ctypes.Array[ctypes.c_int64]:
+    return (_COUNT * (2 * len(ranges)))(*[end for at in ranges for end in (at.start, at.stop)])
 
 
 def _input(values: Values) -> _Input:

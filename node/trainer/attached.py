@@ -129,9 +129,7 @@ class AttachedLearner(abc.ABC):
                 self._buffer.zero_()
             for start, global_weights, base in blocks:
                 part = self._buffer[start : start + len(global_weights)]
-                rebase(
-                    part.zero_() if clears and is_whole else part, global_weights, None if replaces else base
-                )
+                rebase(part, global_weights, None if replaces else base, from_zero=clears)
             self._holds, self._is_stale = "weights" if replaces else self._holds or "change", False
             self._post()
             self._lock.notify_all()

@@ -32,6 +32,7 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_difference
+from gossamer.training.moments import MomentAccumulator
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues
 from gossamer.training.outer.partition_sums import (
     AppliedUpdate,
@@ -198,10 +199,11 @@ class MergeValues:
         own = self.partitions.cut(weights, partition)
         if self._updates is None or base is None:
             return memory_of(own)
-        codec = self._optimizer(partition).codec
-        data = encode_difference(codec, base.partition(partition).global_weights, own)
-        if pending.read is None:
-            pending.measured[partition] = self.measure(weights, partition).without_values()
+        codec, spans = self._optimizer(partition).codec, self.partitions.spans(partition)
+        accumulator = MomentAccumulator(spans) if pending.read is None else None
+        data = encode_difference(codec, base.partition(partition).global_weights, own, accumulator)
+        if accumulator is not None:
+            pending.measured[partition] = MeasuredValues(own, spans, accumulator.moments()).without_values()
         if pending.read is None or not codec.lossless:
             pending.sent[partition] = EncodedValues(codec, data, len(own))
         return data

@@ -214,10 +214,11 @@ def weights_not_capped() -> contextlib.AbstractContextManager[object]:
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:
     """In merges of pseudo-gradients, every member contributes zeros."""
+    encode = merge_values.encode_difference
     return patch.object(
         merge_values,
         "encode_difference",
-        lambda codec, global_weights, _: codec.encode(torch.zeros_like(global_weights)),
+        lambda codec, _, own, accumulator: encode(codec, own, own, accumulator),
     )
 
 

@@ -3,8 +3,11 @@
 from __future__ import annotations
 
 import math
+import shutil
+import subprocess
 from collections.abc import Callable
 from itertools import pairwise
+from pathlib import Path
 from typing import TypeVar
 
 import pytest
@@ -17,13 +20,24 @@ from gossamer.training import kernels
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec, NotFinite
 from gossamer.training.codecs.normal import NF2
+from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, encode_difference
+from gossamer.training.layout import TensorSpan
+from gossamer.training.moments import MomentAccumulator, moments_of_each
 from gossamer.training.one_byte.byte_code import rate_units
 from gossamer.training.one_byte.directions import KeySequence
 from gossamer.training.one_byte.integer_state import Grid, IntegerState, Move
 from gossamer.training.one_byte.probing import Prober
-from gossamer.training.outer.averaging import weighted_average
+from gossamer.training.outer.averaging import average_with_agreement, weighted_average
 from gossamer.training.outer.rebasing import Difference, rebase
-from gossamer.training.outer.state import OuterOptimizer, OuterStage, OuterState
+from gossamer.training.outer.state import (
+    HASHED_BLOCK,
+    LazyOuterState,
+    OuterOptimizer,
+    OuterStage,
+    OuterState,
+    encode_state,
+)
 from gossamer.training.outer.variance_correction import ordered_squares
 
 T = TypeVar("T")
@@ -33,6 +47,25 @@ pytestmark = pytest.mark.skipif(not kernels.available(), reason="the C kernels w
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
 CODECS = [NF2(), E3M0()]
+
+
+@pytest.fixture(scope="module", autouse=True, params=["installed", "portable"])
+def library(request, tmp_path_factory):
+    """Run each test again without the loops for x86, as on an ARM machine."""
+    with pytest.MonkeyPatch.context() as patch:
+        if request.param == "portable":
+            if not (compiler := shutil.which("cc")):
+                pytest.skip("there is no C compiler")
+            built, source = (
+                tmp_path_factory.mktemp("kernels") / "portable.so",
+                Path(kernels.__file__).with_suffix(".c"),
+            )
+            flags = "-DPORTABLE", "-shared", "-fPIC", "-O3", "-ffp-contract=off"
+            subprocess.run([compiler, *flags, source, "-o", built], check=True)
+            patch.setattr(kernels, "_FILE", built)
+            patch.setattr(kernels, "_library", kernels._load())
+        assert kernels.available()
+        yield
 
 
 def by_torch(work: Callable[[], T]) -> T:
@@ -89,13 +122,16 @@ def test_average_matches_torch(seed: int, count: int, weights: list[int]) -> Non
     size=SIZES,
     weights=st.lists(st.integers(1, 1 << 40), min_size=1, max_size=9),
     cuts=st.lists(st.integers(0, 5000) | st.sampled_from([1024, 2048]), max_size=5),
+    packed_every=st.sampled_from([1, 2]),
 )
 def test_ordered_squares_match_numpy(
-    seed: int, count: int, size: float, weights: list[int], cuts: list[int]
+    seed: int, count: int, size: float, weights: list[int], cuts: list[int], packed_every: int
 ) -> None:
     ranges = [slice(*ends) for ends in pairwise(sorted({0, count, *(cut for cut in cuts if cut < count)}))]
     vectors = [random_values(seed + index, count, size) for index in range(len(weights))]
-    vectors[::2] = [NF2().packed(NF2().encode(values), count) for values in vectors[::2]]
+    vectors[::packed_every] = [
+        NF2().packed(NF2().encode(values), count) for values in vectors[::packed_every]
+    ]
     decoded = list(zip(map(kernels.as_tensor, vectors), weights, strict=True))
     sums = ordered_squares(list(zip(vectors, weights, strict=True)), ranges)
     assert sums.tobytes() == by_torch(lambda: ordered_squares(decoded, ranges)).tobytes()
@@ -153,6 +189,91 @@ def test_rebase_onto_a_lazy_step_matches_the_eager_result(
         live, updates.step(state, delta), Difference(global_weights, sent) if quantized else global_weights
     )
     assert torch.equal(live, expected)
+
+
+@given(
+    seed=st.integers(0, 99),
+    count=COUNTS,
+    size=SIZES,
+    weights=st.lists(st.integers(1, 1 << 40), min_size=1, max_size=9),
+)
+def test_average_of_nf2_values_matches_torch(seed, count, size, weights):
+    packed = [
+        NF2().packed(NF2().encode(random_values(seed + index, count, size)), count)
+        for index in range(len(weights))
+    ]
+    decoded = list(zip(map(kernels.as_tensor, packed), weights, strict=True))
+    average = average_with_agreement(list(zip(packed, weights, strict=True))).values
+    assert average.numpy().tobytes() == by_torch(lambda: weighted_average(decoded)).numpy().tobytes()
+
+
+@given(seed=st.integers(0, 99), count=COUNTS, offset=st.sampled_from([1, 8]))
+def test_rebase_from_zero_ignores_old_values_at_any_alignment(seed, count, offset):
+    weights, momentum, delta, base = (random_values(seed + index, count, 1.0) for index in range(4))
+    step = OuterOptimizer(NF2(), 0.7, 0.9).step(OuterState(weights, momentum), delta)
+
+    def change(old, from_zero):
+        buffer = torch.ones(offset + count + 1)
+        rebase(buffer[offset:-1].fill_(old), step, base, from_zero=from_zero)
+        return buffer.numpy().tobytes()
+
+    assert change(math.nan, True) == change(0.0, False) == by_torch(lambda: change(math.nan, True))
+
+
+def two_tensors(count):
+    return [
+        TensorSpan("", start, stop, (stop - start,), "weight") for start, stop in pairwise((0, 700, count))
+    ]
+
+
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
+def test_encoding_a_difference_measures_the_subtrahend(wire):
+    values, subtrahend, spans = random_values(0, 5000, 1.0), random_values(1, 5000, 1.0), two_tensors(5000)
+    encode_difference(UPDATE_CODECS[wire], values, subtrahend, accumulator := MomentAccumulator(spans))
+    torch.testing.assert_close(
+        accumulator.moments(), moments_of_each(subtrahend, spans), rtol=1e-4, atol=1e-4
+    )
+
+
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
+def test_gathered_blocks_match_the_decoded_values(wire):
+    codec, count, parts = UPDATE_CODECS[wire], 13_001, [slice(4096, 8192), slice(12_288, 13_001)]
+    data = codec.encode(random_values(0, count, 1.0))
+    expected = by_torch(lambda: torch.cat([codec.decode(data, count)[at] for at in parts]))
+    assert torch.equal(EncodedValues(codec, data, count).gather(parts), expected)
+
+
+@pytest.mark.parametrize("wire", UPDATE_CODECS)
+def test_blocks_of_a_lazy_state_make_up_its_encoding(wire):
+    codec, count = UPDATE_CODECS[wire], STREAM_BLOCK + HASHED_BLOCK + 3
+    weights, momentum, delta = (random_values(seed, count, 1.0) for seed in range(3))
+    optimizer, before, data = (
+        OuterOptimizer(codec, 0.7, 0.9),
+        OuterState(weights, momentum),
+        codec.encode(delta),
+    )
+    after, spans = optimizer.apply(before, codec.decode(data, count)), two_tensors(count)
+
+    def check():
+        state, accumulator = (
+            LazyOuterState(optimizer, before, EncodedValues(codec, data, count)),
+            MomentAccumulator(spans),
+        )
+        assembled = bytearray(8 * count)
+        for offset, block in state.encoded_blocks(accumulator):
+            assembled[offset : offset + len(block)] = block
+        assert assembled == encode_state(after) == encode_state(state.materialize())
+        torch.testing.assert_close(
+            accumulator.moments(), moments_of_each(after.global_weights, spans), rtol=1e-3, atol=1e-3
+        )
+
+    check()
+    by_torch(check)
+
+
+def test_library_with_another_interface_is_not_used(monkeypatch):
+    monkeypatch.setattr(kernels, "_INTERFACE_VERSION", 0)
+    assert kernels._load() is None
 
 
 def test_strided_views_are_read_correctly() -> None:

@@ -76,10 +76,9 @@ def check_size(codec: Codec, data: bytes | memoryview, count: int) -> None:
 
 def check_scales(scales: Tensor, largest: float) -> None:
     """Raise ValueError unless every scale is between 0 and ``largest``. Rejects NaN and infinity."""
-    if len(scales):
-        low, high = torch.aminmax(scales)  # Both are NaN if any scale is.
-        if not (low.item() >= 0 and high.item() <= largest):
-            raise ValueError("a scale is negative, too large or not a number")
+    array = scales.numpy()  # Its minimum and maximum are NaN if any scale is.
+    if array.size and not (float(array.min()) >= 0 and float(array.max()) <= largest):
+        raise ValueError("a scale is negative, too large or not a number")
 
 
 def memory_of(values: Tensor) -> memoryview:

@@ -38,11 +38,17 @@ class NF2(SubByteCodec):
     def has_kernel(self) -> bool:
         return self.block == kernels.BLOCK and kernels.available()
 
-    def encode_difference(self, values: Tensor, subtrahend: Tensor) -> memoryview:
-        """Encode ``values - subtrahend`` in one pass, into a pooled buffer. Needs the kernel. Raises NotFinite."""
+    def encode_difference(
+        self, values: Tensor, subtrahend: Tensor, counter: kernels.MomentCounter | None = None
+    ) -> memoryview:
+        """Encode ``values - subtrahend`` in one pass, into a pooled buffer. Needs the kernel. Raises NotFinite.
+
+        The same pass feeds the subtrahend to ``counter``.
+        """
         assert subtrahend.shape == values.shape
         data = allocate_buffer(self.size_bytes(len(values)))
-        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, *_KERNEL_CONSTANTS):
+        tally = None if counter is None else counter.tally
+        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, tally, *_KERNEL_CONSTANTS):
             raise NotFinite("a value is not finite")
         return data
 
@@ -51,7 +57,7 @@ class NF2(SubByteCodec):
         if self.has_kernel:
             size_bytes = self.size_bytes(len(values))
             return require_finite(
-                kernels.encode("nf2_pack", values, None, *_KERNEL_CONSTANTS, size_bytes=size_bytes)
+                kernels.encode("nf2_pack", values, None, None, *_KERNEL_CONSTANTS, size_bytes=size_bytes)
             )
         rows = in_blocks(values, self.block)
         counts = torch.full((len(rows),), float(self.block))

@@ -8,7 +8,7 @@ alone as within the whole tensor.
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 
 import torch
 from torch import Tensor
@@ -17,6 +17,7 @@ from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values, as_tensor
+from gossamer.training.moments import MomentAccumulator
 from gossamer.training.pooled_tensors import pooled_empty
 
 STREAM_BLOCK = 1 << 19
@@ -51,6 +52,17 @@ class EncodedValues:
             return math.sqrt(squares.sum().item())
         return math.hypot(*(as_tensor(self.part(at)).norm().item() for at in block_slices(self._count)))
 
+    def slices(self) -> Iterable[slice]:
+        """Return the largest parts that can be read with bounded memory: all values, unless they need decoding."""
+        is_readable = self._packed is not None or self._plain is not None
+        return [slice(0, self._count)] if is_readable else block_slices(self._count)
+
+    def gather(self, parts: Sequence[slice]) -> Tensor:
+        """Decode and concatenate some blocks. Raises ValueError for invalid bytes."""
+        if self._packed is not None:
+            return self._packed.gather(parts)
+        return torch.cat([as_tensor(self.part(at)) for at in parts])
+
     def part(self, at: slice) -> Values:
         """Return one block, read-only. Raises ValueError for errors that only decoding reveals."""
         if self._packed is not None:
@@ -72,12 +84,19 @@ def encode_blocks(codec: BlockCodec, parts: Iterable[tuple[slice, Tensor]], coun
     return data
 
 
-def encode_difference(codec: BlockCodec, values: Tensor, subtrahend: Tensor) -> Data:
+def encode_difference(
+    codec: BlockCodec, values: Tensor, subtrahend: Tensor, accumulator: MomentAccumulator | None = None
+) -> Data:
+    """Encode ``values - subtrahend``, and feed the subtrahend to ``accumulator``. Raises NotFinite."""
+    if isinstance(codec, NF2) and codec.has_kernel:
+        return codec.encode_difference(
+            values, subtrahend, None if accumulator is None else accumulator.counter
+        )
+    if accumulator is not None:
+        accumulator.add(subtrahend)
     count = len(values)
     if codec.lossless:
         return memory_of(torch.sub(values, subtrahend, out=pooled_empty(count)))
-    if isinstance(codec, NF2) and codec.has_kernel:
-        return codec.encode_difference(values, subtrahend)
     return encode_blocks(codec, ((at, values[at] - subtrahend[at]) for at in block_slices(count)), count)
 
 

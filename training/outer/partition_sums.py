@@ -16,7 +16,7 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, allocate_buffer, prefetch
-from gossamer.training.codecs.codec import BlockCodec, memory_of
+from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_blocks
 from gossamer.training.kernels import BLOCK, as_tensor, subtract
 from gossamer.training.moments import MomentAccumulator, Moments
@@ -256,9 +256,8 @@ def apply_update(
     count, accumulator = len(before.global_weights), MomentAccumulator(reference.spans)
     try:
         state = LazyOuterState(optimizer, before, EncodedValues(optimizer.codec, update, count))
-        for at, part in state.parts(accumulator):
-            on_block(4 * at.start, memory_of(part.global_weights))
-            on_block(4 * (count + at.start), memory_of(part.momentum))
+        for offset, data in state.encoded_blocks(accumulator):
+            on_block(offset, data)
     except ValueError as error:
         return rejection_of(error)
     # Non-finite momentum makes the weights non-finite, and those fail the magnitude check.

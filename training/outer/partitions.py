@@ -34,7 +34,7 @@ class Partitions:
     bounds: tuple[int, ...]
     by_fragment: tuple[tuple[int, ...], ...]
     """The partition indices of each fragment."""
-    _spans: tuple[TensorSpan, ...]
+    _spans: tuple[tuple[TensorSpan, ...], ...]
 
     @classmethod
     def of(cls, layout: ParameterLayout, *, streaming: bool, states: bool = False) -> Partitions:
@@ -62,7 +62,8 @@ class Partitions:
             bounds.append(start + size)
             firsts.append(len(bounds) - 1)
         by_fragment = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
-        return cls(tuple(bounds), by_fragment, layout.spans)
+        spans = tuple(_spans_within(layout, *ends) for ends in pairwise(bounds))
+        return cls(tuple(bounds), by_fragment, spans)
 
     def __len__(self) -> int:
         return len(self.bounds) - 1
@@ -81,13 +82,16 @@ class Partitions:
         return slice(self.bounds[partition], self.bounds[partition + 1])
 
     def holds_buffers(self, partition: int) -> bool:
-        return self._spans[-1].kind == "buffer" and partition in self.by_fragment[-1]
+        return self._spans[-1][-1].kind == "buffer" and partition in self.by_fragment[-1]
 
     def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""
-        start, stop = self.bounds[partition], self.bounds[partition + 1]
-        return tuple(
-            replace(span, start=begin, stop=end, shape=(end - begin,))
-            for span in self._spans
-            if (begin := max(span.start - start, 0)) < (end := min(span.stop, stop) - start)
-        )
+        return self._spans[partition]
+
+
+def _spans_within(layout: ParameterLayout, start: int, stop: int) -> tuple[TensorSpan, ...]:
+    return tuple(
+        replace(span, start=begin, stop=end, shape=(end - begin,))
+        for span in layout.spans
+        if (begin := max(span.start - start, 0)) < (end := min(span.stop, stop) - start)
+    )

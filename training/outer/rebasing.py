@@ -34,12 +34,19 @@ def materialize(weights: LazyGlobalWeights | RebaseOrigin) -> Tensor:
     return subtract(weights.values, weights.subtrahend) if isinstance(weights, Difference) else weights
 
 
-def rebase(live: Tensor, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-    """Rebase ``live`` in place, on any device. If ``base`` is None, local progress is discarded."""
+def rebase(
+    live: Tensor, global_weights: LazyGlobalWeights, base: RebaseOrigin | None, *, from_zero: bool = False
+) -> None:
+    """Rebase ``live`` in place, on any device. If ``base`` is None, local progress is discarded.
+
+    With ``from_zero``, the old values count as zero, so ``live`` receives the change that a rebase makes.
+    """
     if base is None:
         live.copy_(materialize(global_weights))
     elif isinstance(global_weights, OuterStep) and live.is_cpu and kernels.available():
         values, subtrahend = (base.values, base.subtrahend) if isinstance(base, Difference) else (base, None)
-        kernels.rebase(live, global_weights, values, subtrahend)
+        kernels.rebase(live, global_weights, values, subtrahend, from_zero=from_zero)
     else:
+        if from_zero:
+            live.zero_()
         live.sub_(materialize(base).to(live.device)).add_(materialize(global_weights).to(live.device))

@@ -20,7 +20,6 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossamer.training.codecs.streaming import EncodedValues
-from gossamer.training.kernels import as_tensor
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.variance_correction import (
     VarianceCorrection,
@@ -178,9 +177,11 @@ def sampled_cosines(values: Sequence[EncodedValues], count: int, seed: bytes) ->
         rng = random.Random(seed)
         starts = [WINDOW * int((number + rng.random()) * (total // windows)) for number in range(windows)]
         parts = [slice(start, start + WINDOW) for start in starts]
-    rows = np.stack([np.concatenate([as_tensor(each.part(at)).numpy() for at in parts]) for each in values])
-    largest = np.abs(rows).max(axis=1, keepdims=True).astype(np.float64)
-    integers = np.rint(rows * (2.0**15 / np.where(largest > 0, largest, 1.0)))
+    integers = np.empty((len(values), sum(at.stop - at.start for at in parts)))
+    for each, row in zip(values, integers, strict=True):
+        row[:] = sample = each.gather(parts).numpy()
+        row *= 2.0**15 / (float(np.abs(sample).max()) or 1.0)
+        np.rint(row, out=row)
     dots = integers @ integers.T
     lengths = np.sqrt(np.maximum(dots.diagonal(), 1.0))
     cosines: Matrix = dots / lengths[:, None] / lengths[None, :]

@@ -31,7 +31,7 @@ from gossamer.training.codecs.codec import (
 )
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
-from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, block_slices
+from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.kernels import OuterStep, Values, as_tensor
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.moments import MomentAccumulator
@@ -43,6 +43,8 @@ from gossamer.training.spec.sections import NesterovSpec, OuterSpec, PairsSpec, 
 
 CHUNK = 1 << 15
 """Elements per torch step, so that intermediate results stay in the cache."""
+HASHED_BLOCK = 1 << 17
+"""Elements of a new state that are computed and hashed at a time. Smaller blocks cost more in calls than they save."""
 
 
 class OuterStage(NamedTuple):
@@ -107,8 +109,19 @@ class OuterState:
     def part(self, at: slice) -> OuterState:
         return OuterState(self.global_weights[at], self.momentum[at], self.stage)
 
-    def parts(self) -> Iterator[tuple[slice, OuterState]]:
-        return ((at, self.part(at)) for at in block_slices(len(self.global_weights)))
+    def assign_in_blocks(self, step: OuterStep, accumulator: MomentAccumulator) -> Iterator[slice]:
+        """Like ``assign``, but overwrite this state with one block after another, and yield the range of each."""
+        if accumulator.counter is not None:
+            yield from kernels.nesterov_in_blocks(
+                step, self.global_weights, self.momentum, accumulator.counter
+            )
+            return
+        delta, size = as_tensor(step.delta), len(self.momentum)
+        for start in range(0, len(step), size):
+            at = slice(start, min(start + size, len(step)))
+            block = replace(step, parent=step.parent[at], delta=delta[at], momentum=step.momentum[at])
+            self.part(slice(0, len(block))).assign(block, accumulator)
+            yield at
 
     def materialize(self) -> OuterState:
         return self
@@ -126,18 +139,21 @@ class LazyOuterState:
         self._state: OuterState | tuple[OuterState, EncodedValues] = before, update
         self._lock = threading.Lock()
 
-    def parts(self, accumulator: MomentAccumulator) -> Iterator[tuple[slice, OuterState]]:
-        """Yield the state block by block, before it is materialized. Each block is valid only until the next.
+    def encoded_blocks(self, accumulator: MomentAccumulator) -> Iterator[tuple[int, memoryview]]:
+        """Yield the serialized state as (offset, bytes), before it is materialized. A block is valid until the next.
 
         Feeds the weights to ``accumulator``. Raises ValueError if the update's bytes are invalid.
         """
         assert not isinstance(self._state, OuterState)
         before, update = self._state
-        block = OuterState.empty(min(len(before.global_weights), STREAM_BLOCK))
-        for at, part in before.parts():
-            scratch = block.part(slice(0, at.stop - at.start))
-            scratch.assign(self._optimizer.step(part, update.part(at)), accumulator)
-            yield at, scratch
+        count, scratch = len(before.global_weights), OuterState.empty(min(len(before.momentum), HASHED_BLOCK))
+        weights, momentum = memory_of(scratch.global_weights), memory_of(scratch.momentum)
+        for part in update.slices():
+            step = self._optimizer.step(before.part(part), update.part(part))
+            for at in scratch.assign_in_blocks(step, accumulator):
+                start, size = part.start + at.start, 4 * (at.stop - at.start)
+                yield 4 * start, weights[:size]
+                yield 4 * (count + start), momentum[:size]
 
     def global_weights_at(self, at: slice) -> Tensor | OuterStep:
         """Return one block of the global weights, or the deferred step that yields it."""
@@ -152,8 +168,8 @@ class LazyOuterState:
             if not isinstance(self._state, OuterState):
                 before, update = self._state
                 after = OuterState.empty(len(before.global_weights))
-                for at, part in before.parts():
-                    after.part(at).assign(self._optimizer.step(part, update.part(at)))
+                for at in update.slices():
+                    after.part(at).assign(self._optimizer.step(before.part(at), update.part(at)))
                 self._state = after
             return self._state
 

@@ -207,7 +207,7 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
 async def test_non_contributor_checks_results_against_its_live_weights(autojump_clock):
     node, references = Node(1.0), []
     node.values.partitions = dataclasses.replace(
-        node.values.partitions, bounds=(0, 100, VALUES), by_fragment=((0, 1),)
+        node.values.partitions, bounds=(0, 100, VALUES), by_fragment=((0, 1),), _spans=((), ())
     )
     node.learner.live = torch.arange(float(VALUES))
 
