@@ -85,7 +85,7 @@ class Rebase(BaseChecker):
             return done
 
         def rebase(
-            state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]
+            state: ModelOuterState, base: OriginReader | None, rebased: Sequence[int], _merge: bytes | None
         ) -> Callable[[None], None]:
             # Read partition by partition, so that the node's state stays lazy, as it is in production.
             sized = zip(state.partitions, partitions.sizes, strict=True)
@@ -94,10 +94,8 @@ class Rebase(BaseChecker):
             )
             before = trainer.read()
             expected = before.clone()
-            for partition, part in parts:
-                at = slice(
-                    partitions.bounds[partition] + part.start, partitions.bounds[partition] + part.stop
-                )
+            for partition in rebased:
+                at, part = partitions.slice_of(partition), slice(0, partitions.size(partition))
                 since = None if base is None else materialize(base(partition, part))
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
                     self.fail("rebased against values other than its contribution", machine.number)

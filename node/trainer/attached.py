@@ -12,6 +12,7 @@ import abc
 import contextlib
 import threading
 from collections.abc import Callable, Iterable
+from concurrent import futures
 from pathlib import Path
 from typing import Literal, TypeVar
 
@@ -53,6 +54,8 @@ class AttachedLearner(abc.ABC):
         self._holds: Literal["change", "weights"] | None = None
         """What the buffer holds that the trainer has not applied yet."""
         self._posted: Call | None = None
+        self._prepared: bytes | None = None
+        """The merge whose change the otherwise free buffer holds. Any other use of the buffer resets this."""
         self._is_stale = True
         self._limit = 0
 
@@ -73,6 +76,7 @@ class AttachedLearner(abc.ABC):
             elif self._holds == "weights":
                 buffer.copy_(self._buffer)
             self._link, self._buffer, self._limit = link, buffer, 0
+            self._prepared = None
             self._post()
             self._lock.notify_all()
 
@@ -95,11 +99,17 @@ class AttachedLearner(abc.ABC):
         posted = self._posted
         return self._holds is None or (posted is not None and posted.was_served)
 
+    def wait_up_to_date(self, timeout_s: float) -> None:
+        """Wait at most ``timeout_s`` until the last change is applied or taken back, or the trainer is lost."""
+        if (posted := self._posted) is not None:
+            futures.wait([posted.future], timeout_s)
+
     def _notice_loss(self) -> None:
         if self._link is not None and self._link.is_closed:
             # A suspended trainer may still use the old buffer when it wakes up.
             self._link, self._buffer = None, torch.empty(0)
             self._holds, self._posted, self._is_stale = None, None, True
+            self._prepared = None
 
     def _usable_link(self) -> TrainerLink:
         self._notice_loss()
@@ -109,7 +119,26 @@ class AttachedLearner(abc.ABC):
 
     # --- changing the weights -----------------------------------------------------------------------------------------
 
-    def rebase_blocks(self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool) -> None:
+    def prepare_rebase(self, blocks: Iterable[RebaseBlock], merge: bytes) -> None:
+        """Compute the change of a rebase of the whole model without applying it, unless the buffer is in use."""
+        if not self._lock.acquire(blocking=False):
+            return
+        try:
+            if self._link is not None and self._holds is None and not self._is_paused():
+                self._prepared = None
+                self._rebase_buffer(blocks, replaces=False, from_zero=True)
+                self._prepared = merge
+        finally:
+            self._lock.release()
+
+    def _rebase_buffer(self, blocks: Iterable[RebaseBlock], *, replaces: bool, from_zero: bool) -> None:
+        for start, global_weights, base in blocks:
+            part = self._buffer[start : start + len(global_weights)]
+            rebase(part, global_weights, None if replaces else base, from_zero=from_zero)
+
+    def rebase_blocks(
+        self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool, merge: bytes | None = None
+    ) -> None:
         """Rebase all ``blocks`` between the same two steps. See ``LiveWeights.rebase``."""
         with self._lock:
             self._reclaim()
@@ -127,9 +156,9 @@ class AttachedLearner(abc.ABC):
                 self._buffer = pooled_empty(self.layout.total)
             if clears and not is_whole:
                 self._buffer.zero_()
-            for start, global_weights, base in blocks:
-                part = self._buffer[start : start + len(global_weights)]
-                rebase(part, global_weights, None if replaces else base, from_zero=clears)
+            prepared, self._prepared = self._prepared, None
+            if not (clears and is_whole and merge is not None and merge == prepared):
+                self._rebase_buffer(blocks, replaces=replaces, from_zero=clears)
             self._holds, self._is_stale = "weights" if replaces else self._holds or "change", False
             self._post()
             self._lock.notify_all()
@@ -165,6 +194,7 @@ class AttachedLearner(abc.ABC):
 
     def _await_posted(self) -> None:
         """Wait until the trainer has applied the buffer, which is then free. Raises TrainerGone."""
+        self._prepared = None
         if self._posted is not None:
             self._posted.wait()
             self._holds = self._posted = None
@@ -183,6 +213,7 @@ class AttachedLearner(abc.ABC):
         if self._link is None:
             return
         self._post()
+        self._prepared = None
         read = self._link.send(Read())
         try:
             read.wait(self._patience_s())

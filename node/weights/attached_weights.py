@@ -18,6 +18,8 @@ from gossamer.training.outer.rebasing import RebaseBlock
 
 
 class AttachedWeights(LiveWeights):
+    prepares_rebases = True
+
     def __init__(
         self,
         trainer: BuiltinLearner | ProgramLearner,
@@ -46,8 +48,17 @@ class AttachedWeights(LiveWeights):
     def checkpoint(self) -> tuple[int, Snapshot]:
         return self._attached.checkpoint()
 
-    def rebase(self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool) -> None:
-        self._attached.rebase_blocks(blocks, discards=discards, is_whole=is_whole)
+    def rebase(
+        self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool, merge: bytes | None = None
+    ) -> None:
+        self._attached.rebase_blocks(blocks, discards=discards, is_whole=is_whole, merge=merge)
+
+    def prepare_rebase(self, blocks: Iterable[RebaseBlock], merge: bytes) -> None:
+        self._attached.prepare_rebase(blocks, merge)
+
+    async def wait_rebased(self, timeout_s: float) -> None:
+        if not self._attached.is_up_to_date:
+            await in_thread(self._attached.wait_up_to_date, timeout_s)
 
 
 def live_weights_of(

@@ -27,6 +27,9 @@ PIECE_STEPS = 1 / 3
 class LiveWeights:
     """The model that this node trains. ``measures`` selects the models whose held-out loss is computed."""
 
+    prepares_rebases = False
+    """Whether ``prepare_rebase`` does anything."""
+
     def __init__(
         self, trainer: Learner, compute: Compute, costs: Costs, measures: Collection[MeasuredLoss] = ()
     ) -> None:
@@ -51,10 +54,21 @@ class LiveWeights:
         """Return the current step and a checkpoint of it."""
         return self.trainer.step, self.trainer.snapshot()
 
-    def rebase(self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool) -> None:
-        """Rebase ``blocks``. With ``discards``, none has an origin. With ``is_whole``, they cover the model."""
+    def rebase(
+        self, blocks: Iterable[RebaseBlock], *, discards: bool, is_whole: bool, merge: bytes | None = None
+    ) -> None:
+        """Rebase ``blocks``. With ``discards``, none has an origin. With ``is_whole``, they cover the model.
+
+        ``merge`` states that they are the blocks of any call to ``prepare_rebase`` with the same value.
+        """
         for block in blocks:
             self.trainer.rebase(*block)
+
+    def prepare_rebase(self, blocks: Iterable[RebaseBlock], merge: bytes) -> None:
+        """Do the part of a rebase of the whole model that leaves the weights unchanged. Any thread may call this."""
+
+    async def wait_rebased(self, timeout_s: float) -> None:
+        """Wait at most ``timeout_s`` until a trainer in another process has applied the last rebase."""
 
     async def between_steps(self, work: Callable[[], T]) -> T:
         return await self._compute.run(work, worker="train", cost_s=self.costs.copy_s)

@@ -15,10 +15,11 @@ Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merge_val
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 
+import outcome
 import structlog
 import torch
 import trio
@@ -30,6 +31,7 @@ from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
 from gossamer.gossip.merge.record import genesis_hash, restored_height
+from gossamer.gossip.merge.record import record_hash as hash_of
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
@@ -49,12 +51,14 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.streaming import block_slices
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, MeasuredValues, RejectedValues
+from gossamer.training.outer.rebasing import RebaseBlock
 from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
 
 ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
+REBASE_WAIT_S = 0.1
 LEFT_OUT_MAX = 4
 """Missed merges in a row before a node resets to the global weights, as its pseudo-gradient grows too large."""
 
@@ -199,10 +203,35 @@ class NodeMergeHost:
     async def persist_results(self, record: MergeRecord) -> None:
         """Pin the results and make them durable. Raises BlobMissing, StoreFull or OSError."""
         self._results.pin_accepted(record)
-        if self._head == record.parent:
-            await self._results.secure(record, self._head_record)
-        else:
+        secure = partial(self._results.secure, record, self._head_record)
+        if self._head != record.parent:
             await self._store.sync(*record.results)
+        elif self._can_prepare(record):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._prepare_rebase, record)
+                secured = await outcome.acapture(secure)  # This keeps its error out of an exception group.
+            secured.unwrap()
+        else:
+            await secure()
+
+    def _can_prepare(self, record: MergeRecord) -> bool:
+        """Return whether ``record`` is an ordinary merge of the whole model that includes this node and others."""
+        pending, peers = self.pending.get(record.parent), {entry.peer for entry in record.contributors}
+        return (
+            self._live.prepares_rebases
+            and self.holds_global_weights(record.parent)
+            and pending is not None
+            and len(pending.sent) == len(record.updates) == len(record.results)
+            and peers > {self.local}
+        )
+
+    async def _prepare_rebase(self, record: MergeRecord) -> None:
+        """Compute the change to the live weights while the node waits for its disk, in case ``record`` is committed."""
+        state = self.values.applied_state(record)
+        if state is not None and self._can_prepare(record):
+            base = self.values.included_part(self.pending[record.parent], record, self.state)
+            blocks = self._rebase_blocks(state, base, record.moved)
+            await self._live.in_background(partial(self._live.prepare_rebase, blocks, hash_of(record)))
 
     async def write_global_weights(self) -> None:
         """Make the last merge durable after its adoption. Raises GossamerError or OSError."""
@@ -351,7 +380,8 @@ class NodeMergeHost:
             # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
             is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
             if not is_alone and not self.backstop.keeps_own(record):
-                await self._rebase_partitions(state, base, moved)
+                prepared = record_hash if pending is not None and self._can_prepare(record) else None
+                await self._rebase_partitions(state, base, moved, prepared)
             self.based_on = record_hash
             if pending is None:
                 log.info("caught up", height=record.height)
@@ -377,36 +407,43 @@ class NodeMergeHost:
                 self.based_on = self._head
 
     async def _rebase_partitions(
-        self, state: ModelOuterState, base: OriginReader | None, partitions: Sequence[int]
+        self,
+        state: ModelOuterState,
+        base: OriginReader | None,
+        partitions: Sequence[int],
+        merge: bytes | None = None,
     ) -> None:
-        parts = [
-            (partition, at)
-            for partition in partitions
-            for at in block_slices(self.values.partitions.size(partition))
-        ]
-        await self._live.between_steps(partial(self.rebase, state, base, parts))
+        await self._live.between_steps(partial(self.rebase, state, base, partitions, merge))
 
     def rebase(
-        self, state: ModelOuterState, base: OriginReader | None, parts: Sequence[tuple[int, slice]]
+        self,
+        state: ModelOuterState,
+        base: OriginReader | None,
+        partitions: Sequence[int],
+        merge: bytes | None,
+        /,
     ) -> None:
         """Set the live weights to the global weights of ``state`` plus the progress since ``base``, if one is given.
 
-        ``parts`` lists (partition, block) pairs. Call this on the training worker.
+        ``merge`` is the record's hash if this rebase may have been prepared. Call this on the training worker.
         """
         if base is None:
             self.tokens_at_last_merge = self._trainer.tokens
-        partitions = self.values.partitions
-        blocks = (
-            (
-                partitions.bounds[partition] + at.start,
-                state.partitions[partition].global_weights_at(at),
-                None if base is None else base(partition, at),
-            )
-            for partition, at in parts
-        )
-        is_whole = sum(at.stop - at.start for _, at in parts) == self._trainer.layout.total
-        self._live.rebase(blocks, discards=base is None, is_whole=is_whole)
+        blocks = self._rebase_blocks(state, base, partitions)
+        is_whole = len(partitions) == len(self.values.partitions)
+        self._live.rebase(blocks, discards=base is None, is_whole=is_whole, merge=merge)
         self._cancel_mixes()
+
+    def _rebase_blocks(
+        self, state: ModelOuterState, base: OriginReader | None, partitions: Sequence[int]
+    ) -> Iterator[RebaseBlock]:
+        for partition in partitions:
+            for at in block_slices(self.values.partitions.size(partition)):
+                yield (
+                    self.values.partitions.bounds[partition] + at.start,
+                    state.partitions[partition].global_weights_at(at),
+                    None if base is None else base(partition, at),
+                )
 
     def _base_of(self, parent: bytes) -> ModelOuterState | None:
         """Return the state to update, or None if the round averages weights. Raises GossamerError if not held."""
@@ -444,8 +481,15 @@ class NodeMergeHost:
         self._adoptions_in.send_nowait(adoption)
 
     async def next_adoption(self) -> Adoption:
+        """Return the next adoption to report.
+
+        The report computes and hashes the whole state. It briefly waits for the trainer to apply the merge, which would
+        otherwise compete with it for the CPU and for memory bandwidth while training is paused.
+        """
         adoption = await self._adoptions.receive()
         self._adoption_taken.notify()
+        if not self._adoptions.statistics().current_buffer_used:
+            await self._live.wait_rebased(REBASE_WAIT_S)
         return adoption
 
     def snapshot(self) -> Callable[[], torch.Tensor] | None:

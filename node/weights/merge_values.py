@@ -482,6 +482,12 @@ class MergeValues:
             self._validated.clear()
         self._validated.add((partition, ref))
 
+    def applied_state(self, record: MergeRecord) -> ModelOuterState | None:
+        """Return the results of ``record`` without its stage, or None unless they are the latest validated ones."""
+        known = [self._states[partition] for partition in sorted(self._states)]
+        is_complete = [ref for ref, _ in known] == record.results
+        return ModelOuterState(tuple(state for _, state in known)) if is_complete else None
+
     async def assemble(self, record: MergeRecord) -> ModelOuterState | RejectedValues:
         """Return the state made of the stored results of ``record``, or the reason why they are invalid."""
         known = dict(self._states)

@@ -262,10 +262,8 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     """A merge subtracts a node's own contribution from its live weights twice."""
     original = NodeMergeHost.rebase
 
-    def rebase(
-        host: NodeMergeHost, state: ModelOuterState, base: OriginReader | None, parts: Sequence[Any]
-    ) -> None:
-        original(host, state, None if base is None else lambda *at: 2 * materialize(base(*at)), parts)
+    def rebase(host: NodeMergeHost, state: ModelOuterState, base: OriginReader | None, *rest: Any) -> None:
+        original(host, state, None if base is None else lambda *at: 2 * materialize(base(*at)), *rest)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 

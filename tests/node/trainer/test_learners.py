@@ -178,3 +178,29 @@ def test_weights_read_during_training_are_those_of_the_reported_tokens(learners)
     for step, weights in reads.items():
         remote.run_slice(step - remote.step)
         assert torch.equal(remote.read(), weights)
+
+
+@pytest.mark.parametrize("between", ["nothing", "another merge", "read", "evaluation", "change"])
+def test_a_prepared_rebase_is_used_only_while_the_buffer_holds_it(learners, monkeypatch, between):
+    remote = learners["own process"]
+    monkeypatch.setattr(remote, "_is_paused", lambda: False)
+    before = remote.lazy_read()().clone()
+    merged, extra = before + noise(len(before)), torch.zeros_like(before)
+    remote.prepare_rebase([(0, merged, before)], b"merge")
+    assert torch.equal(remote.read(), before)
+    match between:
+        case "another merge":
+            remote.prepare_rebase([(0, -merged, before)], b"another")
+        case "read":
+            remote.lazy_read()
+        case "evaluation":
+            remote.evaluate(before)
+        case "change":
+            remote.add(None, extra.fill_(0.5))
+            remote.prepare_rebase([(0, merged, before)], b"merge")
+    blocks = iter([(0, merged, before)])
+    remote.rebase_blocks(blocks, discards=False, is_whole=True, merge=b"merge")
+    remote.wait_up_to_date(200)
+    assert remote.is_up_to_date
+    torch.testing.assert_close(remote.read(), merged + extra)
+    assert bool(list(blocks)) == (between == "nothing")

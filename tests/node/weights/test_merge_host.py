@@ -9,6 +9,7 @@ from collections.abc import Callable
 from types import SimpleNamespace
 from unittest.mock import Mock
 
+import msgspec
 import pytest
 import torch
 import trio
@@ -115,7 +116,7 @@ class Node:
         self.store = BlobStore(disk or MemoryDisk(), quota_bytes=1 << 30)
         self.learner = OneWeight(value)
         self.workers = Workers()
-        live = LiveWeights(self.learner, self.workers, Costs())
+        live = self.live = LiveWeights(self.learner, self.workers, Costs())
         form = MergeFormat(
             updates=updates,
             shared_init=updates is not None,
@@ -516,3 +517,27 @@ async def test_replay_waits_for_slow_reports(autojump_clock):
     assert (await node.host.next_adoption()).record.height == 1
     await adopt_left_out(node, merge)
     assert node.host.head == head
+
+
+@pytest.mark.parametrize("is_included", [True, False])
+async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_included, autojump_clock):
+    node, changes = Node(1.0, updates=OuterOptimizer(NF2(), 0.5, 0.0)), {}
+
+    def prepare(blocks, merge):
+        ((_, global_weights, base),) = blocks
+        rebase(changes.setdefault(merge, filled(0.0)), global_weights, base)
+
+    node.live.prepares_rebases, node.live.prepare_rebase = True, prepare
+    ours = await node.host.contribute(GENESIS, [0])
+    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    merge = committed(GENESIS, 1, ours, result.blob, [result.update])
+    contributors = merge.record.contributors
+    contributors.append(
+        msgspec.structs.replace(contributors[0] if is_included else contributors.pop(), peer=OTHER)
+    )
+    await node.host.persist_results(merge.record)
+    assert torch.equal(node.learner.live, filled(1.0))
+    await node.host.adopt(merge, record_hash(merge.record), is_included, due_s=None)
+    torch.testing.assert_close(
+        changes, {record_hash(merge.record): node.learner.live - 1} if is_included else {}
+    )
