@@ -90,9 +90,9 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
         progress_retained: list[bool] = []
         rebase = slow.mode.merge_host.rebase
 
-        def observe_rebase(global_weights, base, moved):
+        def observe_rebase(global_weights, base, *rest):
             progress_retained.append(base is not None)
-            rebase(global_weights, base, moved)
+            rebase(global_weights, base, *rest)
 
         slow.mode.merge_host.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
