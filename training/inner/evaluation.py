@@ -82,6 +82,7 @@ def held_out_sample(
     rows = max(1, min(round(SAMPLE_SHARE * trained_rows), rows_max))
     piece_rows = max(1, min(train.batch, rows // SAMPLE_PIECES_MIN))
     candidates = list(_pieces(task, piece_rows))
+    candidate_share = SAMPLE_SOURCE_BYTES / max(SAMPLE_SOURCE_BYTES, task.held_out_bytes)
     count = min(len(candidates), rows // piece_rows)
     chosen = [candidates[(2 * index + 1) * len(candidates) // (2 * count)] for index in range(count)]
     targets = torch.cat([targets[targets != IGNORE_INDEX] for _, targets in chosen]).cpu()
@@ -95,7 +96,7 @@ def held_out_sample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
         size=len(targets),
         pieces=[partial(evaluate, batch) for batch in chosen],
-        share=count / len(candidates),
+        share=candidate_share * count / len(candidates),
     )
 
 

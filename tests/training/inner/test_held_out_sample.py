@@ -36,6 +36,14 @@ def test_share_is_the_fraction_of_the_held_out_targets():
     assert part.share == pytest.approx(part.size / whole.size)
 
 
+def test_share_counts_held_out_data_beyond_the_source_of_the_sample(monkeypatch):
+    trainer = trainer_of(200)
+    expected = trainer.held_out_sample().share
+    source_bytes = trainer.task.held_out_bytes // 4
+    monkeypatch.setattr("gossamer.training.inner.evaluation.SAMPLE_SOURCE_BYTES", source_bytes)
+    assert trainer.held_out_sample().share == pytest.approx(expected, rel=0.05)
+
+
 def test_members_with_the_same_data_choose_the_same_sample():
     digest = trainer_of(200).held_out_sample().digest
     assert trainer_of(200, peer="b").held_out_sample().digest == digest
