@@ -127,6 +127,7 @@ HEADERS_31M = replace(
     title="pythia-31m, LoRA, C headers",
     model=_pythia("31m", _31M, lora=True),
     text_folder=_c_headers,
+    seeds=CODE_14M.seeds,
 )
 """The check of the defaults. Neither this model nor this data may be used to choose them."""
 FULL = replace(
