@@ -66,11 +66,18 @@ def _with_wire_names(text: str, message: type[msgspec.Struct]) -> str:
 def _row(message: type[msgspec.Struct]) -> str:
     info = shapes.type_info(message)
     assert isinstance(info, shapes.StructType)
-    fields = "<br>".join(f"`{field.encode_name}`: {_shape(field.type)}" for field in info.fields) or "none"
+    fields = "<br>".join(map(_field, info.fields)) or "none"
     form = " (array)" if info.array_like else ""
     # Later paragraphs hold details for readers of the code.
     meaning = " ".join((inspect.getdoc(message) or "").split("\n\n")[0].split())
     return f"| `{info.tag}`{form} | {fields} | {_with_wire_names(meaning, message).replace('``', '`')} |"
+
+
+def _field(field: shapes.Field) -> str:
+    # A field with any other default than UNSET is always encoded, so its canonical form includes it.
+    has_default = field.default is not msgspec.NODEFAULT or field.default_factory is not msgspec.NODEFAULT
+    mark = "" if field.required or has_default else " (optional)"
+    return f"`{field.encode_name}`{mark}: {_shape(field.type)}"
 
 
 def _shape(shape: shapes.Type) -> str:
