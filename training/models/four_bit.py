@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gossamer.training.models.hub_kernels import disable_hub_kernels
 from gossamer.training.models.pretrained_config import COPY_AGAIN, PretrainedError, unusable
 from gossamer.training.models.weight_files import StoredTensor
 
@@ -190,6 +191,7 @@ def _take_part(tensors: dict[str, Any], key: str, expected: Tensor) -> Any:
 
 def library() -> Any:
     """Import and return the kernels of bitsandbytes. Raises PretrainedError if it is missing."""
+    disable_hub_kernels()
     try:
         import bitsandbytes.functional
     except ImportError as error:

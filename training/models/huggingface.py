@@ -12,7 +12,6 @@ from __future__ import annotations
 
 import inspect
 import json
-import logging
 import math
 import re
 from dataclasses import dataclass, field
@@ -25,6 +24,7 @@ from torch import nn
 from gossamer.common.errors import GossamerError
 from gossamer.training.models import four_bit, lora
 from gossamer.training.models.extras import INSTALL
+from gossamer.training.models.hub_kernels import disable_hub_kernels
 from gossamer.training.models.pretrained_config import (
     PretrainedError,
     canonical_config,
@@ -35,7 +35,7 @@ from gossamer.training.models.pretrained_config import (
 from gossamer.training.models.towers import TRAINED_BY_DEFAULT, is_multimodal
 from gossamer.training.spec.models import LoraSpec
 
-NEWER_LIBRARY = "pip install --upgrade transformers"
+NEWER_LIBRARY = "update gossamer    or try an untested version: pip install --upgrade transformers"
 OTHER_MODEL = "choose another model"
 
 LAYERS_MAX = 512
@@ -206,6 +206,7 @@ def open_tokenizer(text: str, vocabulary: int | None) -> Any:
 
 def libraries() -> tuple[Any, Any]:
     """Import and return transformers and tokenizers. Raises PretrainedError if they are missing."""
+    disable_hub_kernels()
     try:
         import tokenizers
         import transformers
@@ -217,9 +218,6 @@ def libraries() -> tuple[Any, Any]:
         ) from error
     transformers.utils.logging.set_verbosity_error()
     transformers.utils.logging.disable_progress_bar()
-    logging.getLogger(
-        "bitsandbytes.backends.cpu.ops"
-    ).disabled = True  # It asks for a kernel that we never use.
     return transformers, tokenizers
 
 

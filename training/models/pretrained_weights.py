@@ -136,6 +136,7 @@ def load(
                 state_dict=weights | _integer_buffers(tensors, skeleton),
                 dtype=dtype,
                 output_loading_info=True,
+                use_kernels=False,
                 **options,
             )
         except (RuntimeError, ValueError, KeyError, TypeError) as error:
