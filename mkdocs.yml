@@ -64,6 +64,7 @@ nav:
       - Settings: SETTINGS.md
       - API: API.md
       - Compatibility: COMPATIBILITY.md
+      - Changelog: CHANGELOG.md
       - Algorithms: ALGORITHMS.md
   - Results:
       - Quality: QUALITY.md

@@ -25,7 +25,7 @@ from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.node.weights.merge_host import Adoption
-from gossamer.training.spec.defaults import MERGE
+from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import (
     ExchangeSpec,
@@ -147,7 +147,7 @@ async def _measure(case: Case, preset: SchedulePreset, seed: int) -> MergeCost:
         train=TrainSpec(steps=4000),
         schedule=ScheduleSpec(preset=preset),
         exchange=ExchangeSpec(every_steps=1),
-        merge=MERGE,
+        merge=default_run("run").merge,
         outer=NesterovSpec(rate=1.0, momentum=0.3, wire="nf2" if case.is_compressed else "fp32"),
     )
     problem = QuadraticProblem(dimension=case.values, noise=0.0, learning_rate=0.002)

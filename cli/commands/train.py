@@ -1,16 +1,11 @@
-"""``gossamer train``: write the run spec for a new or continued run.
-
-These commands never start a node or download weights.
-"""
+"""``gossamer train new``: write the run spec for a new run."""
 
 from __future__ import annotations
 
 import contextlib
-import os
 import re
 import shlex
 from collections.abc import Sequence
-from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -18,6 +13,7 @@ import msgspec
 import typer
 from rich.markup import escape
 
+from gossamer.cli.commands.train_continue import continue_last
 from gossamer.cli.common import CommandContext, command, parse_path
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
@@ -27,21 +23,17 @@ from gossamer.cli.inputs.data_files import (
     is_labelled_file,
     labelled_run,
     locate_data,
-    resolve_data_path,
 )
-from gossamer.cli.inputs.invites import RUN_ID
 from gossamer.cli.length.options import LengthOptions
+from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
-from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.data.columns import Columns
-from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
-from gossamer.training.spec.sections import StdlibDataSpec
+from gossamer.training.spec.models import MlpSpec
 
 if TYPE_CHECKING:
     from gossamer.cli.length.plan import Length
     from gossamer.node.model.inspection import ModelInfo
-    from gossamer.node.model.past_runs import PastRun
     from gossamer.training.data.documents import Document, Encoder
     from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import RunSpec
@@ -50,63 +42,8 @@ train_app = typer.Typer(
     help="Create a run spec, the file that defines what a swarm trains.", no_args_is_help=True
 )
 
-# The comment above each section of a generated run spec. The other ABOUT_ tables override these defaults.
-ABOUT = {
-    "model": "A byte-level GPT. Every member holds the full model.",
-    "data": 'The source of Python\'s standard library. For your own text, set source = "text" and pass --data PATH.',
-    "optimizer": "The inner optimizer, which each member applies to its own gradients.",
-    "train": "The number of local steps that each member takes, and the batch size.",
-    "schedule": 'When members merge: "every" (each exchange.every_steps steps) or "final-only" (once, at the end).',
-    "exchange": "every_steps: steps between merges. Higher values save traffic at the cost of a slightly higher loss.\n"
-    '# The other keys configure exchanges between merges, which the schedule "every" does not use.',
-    "merge": "How long a merge waits for stragglers. A crashed member is dropped after 3 x period_s.",
-    "outer": "DiLoCo's outer optimizer: members send quantized pseudo-gradients; the mean is applied with momentum.",
-}
-ABOUT_OWN_DATA = {
-    "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",
-    "jsonl": "Each member supplies its own examples with --data PATH. In chats, only the answers are trained on.",
-}
-ABOUT_TUNING = {
-    "model": "A Hugging Face model, pinned to a commit of its repository. context: the sequence length in tokens.",
-    "model.lora": "Only the LoRA adapters are trained, merged and sent. Remove this section to train the full model.",
-    "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
-    "outer": "Members send quantized pseudo-gradients, and each merge applies their average.",
-}
-ABOUT_LABELLED = {
-    "model": "A multi-layer perceptron. Every member holds the full model.",
-    "data": "Each member supplies its own labelled examples with --data FILE.npz. They never leave the machine.",
-    "train": "The number of local steps that each member takes, and the examples per step.",
-    "exchange": "Steps between exchanges with another member.",
-    "outer": "A merge is the plain average of all members' weights.",
-}
-ABOUT_ADAPTIVE = {
-    "schedule": 'When members merge: "adaptive" (as often as their connections allow), "every" (each\n'
-    '# exchange.every_steps steps) or "final-only" (once, at the end).',
-    "exchange": "every_steps: the fewest steps between merges. Each node's setting uplink_share limits its traffic.\n"
-    '# The other keys configure exchanges between merges, which the schedule "adaptive" does not use.',
-}
-ABOUT_KEYS = {
-    "beta1": "Adam's momentum. A lower value gets each gradient into a merge sooner.",
-    "scale_with_weights": "raise learning_rate for a small model, according to its weights.",
-    "reader": "the version of the rules for reading data. With 2, repeated records keep their weight.",
-    "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
-    "sampling": '"disjoint" makes members that hold the same data read different parts of it.',
-    "variance_correction": "restore the length that the members' pseudo-gradients lose by being averaged.",
-    "scale_with_swarm": "adapt the learning rate and the outer momentum to the number of members and the\n"
-    "# merge interval. Set optimizer.learning_rate as for a single machine.",
-}
-"""The comment above a key, wherever it is written."""
-ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
-
-NewFile = Annotated[
-    Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
-]
-
 STEPS_MIN = 20
 """The default length of a fine-tune on very little data."""
-
-DEFERRED_KEYS = ('files = ""', "files_bytes = 0", "parameters = 0")
-"""Keys of a Hugging Face model that are left out of the file and filled in when the run starts."""
 
 
 @command(train_app, "new")
@@ -166,6 +103,9 @@ def new(
                 common, file, run_name, model, data, columns, asked, lora=lora, public=public
             )
     common.print(result, escape(common.target.adapt("\n".join(lines))))
+
+
+command(train_app, "continue")(continue_last)
 
 
 def _write_new(
@@ -243,140 +183,6 @@ def _write_labelled(
     return {"file": str(file), "name": name, "source": "npz", **length.facts()}, lines
 
 
-@command(train_app, "continue")
-def continue_last(
-    common: CommandContext,
-    file: NewFile,
-    asked: LengthOptions,
-    data: Annotated[
-        Path | None,
-        typer.Option(
-            "--data",
-            metavar="PATH",
-            help="Data that the new run will train on, to measure an epoch. Defaults to the setting data_path.",
-            parser=parse_path,
-        ),
-    ] = None,
-    columns: ColumnsOption = None,
-    learning_rate: Annotated[
-        float | None,
-        typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
-    ] = None,
-    run: Annotated[
-        str | None,
-        typer.Option(
-            "--run", metavar="RUN_ID", help="Run to continue. Defaults to the last run of this home."
-        ),
-    ] = None,
-) -> None:
-    """Write a run spec that continues training from the result of an earlier run.
-
-    The node must be stopped. The result is a new run, so the other members need a new invite.
-    By default, it is as long as the earlier run.
-    """
-    import trio
-
-    from gossamer.node.model.continuation import continue_run
-    from gossamer.node.model.past_runs import past_run
-    from gossamer.training.spec.run_spec import needs_program
-
-    check_not_exists(file)
-    home = common.home
-    if run is not None and not re.fullmatch(RUN_ID, run):
-        raise typer.BadParameter(f"{run!r} is not a run id; expected 64 hexadecimal digits")
-    past = past_run(home, home.last_run() if run is None else bytes.fromhex(run))
-    if past is not None and past.spec.is_custom:
-        raise needs_program(
-            past.spec, "has no end to continue from", fix="start your program again: it resumes the run"
-        )
-    if past is None or not past.step:
-        raise GossamerError(
-            "there is no run to continue",
-            why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
-            fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
-        )
-    if home.lock_holder() is not None:
-        raise AlreadyRunning(
-            "the node in this home is running",
-            why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
-            fix="stop it: gossamer stop",
-        )
-    with common.activity("measuring the data"):
-        length = _continued_length(common, past, asked, data, columns)
-    with home.lock(), home.translate_errors():
-        spec = trio.run(partial(continue_run, home, past, length.spec, learning_rate=learning_rate))
-    write_run(file, spec)
-    taken = min(past.step, past.spec.train.steps)
-    before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
-    flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
-    flags += ["--columns", str(columns)] if columns else []
-    result = {
-        "file": str(file),
-        "name": spec.name,
-        "start": spec.start,
-        "continues": past.id.hex(),
-        **length.facts(),
-    }
-    lines = [
-        f"from     {before}",
-        *length.lines(),
-        f"written  {file}: {spec.train.steps:,} more steps",
-        f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
-        "others   this is a new run, so invite them again once it has started: gossamer invite",
-    ]
-    common.print(result, escape(common.target.adapt("\n".join(lines))))
-
-
-def _continued_length(
-    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None, columns: Columns | None
-) -> Length:
-    from gossamer.cli.length.plan import find_local_model, plan_length
-    from gossamer.node.home.config_file import load_config
-    from gossamer.node.model.files import FOLDER
-    from gossamer.training.spec.defaults import for_new_run
-
-    common.show_log()
-    if data is not None:
-        resolve_data_path(past.spec, data, {})
-    with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
-        config = load_config(common.home.config_file, os.environ).config
-        data, columns = data or config.data_path, columns or Columns.parse(config.columns)
-    model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
-    return plan_length(
-        for_new_run(past.spec), asked, locate_data(data, columns, common.home.config_file), model
-    )
-
-
-def check_not_exists(file: Path) -> None:
-    """Raise GossamerError if ``file`` exists. Call this before any slow inspection."""
-    if file.exists():
-        raise GossamerError(
-            f"cannot write {file}: it exists",
-            why="existing files are never overwritten",
-            fix="name another file",
-        )
-
-
-def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
-    """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
-    from gossamer.training.spec.defaults import for_strangers
-    from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
-
-    if public:
-        spec = for_strangers(spec)
-    text = add_comments(spec_as_toml(spec), section_comments(spec))
-    parse_run_spec(text, origin=f"called {spec.name}")
-    try:
-        with file.open("x", encoding="utf-8") as out:
-            out.write(text)
-    except OSError as error:
-        raise GossamerError(
-            f"cannot write {file}: {error.strerror}",
-            why="the run spec must be a new file",
-            fix="name a new file in an existing folder that you can write to",
-        ) from error
-
-
 def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
     run = ["--run", str(file), *flags]
     compared = ["--alone", "1"] if alone else []
@@ -385,36 +191,6 @@ def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[st
         f"try it   {shlex.join(['gossamer', 'testnet', 'up', *run, *compared])}",
         f"start it {shlex.join(['gossamer', 'run', *run])}",
     ]
-
-
-def section_comments(spec: RunSpec) -> dict[str, str]:
-    about = dict(ABOUT)
-    source = str(spec.data.__struct_config__.tag)
-    if source in ABOUT_OWN_DATA:
-        about["data"] = ABOUT_OWN_DATA[source]
-    if spec.schedule.preset == "adaptive":
-        about |= ABOUT_ADAPTIVE
-    if isinstance(spec.model, MlpSpec):
-        about |= ABOUT_LABELLED
-    if isinstance(spec.model, HuggingFaceSpec):
-        about |= ABOUT_TUNING
-        if not spec.model.name:
-            about["model"] = ABOUT_DIRECTORY
-    return about
-
-
-def add_comments(toml: str, about: dict[str, str]) -> str:
-    lines = [
-        "# A run spec. Nodes with the same spec form one swarm, so make any changes before the run starts."
-    ]
-    for line in toml.splitlines():
-        if (section := line.strip("[]")) in about and line.startswith("["):
-            lines.append(f"# {about[section]}")
-        if (key := line.partition(" = ")[0]) in ABOUT_KEYS:
-            lines.append(f"# {key}: {ABOUT_KEYS[key]}")
-        if line not in DEFERRED_KEYS:
-            lines.append(line)
-    return "\n".join(lines) + "\n"
 
 
 def new_run_for(

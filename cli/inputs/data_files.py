@@ -23,13 +23,9 @@ from gossamer.training.data.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.sections import (
     DataSpec,
-    ExchangeSpec,
     JsonlDataSpec,
-    NpzDataSpec,
-    SgdSpec,
     StdlibDataSpec,
     TextDataSpec,
-    TrainSpec,
 )
 
 if TYPE_CHECKING:
@@ -144,24 +140,12 @@ def is_labelled_file(path: Path) -> bool:
 
 
 def labelled_run(name: str, path: Path) -> RunSpec:
-    """Return a run spec that trains a classifier on the examples in ``path``. Raises DataError.
-
-    The hyperparameters are those of examples/digits.toml, which trains an MLP on handwritten digits in a minute.
-    """
+    """Return a run spec that trains a classifier on the examples in ``path``. Raises DataError."""
     from gossamer.training.data.npz_files import infer_model_sizes
-    from gossamer.training.spec.defaults import MERGE
-    from gossamer.training.spec.run_spec import RunSpec
+    from gossamer.training.spec.defaults import classifier_run
 
     inputs, classes = infer_model_sizes(path)
-    return RunSpec(
-        name=name,
-        model=MlpSpec(inputs=inputs, classes=classes),
-        data=NpzDataSpec(),
-        optimizer=SgdSpec(learning_rate=0.05, momentum=0.9),
-        train=TrainSpec(steps=3000, batch=32),
-        exchange=ExchangeSpec(every_steps=10, rule="variance_corrected"),
-        merge=MERGE,
-    )
+    return classifier_run(name, MlpSpec(inputs=inputs, classes=classes))
 
 
 def data_spec(summary: DataSummary) -> DataSpec:

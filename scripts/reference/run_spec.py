@@ -3,18 +3,14 @@
 from __future__ import annotations
 
 import inspect
-import tempfile
 from collections.abc import Iterator
-from pathlib import Path
 from typing import Any
 
 import msgspec
-import numpy as np
 from msgspec import inspect as schema
 
-from gossamer.cli.inputs.data_files import labelled_run
 from gossamer.training.spec import defaults
-from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.recipe import Table, recipe_defaults
 from gossamer.training.spec.run_spec import RunSpec
 from scripts.reference.rendering import attribute_docs, page, prose, table, toml_value, type_text
 
@@ -28,17 +24,20 @@ gossamer train new run.toml       # writes a commented spec with recommended val
 gossamer config check run.toml    # validates it
 ```
 
-The **Default** columns give the value of a key that the file omits. Defaults never change, because they are part of
-the run id, so they are not always the best choice: start from [what `train new` writes](#what-train-new-writes).
+The **Default** columns give the value of a key that the file omits, unless [its recipe](#recipe-2) has another.
+Defaults never change, because they are part of the run id. Begin a handwritten spec with `recipe = 2`.
 [ALGORITHMS.md](ALGORITHMS.md) explains the methods. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are
 experimental; [QUALITY.md](QUALITY.md) has their results.
 """
-TRAIN_NEW = """
-`gossamer train new` writes these values in place of the defaults. An empty cell means that the default applies, or
-that the key does not exist for that kind.
+RECIPE = """
+With `recipe = 2`, these defaults replace those above, according to the model. An empty cell means that the default
+above applies. A section with another `kind` takes none of these values. Text and records also get `data.reader = 2`.
+One-byte mode takes only that and `init = "shared"`.
 """
 TRAIN_NEW_NOTES = f"""
-* The fine-tuning columns assume a GPU.
+`gossamer train new` writes `recipe = 2`, the keys that are most often edited, and those that differ from the recipe.
+
+* With a GPU, a fine-tune has {defaults.TUNING_STEPS} steps of {defaults.TOKENS_PER_STEP:,} tokens.
 * Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, or
   {defaults.CPU_SHORT_CONTEXT} if a sample of the records fits into that, and `train.batch` and `train.steps` are
   reduced. The context never exceeds the model's own.
@@ -59,9 +58,10 @@ def render() -> str:
         "## Top level",
         table(HEADER, _rows(root, "", attribute_docs(RunSpec))),
         *_sections(root, "", level=2),
+        "## Recipe 2",
+        RECIPE,
+        _recipe_table(),
         "## What train new writes",
-        TRAIN_NEW,
-        _train_new_table(),
         TRAIN_NEW_NOTES,
     )
 
@@ -118,42 +118,27 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             yield from _sections(kind, f"{path}.", level + 1)
 
 
-def _train_new_table() -> str:
-    specs = {
-        "From scratch": defaults.default_run("run"),
-        "`--model`": _fine_tuning_spec(msgspec.UNSET),
-        "`--model --lora`": _fine_tuning_spec(LoraSpec()),
-        "`--data FILE.npz`": _labelled_spec(),
+def _recipe_table() -> str:
+    models = {
+        "GPT": {"kind": "gpt"},
+        "Hugging Face": {"kind": "huggingface"},
+        "With LoRA": {"kind": "huggingface", "lora": {}},
+        "MLP": {"kind": "mlp"},
+        "Own loop": {"kind": "custom"},
     }
-    columns = [dict(_non_defaults(spec, "")) for spec in specs.values()]
+    columns = [dict(_flattened(recipe_defaults({"model": model}))) for model in models.values()]
     sections = [field.encode_name for field in msgspec.structs.fields(RunSpec)]
     keys = dict.fromkeys(key for column in columns for key in column)
     rows = (
         [f"`{key}`", *(toml_value(column[key]) if key in column else "" for column in columns)]
         for key in sorted(keys, key=lambda key: sections.index(key.partition(".")[0]))
     )
-    return table(["Key", *specs], rows)
+    return table(["Key", *models], rows)
 
 
-def _fine_tuning_spec(lora: LoraSpec | msgspec.UnsetType) -> RunSpec:
-    model = HuggingFaceSpec(lora=lora, context=defaults.tuning_context(None, accelerated=True))
-    return defaults.fine_tuning_run("run", model=model, source="text", parameters=1, accelerated=True)
-
-
-def _labelled_spec() -> RunSpec:
-    with tempfile.TemporaryDirectory() as folder:
-        path = Path(folder, "examples.npz")
-        np.savez(path, x=np.linspace(0, 1, 200).reshape(100, 2), y=np.arange(100) % 2)
-        return labelled_run("run", path)
-
-
-def _non_defaults(section: msgspec.Struct, prefix: str) -> Iterator[tuple[str, Any]]:
-    for field in msgspec.structs.fields(section):
-        path, value = prefix + field.encode_name, getattr(section, field.name)
-        if isinstance(value, msgspec.Struct):
-            config = value.__struct_config__
-            if config.tag is not None and type(value) is not type(field.default):
-                yield f"{path}.{config.tag_field}", config.tag
-            yield from _non_defaults(value, f"{path}.")
-        elif not field.required and value != field.default:
-            yield path, value
+def _flattened(fields: Table, prefix: str = "") -> Iterator[tuple[str, Any]]:
+    for key, value in fields.items():
+        if isinstance(value, dict):
+            yield from _flattened(value, f"{prefix}{key}.")
+        else:
+            yield prefix + key, value

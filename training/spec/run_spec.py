@@ -8,7 +8,7 @@ local file, but the caller must compare ``run_id`` to verify that they belong to
 from __future__ import annotations
 
 from pathlib import Path
-from typing import Annotated, Any
+from typing import Annotated, Any, Literal
 
 import msgspec
 from blake3 import blake3
@@ -19,6 +19,7 @@ from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
+from gossamer.training.spec.recipe import LATEST, Table, recipe_defaults, with_defaults
 from gossamer.training.spec.sections import (
     AdamWSpec,
     DataSpec,
@@ -72,6 +73,10 @@ class RunSpec(Section, frozen=True):
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
     """The name of the run, shown in status output and swarm listings. Up to 48 lowercase letters, digits, dots,
     dashes and underscores, starting with a letter or digit."""
+    recipe: Literal[2] | UnsetType = UNSET
+    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `2`, as generated
+    specs do; all members then need Gossamer 0.2 or later. If omitted, the run behaves as in Gossamer 0.1.
+    """
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """Random seed for the initial weights and the order of batches. Change it to repeat a run with different
     randomness."""
@@ -156,6 +161,10 @@ class RunSpec(Section, frozen=True):
                 raise ValueError(
                     f"train.batch times the widest layer must not exceed {ACTIVATIONS_PER_STEP_MAX:,} activations"
                 )
+
+    @property
+    def recipe_number(self) -> int:
+        return self.recipe or 1
 
     @property
     def is_custom(self) -> bool:
@@ -301,9 +310,21 @@ def parse_run_spec(toml: str, *, origin: str = "given as text") -> RunSpec:
     if len(toml.encode()) > SPEC_BYTES_MAX:
         raise _too_long(origin)
     try:
-        fields = with_default_kinds(parse_toml(toml), RunSpec)
+        fields = parse_toml(toml)
     except UnreadableText as error:
         raise _unusable(origin, str(error), error.fix) from error
+    return spec_from_fields(fields, origin=origin)
+
+
+def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:
+    """Return the spec with the keys in ``fields``, and its recipe's defaults for the others. Raises SpecError."""
+    if isinstance(recipe := fields.get("recipe"), int) and recipe > LATEST:
+        raise _too_old(
+            f"the run spec {origin} has recipe = {recipe}, and the latest known recipe is {LATEST}"
+        )
+    if recipe == LATEST:
+        fields = with_defaults(fields, recipe_defaults(fields))
+    fields = with_default_kinds(fields, RunSpec)
     try:
         return msgspec.convert(fields, RunSpec)
     except msgspec.ValidationError as error:
@@ -353,11 +374,7 @@ def spec_from_bytes(data: bytes) -> RunSpec:
         versioned = cbor.decode(data, _Versioned, bytes_max=SPEC_BYTES_MAX)
     except MalformedMessage as error:
         if any(sign in error.what for sign in _SIGNS_OF_A_LATER_VERSION):
-            raise SpecError(
-                "this version of Gossamer is too old for the run",
-                why=f"its spec has a key or a value from a later version ({error.what})",
-                fix="update Gossamer on this machine, and try again",
-            ) from error
+            raise _too_old(f"its spec has a key or a value from a later version ({error.what})") from error
         raise SpecError(
             f"these bytes are not a run spec: {error.what}",
             why="a spec is accepted only in its canonical form",
@@ -374,10 +391,14 @@ def spec_from_bytes(data: bytes) -> RunSpec:
 
 def spec_as_toml(spec: RunSpec) -> str:
     """Return ``spec`` as TOML with every key that it uses written out. The result parses back to an equal spec."""
-    # tomli-w would put each array element on its own line and respell floats, changing the bytes of exports.
     fields = msgspec.to_builtins(spec)
     if spec.is_custom:
         del fields["data"], fields["optimizer"]  # These are the program's.
+    return fields_as_toml(fields)
+
+
+def fields_as_toml(fields: Table) -> str:
+    # tomli-w would put each array element on its own line and respell floats, changing the bytes of exports.
     return "\n".join(_toml_table(fields, "")) + "\n"
 
 
@@ -396,6 +417,14 @@ def _toml_value(value: object) -> str:
         return "{ " + ", ".join(f"{key} = {_toml_value(item)}" for key, item in value.items()) + " }"
     # JSON is valid TOML for plain names, numbers and lists of numbers, including its short form of 1e-05.
     return msgspec.json.encode(value).decode()
+
+
+def _too_old(why: str) -> SpecError:
+    return SpecError(
+        "this version of Gossamer is too old for the run",
+        why=why,
+        fix="update Gossamer on this machine, and try again",
+    )
 
 
 def _too_long(origin: str) -> SpecError:

@@ -11,7 +11,6 @@ import pytest
 import torch
 
 from gossamer.cli.commands.node import resolve_base_model
-from gossamer.cli.commands.train import DEFERRED_KEYS
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.length.step_time import StepTime
 from gossamer.cli.main import main
@@ -44,7 +43,11 @@ def test_public_flag_changes_only_the_rules_for_strangers(tmp_path: Path) -> Non
         assert main(["train", "new", str(tmp_path / f"{name}.toml"), "--name", "mine", *flags]) == ExitCode.OK
     ours, all_welcome = ((tmp_path / f"{name}.toml").read_text() for name in ("for-us", "for-all"))
     added = set(all_welcome.splitlines()) - set(ours.splitlines())
-    assert added == {'newcomers = "earned"', "replicas = 2", "rate = 1.13"}
+    assert {line for line in added if " = " in line} == {
+        'newcomers = "earned"',
+        "replicas = 2",
+        "rate = 1.13",
+    }
     assert set(ours.splitlines()) - set(all_welcome.splitlines()) == {"replicas = 1", "rate = 1.0"}
 
 
@@ -53,7 +56,7 @@ def test_every_section_has_a_comment(tmp_path: Path) -> None:
     main(["train", "new", str(file)])
     lines = file.read_text().splitlines()
     sections = [number for number, line in enumerate(lines) if line.startswith("[")]
-    assert len(sections) == 8
+    assert len(sections) == 4
     assert all(lines[number - 1].startswith("# ") for number in sections)
 
 
@@ -167,7 +170,10 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     sections = [number for number, line in enumerate(lines) if line.startswith("[")]
     assert "[model.lora]" in lines
     assert all(lines[number - 1].startswith("# ") for number in sections)
-    assert not any(line in lines for line in DEFERRED_KEYS)
+    assert [line.partition(" = ")[0] for line in lines if re.match(r"\w+ = ", line)] == [
+        *("name", "recipe", "kind", "context", "rank", "alpha", "target_modules", "source"),
+        *("kind", "learning_rate", "warmup_steps", "steps", "batch"),
+    ]
 
 
 @pytest.mark.parametrize(("later_answer", "context"), [("Yes.", 256), ("Yes. " * 100, 512)])

@@ -8,7 +8,7 @@ import trio
 
 from gossamer.gossip.merge.departures import DEPARTURES
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
-from gossamer.training.spec.defaults import MERGE
+from gossamer.training.spec.defaults import default_run
 from tests.netsim.checked_world import simulate, with_merge
 from tests.sim.departures import (
     SPEC,
@@ -114,7 +114,7 @@ def test_majority_returning_behind_a_network_partition_does_not_fork():
 
 @pytest.mark.parametrize("how", ["kill", "power cut", "lost goodbye"])
 def test_merges_resume_without_a_goodbye_and_the_wait_is_reported(how):
-    assert SPEC.merge.period_s == MERGE.period_s
+    assert SPEC.merge.period_s == default_run("run").merge.period_s
 
     async def script(world):
         await start_and_merge(world)

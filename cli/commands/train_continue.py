@@ -1,0 +1,135 @@
+"""``gossamer train continue``: write the run spec for a run that starts from an earlier result."""
+
+from __future__ import annotations
+
+import contextlib
+import os
+import re
+import shlex
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import typer
+from rich.markup import escape
+
+from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.inputs.data_files import (
+    ColumnsOption,
+    locate_data,
+    resolve_data_path,
+)
+from gossamer.cli.inputs.invites import RUN_ID
+from gossamer.cli.length.options import LengthOptions
+from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.folder import AlreadyRunning
+from gossamer.training.data.columns import Columns
+from gossamer.training.spec.sections import StdlibDataSpec
+
+if TYPE_CHECKING:
+    from gossamer.cli.length.plan import Length
+    from gossamer.node.model.past_runs import PastRun
+
+
+def continue_last(
+    common: CommandContext,
+    file: NewFile,
+    asked: LengthOptions,
+    data: Annotated[
+        Path | None,
+        typer.Option(
+            "--data",
+            metavar="PATH",
+            help="Data that the new run will train on, to measure an epoch. Defaults to the setting data_path.",
+            parser=parse_path,
+        ),
+    ] = None,
+    columns: ColumnsOption = None,
+    learning_rate: Annotated[
+        float | None,
+        typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
+    ] = None,
+    run: Annotated[
+        str | None,
+        typer.Option(
+            "--run", metavar="RUN_ID", help="Run to continue. Defaults to the last run of this home."
+        ),
+    ] = None,
+) -> None:
+    """Write a run spec that continues training from the result of an earlier run.
+
+    The node must be stopped. The result is a new run, so the other members need a new invite.
+    By default, it is as long as the earlier run.
+    """
+    import trio
+
+    from gossamer.node.model.continuation import continue_run
+    from gossamer.node.model.past_runs import past_run
+    from gossamer.training.spec.run_spec import needs_program
+
+    check_not_exists(file)
+    home = common.home
+    if run is not None and not re.fullmatch(RUN_ID, run):
+        raise typer.BadParameter(f"{run!r} is not a run id; expected 64 hexadecimal digits")
+    past = past_run(home, home.last_run() if run is None else bytes.fromhex(run))
+    if past is not None and past.spec.is_custom:
+        raise needs_program(
+            past.spec, "has no end to continue from", fix="start your program again: it resumes the run"
+        )
+    if past is None or not past.step:
+        raise GossamerError(
+            "there is no run to continue",
+            why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
+            fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
+        )
+    if home.lock_holder() is not None:
+        raise AlreadyRunning(
+            "the node in this home is running",
+            why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
+            fix="stop it: gossamer stop",
+        )
+    with common.activity("measuring the data"):
+        length = _continued_length(common, past, asked, data, columns)
+    with home.lock(), home.translate_errors():
+        spec = trio.run(partial(continue_run, home, past, length.spec, learning_rate=learning_rate))
+    write_run(file, spec)
+    taken = min(past.step, past.spec.train.steps)
+    before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
+    flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
+    flags += ["--columns", str(columns)] if columns else []
+    result = {
+        "file": str(file),
+        "name": spec.name,
+        "start": spec.start,
+        "continues": past.id.hex(),
+        **length.facts(),
+    }
+    lines = [
+        f"from     {before}",
+        *length.lines(),
+        f"written  {file}: {spec.train.steps:,} more steps",
+        f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
+        "others   this is a new run, so invite them again once it has started: gossamer invite",
+    ]
+    common.print(result, escape(common.target.adapt("\n".join(lines))))
+
+
+def _continued_length(
+    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None, columns: Columns | None
+) -> Length:
+    from gossamer.cli.length.plan import find_local_model, plan_length
+    from gossamer.node.home.config_file import load_config
+    from gossamer.node.model.files import FOLDER
+    from gossamer.training.spec.defaults import for_new_run
+
+    common.show_log()
+    if data is not None:
+        resolve_data_path(past.spec, data, {})
+    with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
+        config = load_config(common.home.config_file, os.environ).config
+        data, columns = data or config.data_path, columns or Columns.parse(config.columns)
+    model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
+    return plan_length(
+        for_new_run(past.spec), asked, locate_data(data, columns, common.home.config_file), model
+    )

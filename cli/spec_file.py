@@ -1,0 +1,149 @@
+"""Writes a commented run spec that holds only what a user may want to edit. Its recipe supplies the rest."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Annotated
+
+import msgspec
+import typer
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.recipe import Table
+from gossamer.training.spec.run_spec import (
+    RunSpec,
+    SpecError,
+    fields_as_toml,
+    parse_run_spec,
+    spec_from_fields,
+)
+
+NewFile = Annotated[
+    Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
+]
+
+HEADER = """\
+# A run spec. Nodes with the same spec form one swarm, so make any changes before the run starts.
+# The manual's run spec reference lists the other keys, for example to merge less often."""
+
+ALWAYS_WRITTEN = {
+    "model": ("kind", "layers", "width", "heads", "hidden", "context"),
+    "lora": ("rank", "alpha", "target_modules"),
+    "data": ("source",),
+    "optimizer": ("kind", "learning_rate", "warmup_steps"),
+    "train": ("steps", "batch"),
+}
+"""Other keys are written only if they differ from the recipe's defaults."""
+
+# The comment above each section. The other ABOUT_ tables override these.
+ABOUT = {
+    "model": "A byte-level GPT. Every member holds the full model.",
+    "data": 'The source of Python\'s standard library. For your own text, set source = "text" and pass --data PATH.',
+    "optimizer": "The inner optimizer. Set learning_rate as for a single machine.",
+    "train": "The number of local steps that each member takes, and the batch size.",
+    "schedule": "When members merge.",
+    "exchange": "The steps between merges or exchanges.",
+    "merge": "How merges are checked, and how long they wait for stragglers.",
+    "outer": "The outer optimizer, which applies the members' average.",
+}
+ABOUT_OWN_DATA = {
+    "text": "Each member supplies its own text with --data PATH (a file or a folder). It never leaves the machine.",
+    "jsonl": "Each member supplies its own examples with --data PATH. In chats, only the answers are trained on.",
+    "npz": "Each member supplies its own labelled examples with --data FILE.npz. They never leave the machine.",
+}
+ABOUT_TUNING = {
+    "model": "A Hugging Face model, pinned to a commit of its repository. context: the sequence length in tokens.",
+    "model.lora": "Only the LoRA adapters are trained, merged and sent. To train the full model, remove this section\n"
+    "# and optimizer.learning_rate.",
+    "optimizer": "The inner optimizer. Set learning_rate as for one machine and a large model: the node scales it.",
+    "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
+}
+ABOUT_MLP = "A multi-layer perceptron. Every member holds the full model."
+ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
+ABOUT_KEYS = {
+    "recipe": "selects the defaults of all keys that this file omits.",
+    "patience": "stop early once the held-out loss has risen and has not improved for this many steps.",
+}
+"""The comment above a key, wherever it is written."""
+
+
+def check_not_exists(file: Path) -> None:
+    """Raise GossamerError if ``file`` exists. Call this before any slow inspection."""
+    if file.exists():
+        raise GossamerError(
+            f"cannot write {file}: it exists",
+            why="existing files are never overwritten",
+            fix="name another file",
+        )
+
+
+def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
+    """Write ``spec`` with comments. Raises GossamerError, and writes nothing, if it could not be parsed back."""
+    if public:
+        spec = for_strangers(spec)
+    text = _with_comments(fields_as_toml(_fields_to_write(spec)), _section_comments(spec))
+    parse_run_spec(text, origin=f"called {spec.name}")
+    try:
+        with file.open("x", encoding="utf-8") as out:
+            out.write(text)
+    except OSError as error:
+        raise GossamerError(
+            f"cannot write {file}: {error.strerror}",
+            why="the run spec must be a new file",
+            fix="name a new file in an existing folder that you can write to",
+        ) from error
+
+
+def _fields_to_write(spec: RunSpec) -> Table:
+    """Return the fields of ``spec`` without those that make no difference when they are parsed."""
+    fields: Table = msgspec.to_builtins(spec)
+    for table, key in list(_optional_keys(fields, "")):
+        before = dict(table)
+        if isinstance(table[key], dict) and table[key]:
+            continue
+        del table[key]
+        if not _describes(fields, spec):
+            table.clear()  # Keeps the order of the keys.
+            table.update(before)
+    return fields
+
+
+def _optional_keys(table: Table, name: str) -> Iterator[tuple[Table, str]]:
+    """Yield each key that may be omitted, with its table. A section follows its own keys."""
+    for key, value in table.items():
+        if isinstance(value, dict):
+            yield from _optional_keys(value, key)
+        if key not in ALWAYS_WRITTEN.get(name, ()):
+            yield table, key
+
+
+def _describes(fields: Table, spec: RunSpec) -> bool:
+    try:
+        return spec_from_fields(fields, origin="") == spec
+    except SpecError:
+        return False
+
+
+def _section_comments(spec: RunSpec) -> dict[str, str]:
+    about = ABOUT | {"data": ABOUT_OWN_DATA.get(str(spec.data.__struct_config__.tag), ABOUT["data"])}
+    if isinstance(spec.model, MlpSpec):
+        about["model"] = ABOUT_MLP
+    if isinstance(spec.model, HuggingFaceSpec):
+        about |= ABOUT_TUNING
+        if not spec.model.name:
+            about["model"] = ABOUT_DIRECTORY
+    return about
+
+
+def _with_comments(toml: str, about: dict[str, str]) -> str:
+    lines = [HEADER]
+    for line in toml.splitlines():
+        if (section := line.strip("[]")) in about and line.startswith("["):
+            lines.append(f"# {about[section]}")
+        if (key := line.partition(" = ")[0]) in ABOUT_KEYS:
+            lines.append(f"# {key}: {ABOUT_KEYS[key]}")
+        lines.append(line)
+    return "\n".join(lines) + "\n"

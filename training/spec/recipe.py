@@ -1,0 +1,114 @@
+"""The defaults that ``recipe = 2`` selects for the keys that a spec file omits.
+
+They are filled in when the file is parsed, so a ``RunSpec`` and its canonical bytes always hold every value. They are
+part of run ids: once a recipe has been released, other values need a new number.
+
+Language models use DiLoCo (arXiv 2311.08105): all members start from the same weights, train locally, and average
+their pseudo-gradients as often as their connections allow. Learning rates are those of a single machine, because the
+node scales them with the swarm. docs/QUALITY.md has the measurements behind these values.
+"""
+
+from __future__ import annotations
+
+from typing import Any, Final, TypeAlias
+
+Table: TypeAlias = dict[str, Any]
+
+LATEST: Final = 2
+
+MERGE_STEPS_MIN = 2
+"""The shortest interval between merges. Each doubling costs the swarm some of its advantage over one machine."""
+
+ADAPTERS_RATE, FULL_TUNING_RATE = 2e-4, 1e-5
+"""The common learning rates for large models. ``optimizer.scale_with_weights`` raises them for small ones."""
+
+TUNING_HELD_OUT_BYTES = 32 << 10
+"""Small enough that a CPU evaluates a small model in seconds."""
+
+# A crashed member is dropped from the quorum after three periods, so merges resume within two minutes.
+_MERGE: Table = {"period_s": 30.0, "robust": True}
+
+# A 2-bit codec allows twice as many merges as a 4-bit one on the same connection. Variance correction lengthens the
+# averaged step enough, and outer momentum on top of it overshoots when fine-tuning.
+_OUTER: Table = {"kind": "nesterov", "rate": 1.0, "momentum": 0.0, "wire": "nf2", "variance_correction": True}
+
+_DILOCO: Table = {
+    "schedule": {"preset": "adaptive"},
+    "exchange": {"every_steps": MERGE_STEPS_MIN},
+    "merge": _MERGE,
+    "outer": _OUTER,
+}
+
+_FROM_SCRATCH: Table = _DILOCO | {
+    "init": "shared",
+    "optimizer": {
+        "kind": "muon",
+        # With only 20 warm-up steps, most models of this size permanently lose the ability to copy from their context.
+        "warmup_steps": 100,
+        # Below the single-node optimum, because merges make older gradients stale.
+        "momentum": 0.9,
+        "weight_decay": 0.02,
+        "beta2": 0.99,
+    },
+    "train": {"sampling": "disjoint"},
+    # Momentum matters if merges are far apart, but it hurts early in training.
+    "outer": _OUTER | {"momentum": 0.6, "warmup": 0.3, "scale_with_swarm": True},
+}
+
+_CLASSIFIER: Table = {
+    "optimizer": {"kind": "sgd"},
+    "train": {"steps": 3000, "batch": 32},
+    "exchange": {"every_steps": 10},
+    "merge": _MERGE,
+}
+
+
+def _fine_tuning(*, has_adapters: bool) -> Table:
+    return _DILOCO | {
+        "init": "shared",
+        "data": {"held_out_bytes": TUNING_HELD_OUT_BYTES},
+        "optimizer": {
+            "kind": "adamw",
+            "learning_rate": ADAPTERS_RATE if has_adapters else FULL_TUNING_RATE,
+            "warmup_steps": 10,
+            "weight_decay": 0.0,
+            # One machine measured best between 0.5 and 0.75 in runs of a few hundred steps.
+            "beta1": 0.6,
+            # Small batches give noisy gradients, so the second moment is averaged over many steps.
+            "beta2": 0.999,
+            "scale_with_weights": True,
+        },
+        "train": {"sampling": "disjoint"},
+        "outer": _OUTER | {"scale_with_swarm": True},
+    }
+
+
+def recipe_defaults(fields: Table) -> Table:
+    """Return the defaults for the kind of run that ``fields`` describes. The fields need not be valid."""
+    match fields:
+        case {"one_byte": _}:
+            defaults: Table = {"init": "shared"}
+        case {"model": {"kind": "huggingface"} as model}:
+            defaults = _fine_tuning(has_adapters="lora" in model)
+        case {"model": {"kind": "custom"}}:
+            defaults = _DILOCO
+        case {"model": {"kind": "mlp"}}:
+            defaults = _CLASSIFIER
+        case _:
+            defaults = _FROM_SCRATCH
+    match fields:
+        case {"data": {"source": "text" | "jsonl"}}:
+            return with_defaults(defaults, {"data": {"reader": 2}})
+    return defaults
+
+
+def with_defaults(fields: Table, defaults: Table) -> Table:
+    """Return ``fields`` with the missing keys from ``defaults``. A section of another kind takes none of them."""
+    filled = defaults | fields
+    for key, section in fields.items():
+        default = defaults.get(key)
+        if not (isinstance(section, dict) and isinstance(default, dict)):
+            continue
+        if (default | section).get("kind") == default.get("kind"):
+            filled[key] = default | section
+    return filled
