@@ -174,7 +174,7 @@ async def measure_merges(
         events = [event for node in swarm for event in node.events() if event.at_s > began_s]
         pauses = [event.took_s for event in events if event.what == "paused"]
         counted = [event for event in events if event.height <= WARM_UP_MERGES + merges]
-        seconds, from_due_s = zip(*durations(counted, nodes), strict=True)
+        seconds, from_due_s = zip(*_durations(counted, nodes), strict=True)
         sent, cpu_s = ((now - then) / nodes / merges for now, then in zip(after, before, strict=True))
         assert swarm[0].status is not None
         return MergeCosts(
@@ -205,7 +205,7 @@ def _adopted_s(events: Sequence[StubEvent], height: int) -> float:
     return min((event.at_s for event in adoptions), default=math.inf)
 
 
-def durations(events: Sequence[StubEvent], nodes: int) -> Iterator[tuple[float, float]]:
+def _durations(events: Sequence[StubEvent], nodes: int) -> Iterator[tuple[float, float]]:
     """For each merge that included all nodes, yield its duration from the first call and from when it was first due."""
     for height in {event.height for event in events if event.what == "called"}:
         called_s = min(event.at_s for event in events if (event.what, event.height) == ("called", height))

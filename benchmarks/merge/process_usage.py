@@ -24,16 +24,6 @@ def peak_memory(pid: int) -> int:
     return sum(status["VmHWM"] for status in statuses) - sum(mapped[:-1])
 
 
-@contextlib.contextmanager
-def suspended(pids: Sequence[int]) -> Iterator[None]:
-    """Suspend nodes and their child processes, so that they use no CPU."""
-    with contextlib.ExitStack() as stack:
-        for process in [process for pid in pids for process in _family(pid)]:
-            process.suspend()
-            stack.callback(process.resume)
-        yield
-
-
 @dataclass(slots=True)
 class MemoryPeaks:
     """The highest sampled memory use of some nodes, in bytes."""

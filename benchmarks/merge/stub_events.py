@@ -25,13 +25,9 @@ def log_event(event: StubEvent) -> None:
     os.write(sys.stderr.fileno(), msgspec.json.encode(event) + b"\n")
 
 
-def logged_events(log: str) -> list[StubEvent]:
-    return [msgspec.json.decode(line, type=StubEvent) for line in re.findall(r'{"what":.*?}', log)]
-
-
 def events_in(log: str) -> list[StubEvent]:
     """Parse a log. An adoption is moved to the time when the trainer applied it, and is omitted until then."""
-    logged = logged_events(log)
+    logged = [msgspec.json.decode(line, type=StubEvent) for line in re.findall(r'{"what":.*?}', log)]
     applied_s = [event.at_s for event in logged if event.what == "applied"]
     adoptions = [
         replace(event, at_s=later[0], took_s=event.took_s + later[0] - event.at_s)

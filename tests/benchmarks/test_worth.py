@@ -108,13 +108,12 @@ def result_of(name, worth, data_parallel=4.0):
         ("14m-code/2", 1.5, 1.7),
         ("14m-code/8b", 4.0, 3.2),
         ("14m-code/uneven", 4.0, 1.95),
-        ("full/4", 4.0, 1.5),
+        ("full/4", 4.0, 1.15),
     ],
 )
 def test_rows_are_checked_against_their_targets(name, data_parallel, target):
-    previous = result_of("full/previous", 1.5)
-    assert not list(missed_targets([previous, result_of(name, target + 0.01, data_parallel)]))
-    (missed,) = missed_targets([previous, result_of(name, target - 0.01, data_parallel)])
+    assert not list(missed_targets([result_of(name, target + 0.01, data_parallel)]))
+    (missed,) = missed_targets([result_of(name, target - 0.01, data_parallel)])
     assert missed == f"{name} is worth {target - 0.01:.2f}, but its target is {target:.2f}"
 
 
@@ -132,8 +131,9 @@ def test_padded_merges_cross_the_simulated_network(monkeypatch):
     corpus = small_corpus()
     monkeypatch.setattr(workloads, "_standard_library", lambda: corpus)
     tiny = replace(miniature(SCRATCH), steps=8)
-    row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0), previous_recipe=True)
-    plain, padded = (swarms.train(replace(row, merged_values=values), row.spec(1)) for values in (0, 10**7))
+    row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
+    one_merge = with_overrides(row.spec(1), ['schedule.preset="every"', "exchange.every_steps=15"])
+    plain, padded = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
     assert padded.loss == plain.loss
     # Each of two members sends half of its pseudo-gradient and half of the update.
     size = UPDATE_CODECS["nf2"].size_bytes(10**7)

@@ -48,14 +48,9 @@ class RowResult:
 
 
 def missed_targets(results: Sequence[RowResult]) -> Iterator[str]:
-    """Yield a message for each row that is not known to reach its target, or is worse than the previous recipe."""
-    previous = {result.row.workload: result.worth for result in results if result.row.previous_recipe}
+    """Yield a message for each row that is not known to reach its target."""
     for result in results:
-        row, worth = result.row, result.worth
-        targets = [_target(result)]
-        if row.variant == "4" and (before := previous.get(row.workload)):
-            targets.append(before.machines)
-        target = max(targets)
+        row, worth, target = result.row, result.worth, _target(result)
         if worth and target and (worth.machines < target or worth.bound == "upper"):
             yield f"{row.name} is worth {worth.text(2)}, but its target is {target:.2f}"
 

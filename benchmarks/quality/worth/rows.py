@@ -4,10 +4,6 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
-import msgspec
-from msgspec import UNSET
-
-from benchmarks.quality.spec import muon_recipe
 from benchmarks.quality.worth.workloads import (
     CHAT_14M,
     CODE_14M,
@@ -16,14 +12,12 @@ from benchmarks.quality.worth.workloads import (
     PROSE_70M,
     SCRATCH,
     Workload,
-    baseline_spec,
     parameters_of,
     sized,
 )
 from gossamer.training.spec.defaults import default_run, fine_tuning_run
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import AdamWSpec, ExchangeSpec, MergeSpec, NesterovSpec, ScheduleSpec
 
 ADAPTER_VALUES_8B = 41_943_040
 """Rank-16 adapters on all linear layers of Llama 3 8B."""
@@ -44,7 +38,6 @@ class Row:
     """The run's steps, as a multiple of the workload's."""
     merged_values: int = 0
     """Merges are padded to the size that they have with this many trained parameters."""
-    previous_recipe: bool = False
     worth_min: float | None = None
     data_parallel_share_min: float | None = None
 
@@ -58,7 +51,7 @@ class Row:
         return self.speeds == (1.0,) * 4 and self.workload not in (HEADERS_31M, FULL, SCRATCH)
 
     def spec(self, seed: int) -> RunSpec:
-        recipe = _previous_recipe(self.workload) if self.previous_recipe else _default_recipe(self.workload)
+        recipe = _default_recipe(self.workload)
         return sized(recipe, self.workload, steps=self.length * self.workload.steps, seed=seed)
 
 
@@ -74,32 +67,10 @@ def _default_recipe(workload: Workload) -> RunSpec:
     )
 
 
-def _previous_recipe(workload: Workload) -> RunSpec:
-    """Return the fixed-interval recipe that ``gossamer train new`` wrote before the adaptive schedule existed."""
-    plain = baseline_spec(workload, steps=1, batch=1, seed=1)
-    spec = msgspec.structs.replace(plain, merge=MergeSpec(period_s=30.0))
-    if isinstance(workload.model, GptSpec):
-        return msgspec.convert(msgspec.to_builtins(spec) | muon_recipe(), RunSpec)
-    rate = 5e-5 if workload.model.lora is UNSET else 1e-3
-    return msgspec.structs.replace(
-        spec,
-        optimizer=AdamWSpec(learning_rate=rate, warmup_steps=10, weight_decay=0.0, beta1=0.9, beta2=0.999),
-        schedule=ScheduleSpec(preset="every"),
-        exchange=ExchangeSpec(every_steps=30),
-        outer=NesterovSpec(rate=1.0, momentum=0.3, warmup=0.5, wire="e3m0"),
-    )
-
-
 def _four(workload: Workload) -> Row:
     # The reduced model trains fewer parameters than the whole one.
     merged_values = 14_067_712 if workload is FULL else 0
     return Row(workload=workload, variant="4", title="4 members", merged_values=merged_values)
-
-
-def _previous(workload: Workload) -> Row:
-    return replace(
-        _four(workload), variant="previous", title="4 members, previous recipe", previous_recipe=True
-    )
 
 
 def _alone(workload: Workload) -> Row:
@@ -149,8 +120,9 @@ ROWS = (
     *_adapter_rows(CODE_14M),
     *_harder_rows(CODE_14M),
     Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
-    _previous(CODE_14M),
     *_adapter_rows(PROSE_70M),
     *_adapter_rows(HEADERS_31M),
-    *(row(workload) for workload in (FULL, SCRATCH) for row in (_four, _previous)),
+    # Merges at a fixed interval of 30 and 15 steps reach these worths.
+    replace(_four(FULL), worth_min=1.15),
+    replace(_four(SCRATCH), worth_min=1.42),
 )

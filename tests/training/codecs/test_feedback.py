@@ -6,13 +6,13 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.sparse import TopK
 from gossamer.training.kernels import as_tensor
+from tests.training.codecs.error_feedback import encode_with_feedback
 
 LOSSY: list[Codec] = [E3M0(), NF2(), TopK()]
 

@@ -8,7 +8,6 @@ import pytest
 import torch
 from torch import Tensor
 
-from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs import streaming
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
@@ -26,6 +25,7 @@ from gossamer.training.outer.partition_sums import (
 )
 from gossamer.training.outer.state import OuterOptimizer, OuterState, encode_state
 from gossamer.training.spec.sections import UpdateWire
+from tests.training.codecs.error_feedback import encode_with_feedback
 
 COUNT = 3 * 4096 + 1001
 SPANS = (

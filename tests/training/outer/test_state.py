@@ -7,7 +7,6 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
-from benchmarks.quality.error_feedback import encode_with_feedback
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import RejectedValues
@@ -23,6 +22,7 @@ from gossamer.training.outer.state import (
     state_bytes,
 )
 from gossamer.training.spec.sections import NesterovSpec, PlainOuterSpec, UpdateWire
+from tests.training.codecs.error_feedback import encode_with_feedback
 
 COUNT = 5000
 

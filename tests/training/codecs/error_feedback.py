@@ -4,7 +4,7 @@ The error of a lossy codec is added to the next message. Otherwise, a sparsifyin
 values, however long they persist. A residual belongs to one sender that broadcasts the same bytes to all
 peers. The caller keeps the new residual if the message arrived, and the old one if it did not.
 
-Benchmarks without nodes use this version. ``training.outer.partition_sums`` does the same in place.
+``training.outer.partition_sums`` does the same in place.
 """
 
 from __future__ import annotations
