@@ -66,6 +66,7 @@ nav:
       - Compatibility: COMPATIBILITY.md
       - Changelog: CHANGELOG.md
       - Algorithms: ALGORITHMS.md
+      - Other methods: OTHER-METHODS.md
   - Results:
       - Quality: QUALITY.md
       - Performance: PERFORMANCE.md

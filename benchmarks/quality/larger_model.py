@@ -1,4 +1,4 @@
-"""Check that the methods rank the same with a larger, tokenized model, and write the table to docs/QUALITY.md.
+"""Check that the methods rank the same with a larger, tokenized model, and write the table to docs/OTHER-METHODS.md.
 
     python -m benchmarks.quality.larger_model [--seeds N] [--steps N] [--set KEY=VALUE ...] [--page FILE]
 
@@ -46,7 +46,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 from gossamer.training.spec.sections import AdamWSpec
 
-PAGE = Path("docs/QUALITY.md")
+PAGE = Path("docs/OTHER-METHODS.md")
 RESULTS_FILE = Path("docs/quality/larger-model.jsonl")
 METHODS = (DATA_PARALLEL_MUON, BEST_MUON, DATA_PARALLEL, BEST_ADAMW)
 """From best to worst, as ranked with the small model."""

@@ -37,7 +37,7 @@ from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
 
-PAGE = Path("docs/QUALITY.md")
+PAGE = Path("docs/OTHER-METHODS.md")
 RESULTS_FILE = Path("docs/quality/uneven-members.jsonl")
 STEPS, BATCH = 300, 8
 STEP_S = {"Python": 0.1, "C++": 0.2, "English": 0.5, "font metrics": 1.0}

@@ -26,8 +26,8 @@ gossamer config check run.toml    # validates it
 
 The **Default** columns give the value of a key that the file omits, unless [its recipe](#recipe-2) has another.
 Defaults never change, because they are part of the run id. Begin a handwritten spec with `recipe = 2`.
-[ALGORITHMS.md](ALGORITHMS.md) explains the methods. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are
-experimental; [QUALITY.md](QUALITY.md) has their results.
+[ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and [OTHER-METHODS.md](OTHER-METHODS.md) the
+alternatives. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are experimental.
 """
 RECIPE = """
 With `recipe = 2`, these defaults replace those above, according to the model. An empty cell means that the default

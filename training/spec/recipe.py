@@ -5,7 +5,7 @@ part of run ids: once a recipe has been released, other values need a new number
 
 Language models use DiLoCo (arXiv 2311.08105): all members start from the same weights, train locally, and average
 their pseudo-gradients as often as their connections allow. Learning rates are those of a single machine, because the
-node scales them with the swarm. docs/QUALITY.md has the measurements behind these values.
+node scales them with the swarm. docs/ALGORITHMS.md gives the reasons for these values.
 """
 
 from __future__ import annotations

@@ -116,8 +116,7 @@ def row_of(
         ]
         ratios = [own.loss / reference.loss for own, reference in pairs]
         mean = statistics.mean(ratios)
-        text = f"{mean:.3f}" if mean <= case.ratio_max else f"**{mean:.3f}**"
-        cells[model] = f"{text} ({min(ratios):.3f} to {max(ratios):.3f})"
+        cells[model] = f"{mean:.3f} ({min(ratios):.3f} to {max(ratios):.3f})"
         is_met &= mean <= case.ratio_max
         runs += [own for own, _ in pairs]
     left_out = [f"{statistics.mean(run.honest_rejected for run in runs):.0%}"]
@@ -127,7 +126,8 @@ def row_of(
         voters = max(run.faulty_voters_max for run in runs)
         print(f"the crowd: at most {voters} of them had a vote, beside {case.honest} established members")
         is_met &= voters < case.honest
-    return f"| {' | '.join([case.title, case.rules, *cells.values(), *left_out])} |", is_met
+    rules = {"private": "for friends", "public": "for strangers"}.get(case.rules, case.rules)
+    return f"| {' | '.join([case.title, rules, *cells.values(), *left_out])} |", is_met
 
 
 def table(
@@ -143,7 +143,7 @@ def table(
     outcomes = measure(trials, file, jobs)
     rows = [row_of(case, models, seeds, outcomes) for case in cases if models_of(case, models)]
     titles = {"scratch": "From scratch", "lora": "LoRA"}
-    header = ["Swarm", "Run", *map(titles.__getitem__, models), "Honest left out", "Faulty left out"]
+    header = ["Swarm", "Rules", *map(titles.__getitem__, models), "Honest left out", "Faulty left out"]
     lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|", *(row for row, _ in rows)]
     print_costs(outcomes)
     return "\n".join(lines), all(is_met for _, is_met in rows)
