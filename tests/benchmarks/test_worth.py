@@ -7,6 +7,7 @@ import pytest
 import torch
 
 from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.spec import base_spec, muon_recipe
 from benchmarks.quality.worth import __main__ as command
 from benchmarks.quality.worth import baselines, rows, swarms, workloads
 from benchmarks.quality.worth.baselines import Baseline, Baselines
@@ -132,7 +133,7 @@ def test_padded_merges_cross_the_simulated_network(monkeypatch):
     monkeypatch.setattr(workloads, "_standard_library", lambda: corpus)
     tiny = replace(miniature(SCRATCH), steps=8)
     row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
-    one_merge = with_overrides(row.spec(1), ['schedule.preset="every"', "exchange.every_steps=15"])
+    one_merge = workloads.sized(base_spec(steps=8, seed=1, changes=muon_recipe()), tiny, steps=8, seed=1)
     plain, padded = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
     assert padded.loss == plain.loss
     # Each of two members sends half of its pseudo-gradient and half of the update.
