@@ -13,8 +13,9 @@ from pathlib import Path
 import pytest
 from packaging.requirements import Requirement
 from packaging.utils import canonicalize_name
+from packaging.version import Version
 
-from gossamer.training.models.extras import INSTALL
+from gossamer.training.models.extras import BITSANDBYTES, INSTALL, TORCH
 
 ROOT = Path(__file__).parents[1]
 PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
@@ -93,7 +94,25 @@ def test_script_covers_the_dependencies_of_libp2p() -> None:
 def test_install_hint_lists_the_huggingface_extra() -> None:
     command, verb, *named = shlex.split(INSTALL)
     assert (command, verb) == ("pip", "install")
-    assert sorted(named) == sorted(EXTRAS["huggingface"])
+    assert {*named, TORCH, f"{BITSANDBYTES}; sys_platform == 'linux'"} == set(EXTRAS["huggingface"])
+    assert EXTRAS["4bit"] == [BITSANDBYTES]
+
+
+def test_versions_end_at_the_tested_ones() -> None:
+    pins = parse_requirements((ROOT / "constraints.txt").read_text().splitlines()[1:])
+    for line in PROJECT["dependencies"] + EXTRAS["huggingface"]:
+        allowed = Requirement(line)
+        tested = Version(str(pins[canonicalize_name(allowed.name)].specifier).removeprefix("=="))
+        minor_breaks = line in EXTRAS["huggingface"] or tested.major == 0
+        untested = f"{tested.major}.{tested.minor + 1}" if minor_breaks else f"{tested.major + 1}"
+        assert tested in allowed.specifier, line
+        assert untested not in allowed.specifier or allowed.name in ("cryptography", "packaging"), line
+
+
+def test_an_own_loop_keeps_its_torch_and_transformers() -> None:
+    required = parse_requirements(PROJECT["dependencies"])
+    assert "2.99" in required["torch"].specifier
+    assert "transformers" not in required
 
 
 def test_script_expands_nested_extras() -> None:

@@ -15,7 +15,7 @@ from gossamer.training.models.tuned_model import BaseDtype
 
 StreamSource: TypeAlias = Literal["ram", "disk"]
 
-FOUR_BIT_REMEDY = "set base_precision = 4bit in config.toml (pip install bitsandbytes)"
+FOUR_BIT_REMEDY = "set base_precision = 4bit in config.toml"
 BF16_REMEDY = "set base_precision = bf16 in config.toml"
 
 

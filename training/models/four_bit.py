@@ -18,6 +18,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gossamer.training.models.extras import INSTALL_BITSANDBYTES
 from gossamer.training.models.hub_kernels import disable_hub_kernels
 from gossamer.training.models.pretrained_config import COPY_AGAIN, PretrainedError, unusable
 from gossamer.training.models.weight_files import StoredTensor
@@ -198,6 +199,6 @@ def library() -> Any:
         raise PretrainedError(
             "4-bit quantization needs bitsandbytes, which is not installed",
             why=f"it is an optional extra of gossamer ({error})",
-            fix="pip install bitsandbytes",
+            fix=INSTALL_BITSANDBYTES,
         ) from error
     return bitsandbytes.functional

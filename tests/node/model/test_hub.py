@@ -167,7 +167,7 @@ async def test_missing_library_error_shows_the_install_command(monkeypatch: pyte
     monkeypatch.setitem(sys.modules, "bitsandbytes.functional", None)
     with pytest.raises(GossamerError, match="4-bit quantization") as refused:
         four_bit.library()
-    assert refused.value.fix == "pip install bitsandbytes"
+    assert refused.value.fix.startswith("pip install 'bitsandbytes")
 
 
 async def test_silent_hub_times_out(served: HubMock) -> None:
