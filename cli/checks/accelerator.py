@@ -51,12 +51,16 @@ async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
     return [_failed(f"{device} did not respond within {TEST_S_MAX:g} s", fix)]
 
 
+def describe_crash(process: subprocess.CompletedProcess[bytes]) -> str:
+    how = f"signal {-process.returncode}" if process.returncode < 0 else f"exit code {process.returncode}"
+    last = process.stderr.decode(errors="replace").strip().splitlines()[-1:]
+    return f"crashed the test process ({how}): {' '.join(last)}"
+
+
 def _interpret(device: str, process: subprocess.CompletedProcess[bytes]) -> Finding:
     if process.returncode:
-        how = f"signal {-process.returncode}" if process.returncode < 0 else f"exit code {process.returncode}"
-        last = process.stderr.decode(errors="replace").strip().splitlines()[-1:]
         return _failed(
-            f"computing on {device} crashed the test process ({how}): {' '.join(last)}",
+            f"computing on {device} {describe_crash(process)}",
             'install a torch build that matches the driver, or train on the CPU: device = "cpu" in config.toml',
         )
     outcome = msgspec.json.decode(process.stdout, type=_SelfTestOutput)

@@ -29,14 +29,16 @@ SYNC_S_WANTED = 0.25
 
 
 def check_key(context: CheckContext) -> Sequence[Finding]:
-    """Check that the key files exist, are valid and are readable only by their owner."""
+    """Check that the key files are valid and readable only by their owner. A new home needs none."""
     from gossamer.p2p.identity.keys import Identity
     from gossamer.p2p.identity.swarm_key import SwarmKey
 
     file = context.home.identity_file
+    run = context.home.remembered_run()
+    if run is None and not os.path.lexists(file):
+        return [Finding(check="key", level="ok", found=f"none yet; gossamer init or join will create {file}")]
     peer = Identity.load(file).peer
     findings = [Finding(check="key", level="ok", found=f"{file} is peer {peer}; only you can read it")]
-    run = context.home.remembered_run()
     if run is not None and SwarmKey.load(swarm_file := context.home.swarm_key_file(run)) is not None:
         found = f"{swarm_file} makes the swarm private; only you can read it"
         findings.append(Finding(check="key", level="ok", found=found))
@@ -85,16 +87,18 @@ def check_disk(context: CheckContext) -> Sequence[Finding]:
 
 
 def _check_folder(folder: Path) -> Finding:
+    # A new home does not exist yet, so test the folder in which it will be created.
+    existing = next(each for each in (folder, *folder.parents) if os.path.lexists(each))
     try:
-        free = shutil.disk_usage(folder).free
-        sync_s = _sync_s(folder)
-    except FileNotFoundError:
+        free = shutil.disk_usage(existing).free
+        sync_s = _sync_s(existing)
+    except (FileNotFoundError, NotADirectoryError):
         return Finding(
             check="disk",
             level="fail",
-            found=f"{folder} does not exist",
+            found=f"{existing} is a file or a broken link, not a folder",
             why="a node stores its key, weights and checkpoints there",
-            fix="create it: gossamer init    or name another: --home PATH",
+            fix="name another home: --home PATH",
         )
     except OSError as error:
         return Finding(
@@ -102,7 +106,7 @@ def _check_folder(folder: Path) -> Finding:
             level="fail",
             found=f"cannot write to {folder}: {error.strerror}",
             why="a node that cannot write cannot save checkpoints or vote in merges",
-            fix=fix_for(error, folder),
+            fix=fix_for(error, existing),
         )
     found = f"{folder}: {format_bytes(free)} free, written and synced in {1000 * sync_s:.1f} ms"
     if free < FREE_BYTES_WANTED:
@@ -111,7 +115,7 @@ def _check_folder(folder: Path) -> Finding:
             level="fail" if free < FREE_BYTES_MIN else "warn",
             found=found,
             why="on a full disk checkpoints fail, which puts the work since the last one at risk",
-            fix=f"free some space: df -h {shlex.quote(str(folder))}    or lower disk_bytes_max in config.toml",
+            fix=f"free some space: df -h {shlex.quote(str(existing))}    or lower disk_bytes_max in config.toml",
         )
     if sync_s > SYNC_S_WANTED:
         return Finding(

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from gossamer.cli.checks.accelerator import check_accelerator
 from gossamer.cli.checks.finding import Check, in_thread
+from gossamer.cli.checks.fine_tuning import check_fine_tuning
 from gossamer.cli.checks.home import check_disk, check_key, check_settings
 from gossamer.cli.checks.network import check_addresses, check_key_use, check_peers, check_port
 from gossamer.cli.checks.running import check_node
@@ -23,5 +24,6 @@ CHECKS: Mapping[str, Check] = {
     "addresses": check_addresses,
     "peers": check_peers,
     "accelerator": check_accelerator,
+    "fine-tuning": check_fine_tuning,
     "node": check_node,
 }

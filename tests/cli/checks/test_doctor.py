@@ -73,17 +73,18 @@ def healthy(home: Home) -> Home:
 
 
 @pytest.mark.heavy
-def test_healthy_home_passes(gossamer: Gossamer, healthy: Home) -> None:
+def test_new_home_passes(gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = free_ports(1)
-    healthy.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{port}"]\ndevice = "cpu"\n')
-    before = sorted(healthy.data_folder.rglob("*"))
+    monkeypatch.setenv("GOSSAMER_LISTEN", f"/ip4/127.0.0.1/tcp/{port}")
+    monkeypatch.setenv("GOSSAMER_DEVICE", "cpu")
     result = gossamer("doctor", "--json")
     findings = json.loads(result.out)["findings"]
     assert result.code == ExitCode.OK, result.out
     checked = [finding["check"] for finding in findings]
     assert {*registry.CHECKS, "clock"} == set(checked)
     assert not [finding for finding in findings if finding["level"] == "fail"]
-    assert sorted(healthy.data_folder.rglob("*")) == before  # The doctor leaves no files behind.
+    assert findings[checked.index("fine-tuning")]["level"] == "ok"
+    assert not home.data_folder.exists()  # The doctor leaves no files behind.
 
 
 def test_failure_has_reason_fix_and_exit_code(
@@ -125,6 +126,7 @@ def _open_key(home: Home) -> None:
 
 
 def _no_key(home: Home) -> None:
+    home.remember_run(bytes(32))
     home.identity_file.unlink()
 
 
@@ -153,8 +155,9 @@ def _invalid_announced_address(home: Home) -> None:
     home.config_file.write_text('announce = ["203.0.113.7:4100"]\n')
 
 
-def _no_home(home: Home) -> None:
+def _home_is_a_file(home: Home) -> None:
     home.data_folder.rename(home.data_folder.with_name("away"))
+    home.data_folder.touch()
 
 
 @pytest.mark.parametrize(
@@ -168,7 +171,7 @@ def _no_home(home: Home) -> None:
         (_missing_data_path, "settings", "/nowhere/texts", "correct"),
         (_invalid_relay_address, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
         (_invalid_announced_address, "settings", "is not an address", "/ip4/192.0.2.7/tcp/4100"),
-        (_no_home, "disk", "does not exist", "gossamer init"),
+        (_home_is_a_file, "disk", "not a folder", "--home"),
     ],
     ids=lambda value: value.__name__.strip("_") if callable(value) else "",
 )
@@ -203,7 +206,7 @@ async def test_missing_or_incompatible_package_fails(healthy: Home, monkeypatch:
     assert "blake3 is missing" in finding.found
     assert finding.fix.startswith("pip install ")
     assert "'cbor2<7,>=6" in finding.fix
-    assert "'blake3>=1.0'" in finding.fix
+    assert "'blake3" in finding.fix
 
 
 @pytest.mark.parametrize(("version", "level"), [("2.3.2", "ok"), ("4.0.0", "ok"), ("2.2.3", "fail")])

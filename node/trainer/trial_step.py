@@ -1,0 +1,113 @@
+"""Takes one LoRA step on a tiny random Llama, the way a node would with its settings.
+
+``python -m gossamer.node.trainer.trial_step FOLDER`` reads the settings as JSON from standard input, writes the model
+and its data to FOLDER, and prints the outcome as JSON.
+"""
+
+from __future__ import annotations
+
+import json
+import math
+import sys
+from dataclasses import replace
+from pathlib import Path
+
+import msgspec
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.base import spec_based_on
+from gossamer.node.model.execution_plan import plan_execution
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.tasks import build_task
+from gossamer.training.inner.trainer import Trainer, resolve_device
+from gossamer.training.models import huggingface
+from gossamer.training.models.pretrained import TOKENIZER, Pretrained
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+
+SPEC = """
+name = "doctor"
+recipe = 2
+model = { kind = "huggingface", context = 32, lora = { rank = 4 } }
+data = { source = "jsonl" }
+train = { batch = 2 }
+optimizer = { warmup_steps = 0 }
+"""
+WORDS = 256
+MODEL = {
+    "model_type": "llama",
+    "architectures": ["LlamaForCausalLM"],
+    "vocab_size": WORDS,
+    "hidden_size": 128,
+    "intermediate_size": 256,
+    "num_hidden_layers": 2,
+    "num_attention_heads": 2,
+    "num_key_value_heads": 1,
+}
+
+
+def trial_step(config: NodeConfig, folder: Path) -> list[str]:
+    """Return the dtypes of the base model that were tried. Raises GossamerError, or whatever a broken library does."""
+    base, data = folder / "base", folder / "data.jsonl"
+    _write_model(base)
+    data.write_text("".join(json.dumps({"text": f"{word} 3 4 5 6 7"}) + "\n" for word in range(8, WORDS)))
+    spec = trio.run(spec_based_on, parse_run_spec(SPEC), base)
+    plan = plan_execution(config, spec, Pretrained.read(base).config)
+    assert plan is not None
+    plans = [plan]
+    if config.base_precision == "auto" and detect_capabilities(resolve_device(config.device)).fast_4bit:
+        plans.append(replace(plan, base_dtype="nf4"))  # What the planner chooses for a larger model.
+    for each in plans:
+        _step(spec, each, config.device, base, DataLocation(data, cache=folder / "tokens"))
+    return [each.base_dtype for each in plans]
+
+
+def _write_model(folder: Path) -> None:
+    tokenizers = huggingface.libraries()[1]
+    huggingface.build(json.dumps(MODEL), torch.device("cpu")).save_pretrained(folder)
+    tokenizer = tokenizers.Tokenizer(
+        tokenizers.models.WordLevel({str(word): word for word in range(WORDS)}, "0")
+    )
+    tokenizer.pre_tokenizer = tokenizers.pre_tokenizers.Whitespace()
+    tokenizer.save(str(folder / TOKENIZER))
+
+
+def _step(spec: RunSpec, plan: MemoryPlan, device: str, base: Path, data: DataLocation) -> None:
+    task = build_task(
+        spec,
+        data,
+        part=None,
+        seed=b"",
+        generator=torch.Generator(),
+        device=resolve_device(device),
+        pretrained=Pretrained.read(base),
+        folder=base,
+        base_dtype=plan.base_dtype,
+    )
+    trainer = Trainer(spec, data, run=b"", peer="", part=None, device=device, task=task, plan=plan)
+    before = trainer.read().clone()
+    loss = trainer.run_slice(1).loss
+    change = float((trainer.read() - before).norm())
+    if not (math.isfinite(loss) and 0 < change < math.inf):
+        raise GossamerError(
+            f"in {plan.base_dtype}, the loss is {loss:.3g} and the adapters moved by {change:.3g}"
+        )
+
+
+def main() -> None:
+    config = msgspec.convert(json.load(sys.stdin), NodeConfig)
+    try:
+        outcome: object = {"dtypes": trial_step(config, Path(sys.argv[1]))}
+    except (FitError, torch.OutOfMemoryError):
+        outcome = {"lacks_memory": True}
+    except GossamerError as error:
+        outcome = {"error": error.what}
+    sys.stdout.write(json.dumps(outcome) + "\n")
+
+
+if __name__ == "__main__":
+    main()
