@@ -10,7 +10,7 @@ from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
-from gossamer.node.home.config import UPLINK_SHARE, MeasuredLoss
+from gossamer.node.home.config import SMALL_DATA_EPOCHS, UPLINK_SHARE, MeasuredLoss
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
@@ -58,6 +58,8 @@ class NodeOptions(ContactOptions):
     """Rate limit for fetching blobs to mix; 0 means unlimited."""
     uplink_share: float = UPLINK_SHARE
     """The share of the measured uplink that merges may use under the adaptive schedule."""
+    small_data_epochs: float = SMALL_DATA_EPOCHS
+    """How often a member with far less data than the others may read it."""
     measures: Collection[MeasuredLoss] = ("own", "merged")
     """Which held-out losses to measure. For a large model, each costs as much as many steps."""
     keep_initial_weights: bool = False

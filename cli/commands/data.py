@@ -17,7 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
-from gossamer.training.spec.sections import StdlibDataSpec, reader_of
+from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
     from gossamer.training.data.corpus import DataLocation
@@ -69,7 +69,7 @@ def show(
 ) -> None:
     """Print a few examples exactly as the model sees them, and count the whole data.
 
-    It marks the trained tokens, and reports what is truncated, skipped or ignored. No weights are downloaded.
+    It marks the trained tokens, and reports what is split, skipped or ignored. No weights are downloaded.
     """
     from gossamer.training.spec.run_spec import load_run_spec
 
@@ -126,7 +126,7 @@ def _show(
             fix="see how the arrays are read: gossamer train new run.toml --data FILE.npz",
         )
     source, context, out = source_of(spec.data), spec.model.context, common.out()
-    location = replace(location, exclude=common.home.data_folder, reader=reader_of(spec.data))
+    location = replace(location, exclude=common.home.data_folder).for_run(spec)
     with contextlib.ExitStack() as stack:
         encoder = (
             None

@@ -9,7 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Iterable, Mapping
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -97,7 +97,7 @@ def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
             why="an .npz file is for an MLP",
             fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
-    location = locate_data(path, columns).with_reader(CURRENT_READER)
+    location = replace(locate_data(path, columns), reader=CURRENT_READER)
     source = detect_source(location)
     report = ReadReport()
     documents = UserData(source, location, report).documents(report)

@@ -10,7 +10,7 @@ import contextlib
 import heapq
 import json
 from collections.abc import Iterable, Iterator
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -18,7 +18,7 @@ from blake3 import blake3
 
 from gossamer.training.data.corpus import DataLocation, UserData, standard_library
 from gossamer.training.data.documents import Document, Text, document_bytes
-from gossamer.training.data.held_out import Split
+from gossamer.training.data.held_out import HeldOutSize
 from gossamer.training.data.labelled import LabelledData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.record_formats import CURRENT_READER
@@ -27,7 +27,7 @@ from gossamer.training.inner.language_task import source_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec, reader_of
+from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import ModelEncoder
 
@@ -52,7 +52,7 @@ class Epoch:
 def measure_epoch(
     spec: RunSpec, data: DataLocation, pretrained: Pretrained | None, folder: Path, *, read_all: bool
 ) -> Epoch:
-    """Measure ``data``. For a Hugging Face model, leave a sample at ``sample_in(folder)``. Raises DataError."""
+    """Measure ``data``. For a Hugging Face model, leave a sample at ``sample_in``. Raises DataError."""
     model = spec.model
     assert not isinstance(model, CustomSpec)
     if isinstance(model, MlpSpec):
@@ -65,7 +65,7 @@ def measure_epoch(
         for unit in train if isinstance(model, HuggingFaceSpec) else ():
             sample.offer(Text(unit.decode(errors="replace")))
     else:
-        user_data = UserData(source, data.with_reader(reader_of(spec.data)), ReadReport())
+        user_data = UserData(source, data.for_run(spec), ReadReport())
         split = user_data.split(ReadReport(), partial(sample.reading, read_all=read_all))
         train_bytes, held_out_bytes = (
             int(split.sizes[split.train].sum()),
@@ -78,30 +78,30 @@ def measure_epoch(
         return Epoch(train_bytes / model.context, held_out_bytes, is_partial)
     assert pretrained is not None
     with contextlib.closing(ModelEncoder(pretrained, plain_completions=data.plain_completions)) as encoder:
-        sequences = train_bytes * _sequences_per_byte(sample.documents(), encoder, model.context, folder)
+        sequences = train_bytes * _sequences_per_byte(sample.documents(), encoder, spec, folder)
     return Epoch(sequences, held_out_bytes, is_partial)
 
 
-def sample_in(folder: Path) -> DataLocation:
-    return DataLocation(folder / "sample.jsonl", cache=folder / "tokens", reader=CURRENT_READER)
+def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
+    location = DataLocation(folder / "sample.jsonl", cache=folder / "tokens").for_run(spec)
+    return replace(location, reader=CURRENT_READER, held_out=HeldOutSize(share=0))
 
 
-def save_sample(documents: Iterable[Document], folder: Path) -> DataLocation:
-    location = sample_in(folder)
+def save_sample(documents: Iterable[Document], folder: Path, spec: RunSpec) -> DataLocation:
+    location = sample_in(folder, spec)
     assert location.path is not None
     location.path.write_text("".join(json.dumps(record_of(document)) + "\n" for document in documents))
     return location
 
 
 def _sequences_per_byte(
-    documents: list[Document], encoder: ModelEncoder, context: int, folder: Path
+    documents: list[Document], encoder: ModelEncoder, spec: RunSpec, folder: Path
 ) -> float:
-    location = save_sample(documents, folder)
+    assert isinstance(spec.model, HuggingFaceSpec)
+    location = save_sample(documents, folder, spec)
     tokens = TokenData.prepare("jsonl", location, encoder, held_out_bytes=SAMPLE_SPEC.held_out_bytes)
-    split = Split.of(documents, keep_repeats=True)
-    return len(tokens.batches(part=None, context=context, batch=1, seed=b"")) / int(
-        split.sizes[split.train].sum()
-    )
+    sequences = tokens.batches(part=None, context=spec.model.context, batch=1, seed=b"")
+    return len(sequences) / sum(len(document_bytes(document)) for document in documents)
 
 
 class _Sample:

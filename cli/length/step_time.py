@@ -92,9 +92,9 @@ def _on_sample(spec: RunSpec, work: Workload, folder: Path) -> tuple[RunSpec, Ta
     if isinstance(spec.model, GptSpec):
         return spec, Corpus.of([text.encode() for text in filler])
     assert isinstance(spec.model, HuggingFaceSpec)
-    location = sample_in(folder)
+    location = sample_in(folder, spec)
     if location.path is None or not location.path.exists():
-        location = save_sample((Text(text[: 4 * work.context]) for text in filler), folder)
+        location = save_sample((Text(text[: 4 * work.context]) for text in filler), folder, spec)
     # The task checks the parameter count, which a spec accepts only together with a hash of the files.
     model = replace(spec.model, files="0" * 64, files_bytes=1, parameters=work.parameters)
     return replace(spec, model=model, data=SAMPLE_SPEC), location

@@ -144,7 +144,9 @@ def report_view(report: FinalReport) -> RenderableType:
         ("weights", f"BLAKE3 {report.weights_hash}" if report.weights_hash else "no merge was committed"),
         ("record", report.record or "-"),
     ]
-    if report.held_out_bytes is not None:
+    if report.held_out_bytes == 0:
+        facts.append(("held out", "nothing, so no loss was measured"))
+    elif report.held_out_bytes is not None:
         facts.append(
             ("held out", f"{report.held_out_bytes:,} bytes, BLAKE3 {(report.held_out_digest or '')[:16]}")
         )

@@ -234,18 +234,24 @@ class Supervisor:
         self._view.print_line("all nodes have merged; measuring and writing the merged model")
         async with self._showing("writing the merged model"):
             exported = await reporter.ask("export", Export(path=str(prepare_export_path(plan))))
-        async with self._showing("measuring its held-out loss"):
-            evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
+        if reporter.status is None or reporter.status.held_out_bytes != 0:
+            async with self._showing("measuring its held-out loss"):
+                evaluation = await reporter.ask("evaluate", Evaluate(which="anchor"))
+            report = msgspec.structs.replace(
+                with_merged_loss(report, evaluation["loss"]),
+                held_out_bytes=evaluation["held_out_bytes"],
+                held_out_digest=evaluation["held_out_digest"],
+            )
+        else:
+            report = msgspec.structs.replace(report, held_out_bytes=0)
         async with self._showing("generating a sample"):
             tries = [
                 shown_text(request.prompt, await reporter.ask("sample", request))
                 for request in sample_requests(plan.spec)
             ]
         return msgspec.structs.replace(
-            with_merged_loss(report, evaluation["loss"]),
+            report,
             seconds=trio.current_time() - self._began_s,
-            held_out_bytes=evaluation["held_out_bytes"],
-            held_out_digest=evaluation["held_out_digest"],
             sample=best_sample(tries),
             exported=exported["path"],
             exported_bytes=exported["bytes"],

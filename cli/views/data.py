@@ -18,6 +18,7 @@ if TYPE_CHECKING:
 
 NEWLINE = "\N{DOWNWARDS ARROW WITH CORNER LEFTWARDS}"
 LEGEND = f'The model is trained to write the lines marked "train". {NEWLINE} is a line break in the data.'
+RECORDS_LISTED = 10
 
 _INVISIBLE = ("Cc", "Cf", "Cs", "Zl", "Zp")
 _JOINERS = "\u200c\u200d"
@@ -30,6 +31,8 @@ def example_lines(example: Example) -> Iterator[Text]:
     for number, sequence in enumerate(example.sequences, start=1):
         part = f", sequence {number}" if len(example.sequences) > 1 else ""
         yield from _sequence_lines(title + part, sequence)
+    if example.lost_answers:
+        yield Text(f"      too long for the context: {counted(example.lost_answers, 'answer')}", "yellow")
     if example.ignored:
         yield Text(f"      the chat template omits: {visible(', '.join(example.ignored))}", "yellow")
     yield Text()
@@ -55,10 +58,14 @@ def count_lines(counts: DataCounts, context: int) -> Iterator[str]:
     if counts.files:
         yield f"records    {counts.records:,} in {counted(counts.files, 'file')}"
     yield f"tokens     {counts.tokens:,} for training, {counts.held_out_tokens:,} held out"
+    if numbers := counts.held_out_records:
+        more = ", ... (--json lists all)" if len(numbers) > RECORDS_LISTED else ""
+        yield f"held out   {counted(len(numbers), 'record')}: {', '.join(map(str, numbers[:RECORDS_LISTED]))}{more}"
     yield f"trained    {counted(counts.trained_tokens, 'token')} ({counts.trained_tokens / max(1, counts.tokens):.0%})"
     if counts.longest is not None:
         yield f"longest    {counted(counts.longest, 'token')}; the context is {context:,}"
-        yield f"truncated  {counts.truncated:,}, by dropping the start of the prompt"
+        if counts.truncated:
+            yield f"truncated  {counts.truncated:,}, by dropping the start of the prompt"
         yield f"split      {counts.split:,}, into several sequences"
     skipped = [f"{reason}: {count:,}" for reason, count in counts.skipped.items()]
     ignored = [f"{field}: {counted(count, 'record')}" for field, count in counts.ignored.items()]

@@ -307,6 +307,7 @@ def _reading_text(reading: DataReading, unit: str) -> str:
     if reading.step_share < 1:
         percent = min(100 * reading.step_share, 99)
         text += f"  trains on {percent:.2g}% of its steps, so as not to memorize so little data"
+        text += "; if the model does not learn it, raise the setting small_data_epochs"
     return text
 
 

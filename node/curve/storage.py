@@ -59,7 +59,8 @@ def best_of(curve: Curve) -> BestMerge:
     if curve.best is None:
         raise GossamerError(
             "this node has kept no best merge",
-            why='it has not measured a merge yet, its disk was full, or its measure setting lacks "curve"',
+            why="it has not measured a merge yet, it holds out no data, its disk was full,"
+            ' or its measure setting lacks "curve"',
             fix=USE_LAST_MERGE,
         )
     return curve.best

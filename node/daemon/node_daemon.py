@@ -154,6 +154,7 @@ async def _load_and_run(
         store_bytes_max=initial_quota(config.disk_bytes_max),
         upload_bytes_per_s_max=config.upload_bytes_per_s_max,
         uplink_share=config.uplink_share,
+        small_data_epochs=config.small_data_epochs,
         download_bytes_per_s_max=config.download_bytes_per_s_max,
         limits=context.limits,
         allowed=context.allowed,
@@ -172,8 +173,10 @@ async def _load_and_run(
     await blobs.store.load()
     blobs.serve()
     async with open_training(context, blobs.store, runtime.compute, lobby.downloading) as training:
-        if context.spec.is_custom:
+        if context.spec.is_custom or not training.model.facts.held_out_bytes:
             options = replace(options, measures=(), keep_initial_weights=False)
+            if context.spec.train.patience:
+                log.warning("this node has no held-out data, so it never votes to stop the run early")
         elif lobby.gate.waiting:
             options = replace(options, measures=config.measure)
         node = build_node(
@@ -206,7 +209,7 @@ async def _run(
     background = [
         partial(_log_progress, node, commands),
         partial(_show_activity, commands, summary),
-        partial(_finish, node, commands, summary, config, linger=linger),
+        partial(_finish, node, commands, summary, linger=linger),
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
@@ -246,15 +249,13 @@ def _wants_initial_weights(context: DaemonContext) -> bool:
     return "start" in context.config.measure
 
 
-async def _finish(
-    node: Node[Mode], commands: NodeHandlers, summary: RunSummary, config: NodeConfig, *, linger: bool
-) -> None:
+async def _finish(node: Node[Mode], commands: NodeHandlers, summary: RunSummary, *, linger: bool) -> None:
     """Announce the end of the run, after measuring the held-out losses that are still unknown."""
     await node.mode.wait_finished()
     status = commands.snapshot()
     before = await node.mode.initial_loss()
     after = status.last_merge.loss_merged if status.last_merge else None
-    if after is None and "merged" in config.measure:
+    if after is None and "merged" in node.options.measures:
         try:
             after = (await commands.evaluate(Evaluate(which="anchor" if status.last_merge else "live")))[
                 "loss"

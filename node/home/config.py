@@ -31,6 +31,9 @@ def _about(text: str, example: str = "", **bounds: Any) -> Meta:
     return Meta(description=text, examples=[example] if example else None, **bounds)
 
 
+SMALL_DATA_EPOCHS = 4.0
+"""Up to about four epochs, repeated data is nearly as useful as new data (Muennighoff et al., arXiv 2305.16264)."""
+
 UPLINK_SHARE = 0.7
 DISK_BYTES_MIN = 64 << 20
 
@@ -294,6 +297,15 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             max_length=4,
         ),
     ] = ("start", "own", "merged", "curve")
+    small_data_epochs: Annotated[
+        float,
+        _about(
+            "How often this node may read its data in a run if it has far less than the other members. It skips its"
+            " other steps. Raise it if your few records must be learned, at the risk of overfitting them.",
+            ge=1,
+            le=1_000_000,
+        ),
+    ] = SMALL_DATA_EPOCHS
     part: Annotated[
         tuple[int, int] | None,
         _about(

@@ -24,14 +24,14 @@ from gossamer.training.data.corpus import DataLocation, UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.execution import streaming_of
-from gossamer.training.inner.language_task import source_of
+from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
 from gossamer.training.inner.tasks import build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
-from gossamer.training.spec.sections import StdlibDataSpec, reader_of
+from gossamer.training.spec.sections import StdlibDataSpec
 
 T = TypeVar("T", bound=Trainer)
 
@@ -135,6 +135,9 @@ def build_trainer(
         )
         if task.summary:
             log.info("learning from", data=task.summary)
+        if isinstance(task, LanguageTask) and task.length_warning:
+            what, fix = task.length_warning
+            log.warning("some records are not trained whole", why=what, fix=fix)
         if plan:
             log.info("training", how=plan.summary)
         set_activity("loading the model")
@@ -173,4 +176,4 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
         exclude=data_folder,
         columns=Columns.parse(config.columns),
         plain_completions=config.plain_completions,
-    ).with_reader(reader_of(spec.data))
+    ).for_run(spec)

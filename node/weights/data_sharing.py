@@ -25,7 +25,10 @@ log = structlog.get_logger()
 
 
 class DataSharing:
-    def __init__(self, contact: Contact, reader: SharedReader, train: TrainSpec) -> None:
+    def __init__(
+        self, contact: Contact, reader: SharedReader, train: TrainSpec, epochs_allowed: float
+    ) -> None:
+        self._epochs_allowed = epochs_allowed
         self._contact = contact
         self._reader = reader
         self._steps = train.steps
@@ -61,14 +64,21 @@ class DataSharing:
         self._reader.divide(own.steps_per_s * self._batch if own else 0.0, holders)
         others = [(claim.digest, claim.sequences) for member in members if (claim := member.heartbeat.data)]
         data = self._reader.digest, self._reader.count
-        self._set_step_share(step_share_of(data, others, steps=self._steps, batch=self._batch))
+        self._set_step_share(
+            step_share_of(
+                data, others, steps=self._steps, batch=self._batch, epochs_allowed=self._epochs_allowed
+            )
+        )
 
     def _set_step_share(self, step_share: float) -> None:
         if step_share < 1.0 == self.step_share:
-            log.info(
+            log.warning(
                 "this node has far less data than the others, and skips steps so as not to memorize it",
                 sequences=self._reader.count,
                 trains_on=f"{min(100 * step_share, 99):.2g}% of its steps",
+                why="its weight in merges is as small, so the model may not learn its records",
+                fix=f"add data, or set small_data_epochs = {self._steps} in config.toml and restart to train on"
+                " every step",
             )
         elif self.step_share < 1.0 == step_share:
             log.info("this node trains on all of its steps again")

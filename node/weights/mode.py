@@ -113,7 +113,11 @@ class WeightsMode:
         self.trainer = trainer
         self.live = live_weights_of(trainer, runtime.compute, runtime.costs, node.options.measures)
         self.recorder = CurveRecorder(self.live, runtime)
-        self._sharing = DataSharing(self._contact, trainer.reader, spec.train) if trainer.reader else None
+        self._sharing = (
+            DataSharing(self._contact, trainer.reader, spec.train, node.options.small_data_epochs)
+            if trainer.reader
+            else None
+        )
         self._download_limiter = rate_limiter_for(node.options.download_bytes_per_s_max)
         self._exchanges_in, self._exchanges_out = trio.open_memory_channel[Exchange](1)
         schedule = Schedule.of(spec)

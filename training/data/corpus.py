@@ -18,12 +18,13 @@ from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from blake3 import blake3
+from msgspec import UNSET
 from numpy.typing import NDArray
 
 from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.data.documents import Conversation, Document, document_bytes
 from gossamer.training.data.documents import DataError as DataError
-from gossamer.training.data.held_out import Passage, Split
+from gossamer.training.data.held_out import A_TENTH, HeldOutSize, Passage, Split
 from gossamer.training.data.read_report import (
     Correction,
     ReadProgress,
@@ -33,9 +34,12 @@ from gossamer.training.data.read_report import (
     printable_name,
 )
 from gossamer.training.data.reading_plan import ReadingPlan, plan_reading
-from gossamer.training.data.record_formats import FIRST_READER
+from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER
 from gossamer.training.data.structured_files import StructuredFiles, format_of
 from gossamer.training.data.text_files import DataFile, find_files
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10
@@ -61,12 +65,29 @@ class DataLocation:
     """The node's home, which is never read as data."""
     columns: Columns = NO_COLUMNS
     reader: int = FIRST_READER
-    """The run's ``data.reader``."""
+    """The version of the rules for reading data."""
     plain_completions: bool = False
     """The member's setting of that name."""
+    held_out: HeldOutSize = A_TENTH
+    context: int | None = None
+    """The tokens that records are fitted into. None in runs without a recipe, which cut them like plain text."""
 
-    def with_reader(self, reader: int) -> DataLocation:
-        return replace(self, reader=reader)
+    def for_run(self, spec: RunSpec) -> DataLocation:
+        """Return this location with the rules by which ``spec`` reads data."""
+        data = spec.data
+        if not isinstance(data, TextDataSpec | JsonlDataSpec):
+            return self
+        share = A_TENTH.share if data.held_out_share is UNSET else data.held_out_share
+        if spec.recipe is UNSET:
+            return replace(
+                self, reader=data.reader or FIRST_READER, held_out=HeldOutSize(share), context=None
+            )
+        return replace(
+            self,
+            reader=CURRENT_READER,
+            held_out=HeldOutSize(share, data.held_out_bytes),
+            context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else None,
+        )
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -147,7 +168,7 @@ class UserData:
         self.root = location.path
         self.files = find_files(location.path, location.exclude, report)
         self._source = source
-        self._location = location
+        self.location = location
 
     @property
     def has_records(self) -> bool:
@@ -156,7 +177,9 @@ class UserData:
     @property
     def options(self) -> tuple[object, ...]:
         """What decides the documents, apart from the files. Empty if they are read as the first releases did."""
-        location, plan = self._location, self._plan
+        location, plan = self.location, self._plan
+        if location.context or location.held_out != A_TENTH:
+            return location.reader, location.columns.pairs, location.held_out, location.context
         if location.reader == FIRST_READER and not (location.columns or plan.notes or plan.splits.test):
             return ()
         return location.reader, location.columns.pairs
@@ -173,14 +196,15 @@ class UserData:
         split = Split.of(
             _with_progress(watch(self._train(report))),
             _with_progress(watch(self._validation(report))),
-            keep_repeats=self.has_records and self._location.reader > FIRST_READER,
+            keep_repeats=self.has_records and self.location.reader > FIRST_READER,
+            size=self.location.held_out,
         )
         split.report_unused(report)
         return split
 
     def announce_corrections(self, report: ReadReport) -> None:
         """Warn if a run from before ``data.reader`` now learns something other than it did."""
-        if report.corrections and self._location.reader == FIRST_READER:
+        if report.corrections and self.location.reader == FIRST_READER:
             log.warning(
                 "corrected result: earlier releases read this data wrongly, so the run now learns differently",
                 changes="; ".join(report.corrections),
@@ -203,9 +227,7 @@ class UserData:
 
     @cached_property
     def _plan(self) -> ReadingPlan:
-        return plan_reading(
-            self._source, self.root, self.files, self._location.columns, self._location.reader
-        )
+        return plan_reading(self._source, self.root, self.files, self.location.columns, self.location.reader)
 
 
 def standard_library() -> tuple[list[bytes], list[bytes]]:
@@ -224,6 +246,8 @@ def standard_library_files() -> list[DataFile]:
 
 def held_out_windows(held_out: Symbols, context: int) -> Symbols:
     """Cut held-out text into windows (count, context + 1) that overlap by one symbol. Raises DataError."""
+    if not len(held_out):
+        return held_out.reshape(0, context + 1)
     if len(held_out) <= context:
         raise DataError(
             f"the held-out text has {len(held_out):,} bytes, but a window needs {context + 1:,}",

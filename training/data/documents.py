@@ -129,6 +129,15 @@ class TokenizedDocument(NamedTuple):
     is_converted: bool = False
     """True if it was a prompt and a completion, which became turns."""
 
+    @property
+    def sequences(self) -> tuple[TokenizedDocument, ...]:
+        return (*self.earlier, self)
+
+    @property
+    def length(self) -> int:
+        """The context that the document needs to be trained whole."""
+        return max(len(sequence.tokens) for sequence in self.sequences)
+
 
 class Encoder(Protocol):
     @property

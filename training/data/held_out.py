@@ -1,6 +1,6 @@
 """Splits a node's documents into training data and held-out data.
 
-About a tenth of the bytes is held out. The documents with the lowest hashes are chosen, so members with
+A ``HeldOutSize`` says how much is held out. The documents with the lowest hashes are chosen, so members with
 overlapping data hold out nearly the same documents. Documents longer than about a twentieth of all text are
 first cut into passages at line breaks. The split depends only on the text, not on how it is stored. If the user
 supplies validation data, that is held out instead. Equal passages never fall on both sides.
@@ -23,12 +23,26 @@ from gossamer.training.data.read_report import ReadReport, SkipReason
 from gossamer.training.data.text_files import line_end
 
 HELD_OUT_SHARE = 10
-"""One in this many bytes is held out."""
+"""One in this many bytes is held out by default."""
 PASSAGES_MIN = 20
 """Text is cut into roughly this many passages or more."""
 WHOLE_CHARACTERS_MAX = 128 << 10
 PASSAGE_CHARACTERS_MAX = 32 << 10
 PASSAGE_CHARACTERS_MIN = 64
+
+
+class HeldOutSize(NamedTuple):
+    share: float = 1 / HELD_OUT_SHARE
+    bytes_max: int | None = None
+    """The most that is evaluated. None in runs without a recipe, which hold out their whole share regardless."""
+
+    @property
+    def is_required(self) -> bool:
+        """Whether some training data must be held out if the validation files yield none."""
+        return self.share > 0 and self.bytes_max is None
+
+
+A_TENTH = HeldOutSize()
 
 
 class Passage(NamedTuple):
@@ -55,7 +69,12 @@ class Split:
 
     @classmethod
     def of(
-        cls, documents: Iterable[Document], validation: Iterable[Document] = (), *, keep_repeats: bool = False
+        cls,
+        documents: Iterable[Document],
+        validation: Iterable[Document] = (),
+        *,
+        keep_repeats: bool = False,
+        size: HeldOutSize = A_TENTH,
     ) -> Split:
         """Compute the split in one pass over the documents. Raises DataError if nothing can be held out.
 
@@ -72,15 +91,17 @@ class Split:
         _, first, distinct, copies = np.unique(
             keys, return_index=True, return_inverse=True, return_counts=True
         )
-        if len(first) < 2:
+        held = first >= validation_start
+        has_validation = held.any() if size.is_required else validation_start < len(keys)
+        takes_share = size.share > 0 and not has_validation
+        if takes_share and len(first) < 2:
             raise DataError(
                 f"the text is too short: {sizes.sum():,} bytes in a single passage",
                 why="some of it is held out for evaluation",
                 fix="add text, or another document",
             )
-        held = first >= validation_start
-        if not held.any():
-            held = _held_out(sizes[first], is_repeated=(copies > 1) & keep_repeats)
+        if takes_share:
+            held = _held_out(sizes[first], size, is_repeated=(copies > 1) & keep_repeats)
         is_first = np.zeros(len(keys), np.bool_)
         is_first[first] = True
         train = ~held[distinct] & (is_first | keep_repeats)
@@ -94,6 +115,8 @@ class Split:
         also_trained = int(np.isin(self.keys[start:], self.keys[:start]).sum())
         report.skip(SkipReason.ALSO_TRAINED, count=also_trained)
         report.skip(SkipReason.REPEAT, count=int(unused.sum()) - also_trained)
+        if start < len(self.keys) and self.held_out[:start].any():
+            report.note("the validation data only repeats training data, so some of that is held out instead")
 
     @property
     def held_out_share(self) -> float:
@@ -119,14 +142,18 @@ class Split:
             raise _changed()
 
 
-def _held_out(sizes: NDArray[np.int64], is_repeated: NDArray[np.bool_]) -> NDArray[np.bool_]:
+def _held_out(
+    sizes: NDArray[np.int64], size: HeldOutSize, is_repeated: NDArray[np.bool_]
+) -> NDArray[np.bool_]:
     """Return a mask of the passages to hold out, given their sizes in hash order. Picks at least one, never all."""
     total = sizes.sum()
     fits = sizes * 5 <= total
     if sizes[is_repeated].sum() * 2 <= total:
         fits &= ~is_repeated  # Repeating a few records is how users stress them, so those must be learned.
     before = np.cumsum(sizes * fits) - sizes * fits
-    held: NDArray[np.bool_] = fits & (before * HELD_OUT_SHARE < total)
+    held: NDArray[np.bool_] = fits & (before * (1 / size.share) < total)
+    if size.bytes_max is not None:
+        held &= before < size.bytes_max
     if not held.any():
         held[np.argmin(sizes)] = True
     return held

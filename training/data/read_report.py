@@ -40,6 +40,7 @@ class SkipReason(Enum):
         "conversations with roles that the chat template omits",
     )
     NO_ANSWER = "conversation without an answer to train on", "conversations without an answer to train on"
+    TOO_LONG = "record that is too long", "records that are too long"
     EMPTY_EXAMPLE = "empty example", "empty examples"
     MEDIA = "example with an image, audio or a file", "examples with images, audio or files"
     NOT_TRAINED = "example whose answers all have weight 0", "examples whose answers all have weight 0"
@@ -79,6 +80,8 @@ class ReadReport:
         self._notes: defaultdict[str, _Names] = defaultdict(_Names)
         self.ignored: Counter[str] = Counter()
         """For each ignored field, the number of records that have it."""
+        self.evaluated: list[int] = []
+        """The numbers of the documents on which the held-out loss is measured, starting at 1."""
         self.corrections: list[str] = []
         """What is now learned differently from the first releases, which read these data wrongly."""
 

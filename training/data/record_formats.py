@@ -8,8 +8,8 @@ from typing import NamedTuple, TypeAlias
 
 from gossamer.training.data.columns import IGNORE, Columns, normal_name
 
-FIRST_READER, CURRENT_READER = 1, 2
-"""Values of ``data.reader``. A run spec without the key has the first."""
+FIRST_READER, SECOND_READER, CURRENT_READER = 1, 2, 3
+"""Versions of the rules for reading data. ``data.reader = 2`` selects the second, and ``recipe = 2`` the third."""
 
 NAMES = {
     "messages": ("messages", "conversations", "conversation", "chat", "contents"),

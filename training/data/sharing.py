@@ -32,12 +32,8 @@ LEAD_EPOCHS_MAX = 4
 UNREPORTED_EPOCHS_MAX = 1
 """Limit on how much the others are assumed to have read since their last reports."""
 
-EPOCHS_ALLOWED = 4.0
-"""Every member may read its data this often in a run. Up to about four epochs, repeated data is nearly as useful as
-new data (Muennighoff et al., arXiv 2305.16264).
-"""
 EPOCHS_RATIO_MAX = 2.0
-"""Beyond that, a member may read its data this many times as often as the swarm reads all of its data."""
+"""Every member may read its data this many times as often as the swarm reads all of its data."""
 
 GOLDEN_RATIO = (5**0.5 - 1) / 2
 
@@ -177,16 +173,21 @@ class SharedReader:
 
 
 def step_share_of(
-    own: tuple[bytes, int], others: Sequence[tuple[bytes, int]], *, steps: int, batch: int
+    own: tuple[bytes, int],
+    others: Sequence[tuple[bytes, int]],
+    *,
+    steps: int,
+    batch: int,
+    epochs_allowed: float,
 ) -> float:
     """Return the share of its ``steps`` that a member should train on, so that it does not memorize a small data set.
 
     ``own`` and ``others`` give each member's data digest and number of sequences. ``batch`` is the number of
-    sequences per step. Whatever the others claim, the result allows ``EPOCHS_ALLOWED`` epochs.
+    sequences per step. Whatever the others claim, the result allows ``epochs_allowed`` epochs.
     """
     digest, count = own
     per_holder = count / (1 + sum(other == digest for other, _ in others))
     per_member = sum(dict([*others, own]).values()) / (1 + len(others))
     # Copies of a sequence within one step do not change the gradient, so a step counts as one epoch at most.
     epochs = steps * min(1.0, batch / per_holder)
-    return min(1.0, max(EPOCHS_ALLOWED / epochs, EPOCHS_RATIO_MAX * per_holder / per_member))
+    return min(1.0, max(epochs_allowed / epochs, EPOCHS_RATIO_MAX * per_holder / per_member))

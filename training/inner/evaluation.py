@@ -12,6 +12,7 @@ from msgspec import UNSET
 from torch import Tensor
 from torch.nn import functional as F
 
+from gossamer.training.data.documents import DataError
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.learner import HeldOutSample
@@ -45,6 +46,7 @@ def held_out_loss(
     task: Task, weights: dict[str, Tensor], bytes_max: int | None, run: RunBatches = _run_whole
 ) -> float:
     """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
+    _require_held_out(task)
     total, count = 0.0, 0
 
     def add(batch: Batch) -> None:
@@ -59,6 +61,7 @@ def held_out_loss(
 
 @torch.inference_mode()
 def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
+    _require_held_out(task)
     correct, count = 0, 0
     for batch in task.held_out(None):
         for logits, targets in logit_chunks(task.model, weights, batch):
@@ -77,6 +80,7 @@ def held_out_sample(
 
     ``named`` turns flat weights, or None for the live weights, into the model's tensors.
     """
+    _require_held_out(task)
     trained_rows = train.steps * train.batch * (1 if train.accumulate is UNSET else train.accumulate)
     rows_max = SAMPLE_TARGETS_MAX * train.batch // task.batch_tokens
     rows = max(1, min(round(SAMPLE_SHARE * trained_rows), rows_max))
@@ -98,6 +102,15 @@ def held_out_sample(
         pieces=[partial(evaluate, batch) for batch in chosen],
         share=candidate_share * count / len(candidates),
     )
+
+
+def _require_held_out(task: Task) -> None:
+    if not task.held_out_bytes:
+        raise DataError(
+            "there is no held-out loss to measure",
+            why="this node holds out none of its data",
+            fix="put other examples in a file such as valid.jsonl, and restart with the folder of both: --data FOLDER",
+        )
 
 
 def _pieces(task: Task, rows: int) -> Iterator[Batch]:

@@ -65,6 +65,7 @@ class LanguageTask(TunedModel):
         self.trains_plain_completions = data.has_plain_completions and encoder.template.is_own
         """True if prompts and completions bypass the model's own chat template."""
         self.summary = "; ".join([data.summary, *data.template_remarks(encoder.template)])
+        self.length_warning = data.length_warning(model.context)
         self.held_out_bytes = data.held_out_bytes
         self.held_out_digest = data.held_out_digest
         self._batches = data.batches(part=part, context=model.context, batch=spec.train.batch, seed=seed)

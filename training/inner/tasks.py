@@ -29,7 +29,7 @@ from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import NpzDataSpec, reader_of
+from gossamer.training.spec.sections import NpzDataSpec
 
 EVALUATION_TOKENS = 4096
 """Tokens per evaluation forward pass, to bound memory."""
@@ -84,7 +84,7 @@ def load_data(spec: RunSpec, location: DataLocation | Path | None) -> TaskData:
     """
     if not isinstance(location, DataLocation):
         location = DataLocation(location)
-    location = location.with_reader(reader_of(spec.data))
+    location = location.for_run(spec)
     if isinstance(spec.model, HuggingFaceSpec):
         return location
     if isinstance(spec.model, MlpSpec):

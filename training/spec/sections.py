@@ -44,6 +44,10 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     answer take precedence over a `text` column, and a `text` run reads files of records as records. If omitted,
     repeats count once, `text` takes precedence, and a `text` run reads every file as plain text.
     """
+    held_out_share: Annotated[float, Meta(ge=0, le=0.5)] | UnsetType = UNSET
+    """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
+    `recipe = 2`, `held_out_bytes` limits it. With 0, everything is trained on.
+    """
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
@@ -64,11 +68,6 @@ class NpzDataSpec(Section, frozen=True, kw_only=True, tag_field="source", tag="n
 
 
 DataSpec: TypeAlias = StdlibDataSpec | TextDataSpec | JsonlDataSpec | NpzDataSpec
-
-
-def reader_of(data: DataSpec) -> int:
-    """Return the version of the rules by which a run reads its members' files."""
-    return (data.reader or 1) if isinstance(data, _OwnDataSpec) else 1
 
 
 LearningRate: TypeAlias = Annotated[float, Meta(gt=0, le=1)]

@@ -25,6 +25,7 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.documents import DataError, TokenizedDocument
 from gossamer.training.data.read_report import log, printable_name
+from gossamer.training.tokens.long_records import LongRecords
 from gossamer.training.tokens.packing import Integers
 
 CHECKED_BYTES_MAX = 1 << 30
@@ -51,6 +52,8 @@ class TokenStats(msgspec.Struct, frozen=True):
     """The number of those that were a prompt and a completion, and became turns."""
     completions: int = 0
     """The number of training records whose completion follows the prompt as plain text."""
+    long_records: LongRecords | None = None
+    """None if the records were not fitted into a context."""
 
 
 class _Metadata(msgspec.Struct, frozen=True):

@@ -27,6 +27,7 @@ from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipRea
 from gossamer.training.data.structured_files import BROKEN_SHARE
 from gossamer.training.models.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.cache import TokenStats, TokenWriter
+from gossamer.training.tokens.long_records import LongRecords, fit_record, nothing_fits, remedy
 
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
@@ -41,6 +42,8 @@ class _Part(NamedTuple):
     document: Document
     text: bytes
     held_out: bool
+    source: int = 0
+    """The index of the document that a held-out part came from."""
 
 
 def write_tokens(
@@ -55,25 +58,33 @@ def write_tokens(
         split = user_data.split(report)
         parts, count = _user_parts(user_data, split, held_out_bytes), len(split.keys)
         size, share = int(split.sizes[split.train].sum()), split.held_out_share
-    tolerant = _TolerantEncoder(encoder, report, count)
+    context = user_data.location.context if user_data else None
+    tolerant = _TolerantEncoder(encoder, report, count, context)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[_Part] = []
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
     train_tokens = writer.tokens
     evaluated, text = _truncate_held_out(sorted(held_out, key=lambda part: part.key), held_out_bytes)
     chats, converted, completions = tolerant.chats, tolerant.converted, tolerant.completions
-    held_count = sum(writer.add(document) for _, document in tolerant.encode(evaluated))
-    if not len(keys) or not held_count:
+    sources = [part.source + 1 for part, document in tolerant.encode(evaluated) if writer.add(document)]
+    held_count = len(sources)
+    if context and not len(keys) and tolerant.long_records.left_out:
+        raise nothing_fits(context, remedy(tolerant.long_records.longest))
+    if not len(keys) or (not held_count and (user_data is None or user_data.location.held_out.is_required)):
         raise tolerant.refusal or DataError(
             f"there is too little text: {train_tokens:,} tokens to train on, {writer.tokens - train_tokens:,} held out",
             why="a token is predicted from the earlier tokens of its document",
             fix="add longer documents",
         )
+    if not held_count:
+        text = b""
+        report.note("no usable data is held out, so no held-out loss is measured")
     if user_data:
+        report.evaluated = sorted(set(sources))
         if converted and report.corrections:  # The reader's warning is then the only one.
             report.correct(f"{CONVERTED} ({KEEP_PLAIN})")
         user_data.announce_corrections(report)
-    sizes = f"{train_tokens:,} tokens to learn from, {share:.0%} of the text held out"
+    sizes = f"{train_tokens:,} tokens to learn from, {share:.{2 if 0 < share < 0.01 else 0}%} of the text held out"
     stats = TokenStats(
         vocabulary=encoder.vocabulary,
         train=len(keys),
@@ -84,6 +95,7 @@ def write_tokens(
         chats=chats,
         converted=converted,
         completions=completions,
+        long_records=tolerant.long_records if context else None,
     )
     writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), stats)
 
@@ -91,10 +103,12 @@ def write_tokens(
 class _TolerantEncoder:
     """Skips and counts the documents that cannot be trained on. Raises DataError if the template rejects too many."""
 
-    def __init__(self, encoder: Encoder, report: ReadReport, count: int) -> None:
+    def __init__(self, encoder: Encoder, report: ReadReport, count: int, context: int | None) -> None:
         """``count`` is an upper bound on the number of documents."""
         self._encoder = encoder
         self._report = report
+        self._context = context
+        self.long_records = LongRecords()
         self._refused_max = count // BROKEN_SHARE
         self.refusal: RefusedDocument | None = None
         """The reason why the last skipped document was skipped."""
@@ -108,11 +122,17 @@ class _TolerantEncoder:
             if isinstance(result, RefusedDocument):
                 self._skip(result)
                 continue
+            fitted = fit_record(part.document, result, self._encoder, self._context)
+            if not isinstance(part.document, Text):
+                self.long_records.add(result, fitted)
+            if not fitted.sequences:
+                self._report.skip(SkipReason.TOO_LONG)
+                continue
             self._report.ignore(result.ignored)
             self.chats += result.is_chat
             self.converted += result.is_converted
             self.completions += isinstance(part.document, Completion) and not result.is_chat
-            yield from ((part, sequence) for sequence in (*result.earlier, result))
+            yield from ((part, sequence) for sequence in fitted.sequences)
 
     def _skip(self, refusal: RefusedDocument) -> None:
         self.refusal = refusal
@@ -169,7 +189,7 @@ def _user_parts(user_data: UserData, split: Split, held_out_bytes: int) -> Itera
     for (_, is_train), group in groupby(split.passages(user_data.documents(ReadReport())), group_key):
         if not is_train:
             yield from (
-                _Part(passage.key, passage.document, passage.text, True)
+                _Part(passage.key, passage.document, passage.text, True, passage.source)
                 for number, passage in group
                 if evaluated[number]
             )

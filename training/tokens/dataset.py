@@ -18,12 +18,13 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.corpus import DataLocation, UserData, random_integers, standard_library_files
 from gossamer.training.data.documents import DataError, Encoder
-from gossamer.training.data.read_report import ReadReport, log
+from gossamer.training.data.read_report import ReadReport, counted, log
 from gossamer.training.data.text_files import DataFile
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.chat_templates import ChatTemplate
 from gossamer.training.tokens.cache import CacheUpdate, TokenFiles, TokenStats, cached
 from gossamer.training.tokens.cache_builder import CONVERTED, KEEP_PLAIN, write_tokens
+from gossamer.training.tokens.long_records import LongRecords, remedy
 from gossamer.training.tokens.packing import Integers, PackingPlan, concatenated_ranges, cut, pack
 
 FORMAT = b"2"
@@ -47,7 +48,7 @@ class PackedSequences(NamedTuple):
 
 
 class TokenCounts(NamedTuple):
-    """Sizes of the training data, except for ``held_out_tokens``."""
+    """Sizes of the training data, except for ``held_out_tokens``. Counts of ``LongRecords`` include held-out ones."""
 
     tokens: int
     trained_tokens: int
@@ -57,6 +58,8 @@ class TokenCounts(NamedTuple):
     """Documents that lose the beginning of their prompt."""
     split: int
     """Documents that continue in another sequence."""
+    incomplete: int
+    left_out: int
 
 
 class PackedBatches:
@@ -187,13 +190,18 @@ class TokenData:
         documents = slice(self._files.stats.train)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
         if part is not None:
-            starts, lengths = _share(starts, lengths, *part)
+            records = self._files.stats.long_records
+            starts, lengths = _share(
+                starts, lengths, *part, whole=min(records.longest, context) if records else 0
+            )
         return self._batches(starts, lengths, context=context, batch=batch, seed=seed)
 
     def held_out(self, *, context: int, rows: int) -> Iterator[PackedSequences]:
         """Yield the held-out data, ``rows`` sequences at a time, shuffled so that any prefix is a fair sample."""
         documents = slice(self._files.stats.train, None)
         starts, lengths = self._files.starts[documents], self._files.lengths[documents]
+        if not len(starts):
+            return iter(())
         return self._batches(starts, lengths, context=context, batch=rows, seed=b"held out").once()
 
     def template_remarks(self, template: ChatTemplate) -> Iterator[str]:
@@ -203,18 +211,38 @@ class TokenData:
         if self.has_plain_completions and template.is_own:
             yield "completions follow their prompts as plain text, because plain_completions is set"
 
+    def length_warning(self, context: int) -> tuple[str, str] | None:
+        """Return what happens to the records that exceed ``context``, and the remedy. None if all of them fit."""
+        files = self._files
+        if records := files.stats.long_records:
+            return (what, remedy(records.longest)) if (what := records.describe(context)) else None
+        is_long = files.lengths > context
+        is_long[is_long] = ~files.loss_mask[files.starts[is_long] + 1]  # Plain text has no prompt.
+        if not is_long.any():
+            return None
+        lengths = files.lengths[is_long]
+        _, kept = self._truncate_prompts(files.starts[is_long], lengths, context)
+        what = (
+            f"{counted(len(lengths), 'record')} longer than the context of {context:,} tokens:"
+            f" {(kept < lengths).sum():,} losing the start of the prompt, {(kept > context).sum():,} split mid-turn"
+        )
+        return what, remedy(int(lengths.max()))
+
     def counts(self, context: int) -> TokenCounts:
         files, train = self._files, self._files.stats.train
         starts, lengths = files.starts[:train], files.lengths[:train]
         _, kept = self._truncate_prompts(starts, lengths, context)
         tokens = int(lengths.sum())  # The training documents come first in the files.
+        records = files.stats.long_records or LongRecords()
         return TokenCounts(
             tokens=tokens,
             trained_tokens=int(np.count_nonzero(files.loss_mask[:tokens])),
             held_out_tokens=int(files.lengths[train:].sum()),
-            longest=int(lengths.max()),
+            longest=max(int(lengths.max()), records.longest),
             truncated=int((kept < lengths).sum()),
-            split=int((kept > context).sum()),
+            split=int((kept > context).sum()) + records.split,
+            incomplete=records.incomplete,
+            left_out=records.left_out,
         )
 
     def _batches(
@@ -284,9 +312,12 @@ def _announce_correction(report: ReadReport, old: TokenStats, new: TokenStats) -
     )
 
 
-def _share(starts: Integers, lengths: Integers, k: int, n: int) -> tuple[Integers, Integers]:
-    """Return the k-th of n shares with about equal token counts. Only documents above a quarter share are cut."""
-    starts, lengths = cut(starts, lengths, max(1, int(lengths.sum()) // (4 * n)))
+def _share(starts: Integers, lengths: Integers, k: int, n: int, *, whole: int) -> tuple[Integers, Integers]:
+    """Return the k-th of n shares with about equal token counts.
+
+    A document is cut only if it exceeds both a quarter share and ``whole`` tokens.
+    """
+    starts, lengths = cut(starts, lengths, max(1, whole, int(lengths.sum()) // (4 * n)))
     middles = np.cumsum(lengths) - lengths / 2
     inside = slice(*np.searchsorted(middles, [lengths.sum() * (k - 1) / n, lengths.sum() * k / n]))
     return starts[inside], lengths[inside]

@@ -20,6 +20,7 @@ from gossamer.training.data.documents import (
 )
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.tokens.dataset import TokenData, truncated_tokens
+from gossamer.training.tokens.long_records import fit_record
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 SEQUENCES_SHOWN = 4
@@ -53,6 +54,8 @@ class Example(msgspec.Struct, frozen=True):
     """The fields that the chat template omits."""
     skipped: str | None = None
     """The reason why the record is not trained on."""
+    lost_answers: int = 0
+    """The answers of a split conversation that do not fit into the context."""
 
 
 class DataCounts(msgspec.Struct, frozen=True, kw_only=True):
@@ -64,7 +67,13 @@ class DataCounts(msgspec.Struct, frozen=True, kw_only=True):
     held_out_tokens: int
     truncated: int = 0
     split: int = 0
+    incomplete: int = 0
+    """Those of the split conversations that lose an answer."""
+    left_out: int = 0
+    """The records of which no answer fits into the context."""
     longest: int | None = None
+    held_out_records: list[int] = []
+    """The numbers of the held-out records of a Hugging Face model."""
     skipped: dict[str, int]
     ignored: dict[str, int]
     notes: list[str]
@@ -91,11 +100,13 @@ def examples(
     for number, result in enumerate(encoder.try_encode(documents), first):
         if isinstance(result, RefusedDocument):
             results.append(Example(number, [], skipped=result.what))
-        else:
-            sequences = [
-                shown for part in (*result.earlier, result) for shown in _sequences(part, context, decode)
-            ]
-            results.append(Example(number, sequences, result.ignored))
+            continue
+        fitted = fit_record(documents[number - first], result, encoder, location.context)
+        sequences = [shown for part in fitted.sequences for shown in _sequences(part, context, decode)]
+        skipped = (
+            None if fitted.sequences else f"it has {result.length:,} tokens, and the context is {context:,}"
+        )
+        results.append(Example(number, sequences, result.ignored, skipped, fitted.lost_answers))
     return results
 
 
@@ -105,9 +116,14 @@ def count_tokens(
     """Tokenize all data in a temporary directory, and count it. Raises DataError."""
     report = ReadReport()
     data = TokenData.prepare(
-        source, replace(location, cache=None), encoder, held_out_bytes=ALL_HELD_OUT, report=report
+        source,
+        replace(location, cache=None),
+        encoder,
+        held_out_bytes=location.held_out.bytes_max or ALL_HELD_OUT,
+        report=report,
     )
-    return _counts(report, list(data.template_remarks(encoder.template)), **data.counts(context)._asdict())
+    notes = [*data.template_remarks(encoder.template), *(data.length_warning(context) or ())]
+    return _counts(report, notes, **data.counts(context)._asdict())
 
 
 def count_bytes(source: Source, location: DataLocation) -> DataCounts:
@@ -130,6 +146,7 @@ def _counts(report: ReadReport, notes: list[str], **sizes: int) -> DataCounts:
     return DataCounts(
         files=report.files,
         records=report.documents,
+        held_out_records=report.evaluated,
         skipped=report.skipped_counts,
         ignored=dict(report.ignored),
         notes=[*remarks, *notes],

@@ -67,7 +67,7 @@ def test_examples_are_marked_and_problems_are_counted(capsys):
         "      the chat template omits: reasoning\n"
     ) in text
     assert "record 2 is skipped: the model's chat template omits tool calls" in text
-    assert "truncated: the first" in text
+    assert "record 3 is skipped: it has" in text
     for line in (
         "records    23 in 1 file",
         "tool calls that the chat template omits: 1",

@@ -9,7 +9,6 @@ import numpy as np
 import pytest
 
 from gossamer.training.data.sharing import (
-    EPOCHS_ALLOWED,
     POSITION_MAX,
     STRIPES_MAX,
     Holder,
@@ -170,15 +169,15 @@ def test_a_false_report_confines_a_reader_only_briefly():
         (20, [(b"own", 20)] * 3, 1600),
         (20, [(b"b", 25), (b"c", 30)], 400),
         (20_000, [(b"b", 20)], 0.4),
-        (20, [(b"b", 20_000)], EPOCHS_ALLOWED),
-        (20, [(b"own", 20), (b"b", 20_000)], EPOCHS_ALLOWED),
-        (20, [(b"b", 20), (b"c", 20), (b"d", 20_000)], EPOCHS_ALLOWED),
+        (20, [(b"b", 20_000)], 4),
+        (20, [(b"own", 20), (b"b", 20_000)], 4),
+        (20, [(b"b", 20), (b"c", 20), (b"d", 20_000)], 4),
         (20, [(b"b", 780)], 40),  # The swarm reads 20 epochs.
-        (20, [(b"b", 2**40)] * 9, EPOCHS_ALLOWED),
+        (20, [(b"b", 2**40)] * 9, 4),
     ],
 )
 def test_epochs_are_limited_only_for_far_less_data_than_the_others_have(own, others, epochs):
-    step_share = step_share_of((b"own", own), others, steps=1000, batch=8)
+    step_share = step_share_of((b"own", own), others, steps=1000, batch=8, epochs_allowed=4)
     holders = 1 + sum(digest == b"own" for digest, _ in others)
     if 8 * holders <= own:
         assert step_share * 1000 * 8 * holders / own == pytest.approx(epochs)
@@ -186,5 +185,9 @@ def test_epochs_are_limited_only_for_far_less_data_than_the_others_have(own, oth
         assert step_share == 1
 
 
-def test_data_smaller_than_a_batch_is_still_trained_on_several_times():
-    assert 1000 * step_share_of((b"own", 1), [(b"b", 10**6)], steps=1000, batch=64) == EPOCHS_ALLOWED
+@pytest.mark.parametrize("epochs", [4, 250, 1000])
+def test_data_smaller_than_a_batch_is_trained_on_as_often_as_allowed(epochs):
+    assert (
+        1000 * step_share_of((b"own", 1), [(b"b", 10**6)], steps=1000, batch=64, epochs_allowed=epochs)
+        == epochs
+    )
