@@ -309,8 +309,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     part: Annotated[
         tuple[int, int] | None,
         _about(
-            "Train only on part k of n equal parts of the data, written k/n. Use it if several nodes have the"
-            " same data.",
+            "Train only on part k of n equal parts of the data, written k/n. New language-model runs do not need it,"
+            " because members with the same data divide it among themselves.",
             "1/2",
         ),
     ] = None
