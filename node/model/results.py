@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
@@ -26,6 +27,7 @@ from gossamer.training.publish.model_folder import (
     check_not_overwritten,
     write_model,
 )
+from gossamer.training.publish.unfinished import disk_full, replacing_file
 from gossamer.training.serialization import export_parts
 from gossamer.training.spec.models import CustomSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -86,6 +88,8 @@ def write_result(
             if isinstance(spec.model, CustomSpec):
                 kind, details = "state_dict", {"lacks_frozen": bool(spec.model.frozen)}
     except OSError as error:
+        if error.errno in (errno.ENOSPC, errno.EDQUOT):
+            raise disk_full(out, str(error.strerror)) from error
         raise GossamerError(
             f"cannot write {out}: {error.strerror}",
             why="the node process writes the export, with the permissions of its own user",
@@ -167,9 +171,12 @@ def _write_file(
         )
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)
-        write_companions(out, model)
     if isinstance(spec.model, CustomSpec):
         tensors = _state_dict(spec.model, tensors)
     parts = export_parts(tensors, spec, dtype=request.dtype or "fp32", metadata=metadata)
-    with out.open("wb") as file:
-        return sum(map(file.write, parts))
+    with replacing_file(out) as partial:
+        with partial.open("wb") as file:
+            size = sum(map(file.write, parts))
+        if isinstance(model, TunedModel):
+            write_companions(out, model)
+    return size

@@ -10,6 +10,7 @@ variables are deliberately not set, because ``node.model.hub`` downloads with hu
 
 from __future__ import annotations
 
+import contextlib
 import inspect
 import json
 import math
@@ -202,6 +203,21 @@ def open_tokenizer(text: str, vocabulary: int | None) -> Any:
     tokenizer.no_truncation()
     tokenizer.no_padding()
     return tokenizer
+
+
+def tokenizer_defaults(name: object, model_type: str) -> dict[str, Any]:
+    """Return the special tokens and padding side of the tokenizer class ``name``, or else of the model type's."""
+    from transformers.models.auto import tokenization_auto
+
+    defaults: dict[str, Any] = {"model_input_names": ["input_ids", "attention_mask"]}
+    name = name or tokenization_auto.TOKENIZER_MAPPING_NAMES.get(model_type)
+    with contextlib.suppress(ImportError, AttributeError):  # The class is unknown, or needs another library.
+        kind: Any = tokenization_auto.tokenizer_class_from_name(str(name).removesuffix("Fast"))
+        defaults["padding_side"] = kind.padding_side
+        for key, parameter in inspect.signature(kind.__init__).parameters.items():
+            if key.endswith("_token") and isinstance(parameter.default, str):
+                defaults[key] = parameter.default
+    return defaults
 
 
 def libraries() -> tuple[Any, Any]:

@@ -218,6 +218,12 @@ class Pretrained:
         vocabulary = fields.get("vocab_size", text_fields.get("vocab_size"))
         return huggingface.open_tokenizer(self.tokenizer, vocabulary if isinstance(vocabulary, int) else None)
 
+    def tokens_without_embeddings(self) -> list[str]:
+        """Return the special tokens beyond the model's vocabulary, which ``open_tokenizer`` reads as plain text."""
+        kept = {token.content for token in self.open_tokenizer().get_added_tokens_decoder().values()}
+        added = json.loads(self.tokenizer).get("added_tokens", ())
+        return [token["content"] for token in added if token["content"] not in kept]
+
     def shapes(self) -> Shapes:
         """Return the parameter shapes by name, listing tied parameters once. Raises PretrainedError."""
         return shapes_of(huggingface.build(self.config, torch.device("meta")))

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
-from contextlib import closing, suppress
+from contextlib import ExitStack, closing, suppress
 from pathlib import Path
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.models.attachments import CARD, is_attachment
-from gossamer.training.models.chat_templates import PLAIN_TEMPLATE, TEMPLATE_FILE
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained_weights import WEIGHTS
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.generation_config import GENERATION_CONFIG, generation_config, stop_tokens
+from gossamer.training.publish.tokenizer_files import tokenizer_files
+from gossamer.training.publish.unfinished import replacing_file
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
@@ -20,12 +21,11 @@ def companion_files(task: TunedModel) -> dict[str, bytes]:
     """Return the files by name. Raises GossamerError."""
     files = task.files()
     files.pop(CARD, None)  # It holds only the base model's license entries.
-    if task.has_plain_template:
-        files[TEMPLATE_FILE] = PLAIN_TEMPLATE.encode()
     with closing(ModelEncoder(task.pretrained)) as encoder:
         stops = stop_tokens(task.pretrained, encoder, chats=task.chats)
-    files[GENERATION_CONFIG] = generation_config(task.pretrained, stops).encode()
-    return files
+        texts = tokenizer_files(task.pretrained, encoder, chats=task.chats)
+    texts[GENERATION_CONFIG] = generation_config(task.pretrained, stops)
+    return files | {name: text.encode() for name, text in texts.items()}
 
 
 def write_companions(weights: Path, task: TunedModel) -> None:
@@ -52,9 +52,9 @@ def write_companions(weights: Path, task: TunedModel) -> None:
             )
         if weights.name == WEIGHTS:
             changed[name] = data
-    for name, data in changed.items():
-        (folder / name).unlink(missing_ok=True)  # It may be a link into the Hugging Face cache.
-        (folder / name).write_bytes(data)
+    with ExitStack() as stack:
+        for name, data in changed.items():
+            stack.enter_context(replacing_file(folder / name)).write_bytes(data)
 
 
 def _canonical_files(folder: Path) -> dict[str, bytes]:

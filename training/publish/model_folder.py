@@ -7,7 +7,6 @@ directory with unrelated files is never touched, and an earlier export is replac
 
 from __future__ import annotations
 
-import shutil
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -15,7 +14,7 @@ from typing import Literal
 
 import torch
 from msgspec import UNSET
-from safetensors.torch import save_file
+from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
@@ -32,7 +31,7 @@ from gossamer.training.publish.license import License, is_license_file
 from gossamer.training.publish.loss_chart import draw_losses
 from gossamer.training.publish.model_card import CHART, TAG, BaseModel, ModelCard, write_card
 from gossamer.training.publish.shard_writer import write_shards
-from gossamer.training.publish.unfinished import STAGING
+from gossamer.training.publish.unfinished import STAGING, check_free_space, replacing_folder
 
 CARD = "README.md"
 FILE_BYTES = 4 * 10**9
@@ -72,10 +71,7 @@ def write_model(
     _check_destination(folder)
     check_base_not_overwritten(folder, task)
     adapter = task.spec.lora is not UNSET and not merged
-    staging = folder / STAGING
-    shutil.rmtree(staging, ignore_errors=True)
-    staging.mkdir(parents=True)
-    try:
+    with replacing_folder(folder, _is_outdated) as staging:
         for name, data in companion_files(task).items():
             if not adapter or name != CONFIG:
                 (staging / name).write_bytes(data)
@@ -88,12 +84,7 @@ def write_model(
         (staging / CARD).write_text(text, encoding="utf-8")
         if card.record.has_chart:
             (staging / CHART).write_bytes(draw_losses(card.record))
-        for file in staging.iterdir():  # safetensors creates files that only their owner can read.
-            shutil.copymode(staging / CARD, file)
         size = sum(file.stat().st_size for file in staging.iterdir())
-        _replace(folder, staging)
-    finally:
-        shutil.rmtree(staging, ignore_errors=True)
     return WrittenModel("adapter" if adapter else "model", folder, size)
 
 
@@ -116,7 +107,8 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
         name: tensor.detach().cpu().contiguous()
         for name, tensor in lora.peft_weights(task.model, weights).items()
     }
-    save_file(tensors, folder / "adapter_model.safetensors", metadata={"format": "pt"})
+    # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
+    (folder / "adapter_model.safetensors").write_bytes(save(tensors, metadata={"format": "pt"}))
 
 
 def _write_full_model(
@@ -124,17 +116,8 @@ def _write_full_model(
 ) -> None:
     (folder / CONFIG).write_text(tuned_config(task, dtype), encoding="utf-8")
     layout = tuned_layout(task, weights, dtype)
-    _check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
+    check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
     write_shards(folder, layout, tuned_tensors(task, weights, dtype, in_blocks=True), file_bytes=FILE_BYTES)
-
-
-def _check_free_space(folder: Path, needed: int) -> None:
-    if needed > (free := shutil.disk_usage(folder).free):
-        raise ModelFolderError(
-            f"not enough disk space for {folder}: {needed >> 20:,} MiB needed, {free >> 20:,} MiB free",
-            why="it would hold the whole model, and an earlier export is replaced only when the new one is complete",
-            fix="free some space    or choose another disk: gossamer export --out FOLDER",
-        )
 
 
 def check_base_not_overwritten(out: Path, task: TunedModel) -> None:
@@ -168,14 +151,6 @@ def _check_destination(folder: Path) -> None:
         why="a model is written to its own folder, so that none of your files are overwritten",
         fix="choose a new folder: gossamer export --out FOLDER",
     )
-
-
-def _replace(folder: Path, staging: Path) -> None:
-    for file in folder.iterdir():
-        if file.is_file() and _is_outdated(file.name):
-            file.unlink()
-    for file in staging.iterdir():
-        file.replace(folder / file.name)
 
 
 def _is_outdated(name: str) -> bool:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import json
 import sys
 
@@ -106,3 +107,31 @@ def test_stopped_node_does_not_overwrite_its_initial_weights(gossamer, stored_we
     assert "holds the model that this run started from" in gossamer("export", "--out", base.name).err
     assert base.read_bytes() == b"weights"
     assert gossamer("export", "--out", ".").code == ExitCode.OK
+
+
+def check_full_disk(gossamer, monkeypatch, folder, name, *flags):
+    def contents():
+        return {path: path.is_file() and path.read_bytes() for path in folder.rglob("*")}
+
+    def fail(_descriptor):
+        raise OSError(errno.ENOSPC, "No space left on device")
+
+    folder.mkdir()
+    command = ["export", "--which", "live", "--out", str(folder / name)]
+    assert gossamer(*command, "--dtype", "bf16").code == ExitCode.OK
+    before = contents()
+    with monkeypatch.context() as patch:
+        patch.setattr("os.fsync", fail)
+        failed = gossamer(*command, *flags)
+    assert (failed.code, "free some space" in failed.err) == (ExitCode.DISK, True)
+    assert contents() == before
+
+
+def test_full_disk_leaves_the_earlier_weights(gossamer, stored_weights, tmp_path, monkeypatch):
+    check_full_disk(gossamer, monkeypatch, tmp_path / "disk", "model.safetensors")
+
+
+@pytest.mark.heavy
+def test_full_disk_leaves_the_earlier_model(gossamer, tuned_home, tmp_path, monkeypatch):
+    for number, arguments in enumerate([["adapter"], ["whole", "--merged"], ["model.gguf"]]):
+        check_full_disk(gossamer, monkeypatch, tmp_path / f"disk-{number}", *arguments)

@@ -23,7 +23,8 @@ from gossamer.training.models.pretrained_config import canonical_config, model_f
 from gossamer.training.models.tuned_checkpoint import tuned_config, tuned_tensors
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.publish.model_card import ModelCard
-from gossamer.training.publish.model_folder import ModelFolderError, write_model
+from gossamer.training.publish.model_folder import write_model
+from gossamer.training.publish.unfinished import DiskFull
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.training.families import FAMILIES
 from tests.training.tiny_models import TUNED, save_model
@@ -147,7 +148,7 @@ def test_an_export_that_would_not_fit_on_the_disk_leaves_the_earlier_one(
     monkeypatch.setattr("shutil.disk_usage", lambda _: SimpleNamespace(free=20_000))
     folder = write_model(tmp_path / "tuned", task, weights, merged=False, card=card).folder
     before = sorted(folder.iterdir())
-    with pytest.raises(ModelFolderError, match="not enough disk space"):
+    with pytest.raises(DiskFull, match="not enough disk space"):
         write_model(folder, task, weights, merged=True, card=card)
     assert sorted(folder.iterdir()) == before
 

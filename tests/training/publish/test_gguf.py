@@ -15,14 +15,15 @@ import torch
 import transformers
 from tokenizers import AddedToken, Tokenizer, models, normalizers, pre_tokenizers
 
-from gossamer.training.publish.gguf import export, tensor_file
+from gossamer.common.errors import GossamerError
+from gossamer.training.publish.gguf import export
 from gossamer.training.publish.gguf.architectures import architecture_of
 from gossamer.training.publish.gguf.errors import GgufError
 from gossamer.training.publish.gguf.export import write_gguf
 from gossamer.training.publish.gguf.modelfile import modelfile_text
 from gossamer.training.publish.gguf.ollama_template import ollama_template
 from gossamer.training.publish.gguf.vocabulary import PRE_TOKENIZERS, vocabulary_of
-from gossamer.training.publish.unfinished import partial_path
+from gossamer.training.publish.unfinished import DiskFull, partial_path
 from tests.training.publish.chat_templates import NUMBERED, TEMPLATES, render
 from tests.training.publish.gguf_models import (
     MODELS,
@@ -150,7 +151,7 @@ def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
     out.write_bytes(b"earlier")
     with partial_path(out).open("wb") as other:
         fcntl.flock(other, fcntl.LOCK_EX)
-        with pytest.raises(GgufError, match="another export is writing"):
+        with pytest.raises(GossamerError, match="another export is writing"):
             write_gguf(out, *plain, name="parrots")
     tensors = list(export.tuned_tensors(*plain))
     monkeypatch.setattr(export, "tuned_tensors", lambda *_: tensors[:-1])
@@ -158,7 +159,7 @@ def test_failed_export_leaves_the_earlier_file(tmp_path, plain, monkeypatch):
         write_gguf(out, *plain, name="parrots")
     assert "output_norm.weight" in incomplete.value.why
     monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=1 << 20))
-    with pytest.raises(tensor_file.DiskFull, match="1 MiB free"):
+    with pytest.raises(DiskFull, match="1 MiB free"):
         write_gguf(out, *plain, name="parrots")
     with pytest.raises(GgufError, match="is a folder"):
         write_gguf(out.parent, *plain, name="parrots")

@@ -232,7 +232,7 @@ def test_single_file_may_go_into_a_copy_of_the_base(tmp_path: Path, chats: Path)
     write_companions(copy / "other.safetensors", task)
     assert changed() == set()
     write_companions(copy / "model.safetensors", task)
-    assert changed() == {"generation_config.json"}
+    assert changed() == {"generation_config.json", "tokenizer_config.json"}
     assert json.loads((copy / "generation_config.json").read_text())["eos_token_id"][0] == end_of_turn
     edit_json(copy / "config.json", rms_norm_eps=0.1)
     with pytest.raises(GossamerError, match=r"config\.json belongs to another model"):

@@ -28,6 +28,7 @@ from gossamer.training.publish.gguf.ollama_template import ollama_template, plac
 from gossamer.training.publish.gguf.tensor_file import FILE_TYPES, write_tensor_file
 from gossamer.training.publish.gguf.vocabulary import vocabulary_of
 from gossamer.training.publish.license import License
+from gossamer.training.publish.unfinished import replacing_file
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 _SAMPLING_KEYS = {
@@ -176,7 +177,8 @@ class _Conversion:
             sampling=self._sampling,
             licenses=license.texts,
         )
-        path.write_text(text, encoding="utf-8")
+        with replacing_file(path) as partial:
+            partial.write_text(text, encoding="utf-8")
         return path, ""
 
     def _is_special(self, token: int) -> bool:

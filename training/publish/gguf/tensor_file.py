@@ -7,11 +7,8 @@ another process can tell the progress from its allocated blocks.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import math
-import os
-import shutil
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO
@@ -21,8 +18,8 @@ import numpy as np
 import torch
 
 from gossamer.training.publish.gguf.architectures import Part
-from gossamer.training.publish.gguf.errors import GgufError, unsupported
-from gossamer.training.publish.unfinished import partial_path
+from gossamer.training.publish.gguf.errors import unsupported
+from gossamer.training.publish.unfinished import check_free_space, replacing_file
 
 FILE_TYPES = {
     torch.float32: gguf.LlamaFileType.ALL_F32,
@@ -41,10 +38,6 @@ HEADER_BYTES_MAX = 64 << 20
 """The space reserved for the metadata. The largest vocabularies need about 15 MiB."""
 
 
-class DiskFull(GgufError):
-    """The file would not fit on the disk."""
-
-
 @dataclass(slots=True)
 class _Slot:
     shape: tuple[int, ...]
@@ -60,13 +53,13 @@ class _Slot:
 def write_tensor_file(
     out: Path, writer: gguf.GGUFWriter, planned: Sequence[Part], parts: Iterable[Part], dtype: torch.dtype
 ) -> None:
-    """Write the metadata in ``writer`` and the values in ``parts``. Raises GgufError or OSError.
+    """Write the metadata in ``writer`` and the values in ``parts``. Raises GossamerError or OSError.
 
     ``planned`` has the names and shapes of all tensors. Other ``parts``, such as a copy of a tied one, are skipped.
     """
     slots, size = _allocate(writer, planned, dtype)
-    with _partial_file(out) as partial:
-        _check_free_space(out, size + HEADER_BYTES_MAX)
+    with replacing_file(out) as partial:
+        check_free_space(out, size + HEADER_BYTES_MAX)
         with contextlib.closing(writer):
             writer.write_header_to_file(partial)
             writer.write_kv_data_to_file()
@@ -80,9 +73,6 @@ def write_tensor_file(
             for name, slot in slots.items():
                 if slot.written != slot.size:
                     raise unsupported(f"its checkpoint does not have the tensor {name} in the usual form")
-            file.flush()
-            os.fsync(file.fileno())
-        partial.replace(out)
 
 
 def _allocate(
@@ -106,34 +96,3 @@ def _write_part(file: BinaryIO, start: int, slot: _Slot, part: Part) -> None:
     file.seek(start + slot.offset + part.expert * data.nbytes)
     file.write(data.data)
     slot.written += data.nbytes
-
-
-@contextlib.contextmanager
-def _partial_file(out: Path) -> Iterator[Path]:
-    """Yield the empty, locked file that will become ``out``, and remove it if the block fails."""
-    partial = partial_path(out)
-    with partial.open("ab") as lock:
-        try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
-        except BlockingIOError as error:
-            raise GgufError(
-                f"another export is writing {out}",
-                why="a node finishes an export even if the command that requested it was interrupted",
-                fix="wait until the file appears    or choose another path: gossamer export --out PATH",
-            ) from error
-        try:
-            os.truncate(partial, 0)
-            yield partial
-        except BaseException:
-            partial.unlink(missing_ok=True)
-            raise
-
-
-def _check_free_space(out: Path, needed: int) -> None:
-    free = shutil.disk_usage(out.parent).free
-    if needed > free:
-        raise DiskFull(
-            f"not enough disk space for {out}: {needed >> 20:,} MiB needed, {free >> 20:,} MiB free",
-            why="a GGUF file holds the whole model, and an earlier file is replaced only when the new one is complete",
-            fix="free some space    or choose another disk: gossamer export --out PATH",
-        )
