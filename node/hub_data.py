@@ -13,7 +13,8 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping, Sequence
+from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
 from urllib.parse import quote
@@ -21,9 +22,12 @@ from urllib.parse import quote
 import structlog
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import format_bytes
+from gossamer.node.partial_downloads import without_partial_files
 from gossamer.training.models.extras import INSTALL
 
 TIMEOUT_S = 10.0
+PATHS_PER_REQUEST = 200
 
 _PREFIX = re.compile(r"hf:(/datasets)?/?|https:/huggingface\.co/datasets/")
 """Marks a name as a data set, whatever files exist. ``Path`` has already collapsed double slashes."""
@@ -69,7 +73,7 @@ def local_data(path: Path) -> Path:
     try:
         folder = _folder_of(name)
         if not _is_complete(folder):
-            _link(_choose_splits(name, _download(name)), folder)
+            _link(_download(name), folder)
     except GossamerError:
         raise
     except Exception as error:  # From either library, their HTTP client or the OS.
@@ -92,17 +96,56 @@ def _is_complete(folder: Path) -> bool:
 
 
 def _download(name: HubName) -> dict[str, list[Path]]:
-    """Return the Arrow files of each split."""
+    """Return the Arrow files of the chosen splits, by the name of the folder they belong in."""
     import huggingface_hub
 
     log.info("looking for the data set on the Hugging Face hub", name=name.repository)
     # Unlike the datasets library, this fails at once and with a precise error.
-    huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
-    log.info("downloading the data set", name=name.repository)
-    splits = _library().load_dataset(name.repository, name.config, revision=name.revision)
+    info = huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
+    builder_of = partial(_library().load_dataset_builder, name.repository, name.config, revision=info.sha)
+    builder = builder_of()
+    files = {str(split): list(urls) for split, urls in builder.config.data_files.items()}
+    chosen = _choose_splits(name, files)
+    declared = builder.info.splits or {}
+    converted = sum(declared[split].num_bytes or 0 for split in chosen.values() if split in declared)
+    if len(chosen) < len(files) and not Path(builder.cache_dir).exists():
+        files = {split: files[split] for split in chosen.values()}
+        builder = builder_of(data_files=files, features=builder.info.features)
+    cache = Path(huggingface_hub.constants.HF_HUB_CACHE, f"datasets--{name.repository.replace('/', '--')}")
+    with without_partial_files(cache):
+        if not Path(builder.cache_dir).exists():
+            size = _total_size(name, info.sha, [url for urls in files.values() for url in urls])
+            _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
+            log.info("downloading the data set", name=name.repository, size=format_bytes(size))
+        builder.download_and_prepare()
     return {
-        str(split): [Path(file["filename"]) for file in data.cache_files] for split, data in splits.items()
+        folder: [Path(file["filename"]) for file in builder.as_dataset(split).cache_files]
+        for folder, split in chosen.items()
     }
+
+
+def _total_size(name: HubName, commit: str, urls: Sequence[str]) -> int:
+    import huggingface_hub
+
+    paths = [url.partition(f"@{commit}/")[2] for url in urls if f"@{commit}/" in url]
+    batches = (paths[start : start + PATHS_PER_REQUEST] for start in range(0, len(paths), PATHS_PER_REQUEST))
+    look_up = partial(
+        huggingface_hub.HfApi().get_paths_info, name.repository, revision=commit, repo_type="dataset"
+    )
+    return sum(file.size for batch in batches for file in look_up(batch))
+
+
+def _check_disk_space(name: HubName, folder: Path, size: int, converted: int) -> None:
+    existing = next(parent for parent in folder.parents if parent.exists())
+    free = shutil.disk_usage(existing).free
+    if size + converted > free:
+        raise HubDataError(
+            f"not enough disk space for the data set {name.repository}:"
+            f" {format_bytes(size + converted)} needed, {format_bytes(free)} free",
+            why=f"its files have {format_bytes(size)}, and a converted copy is written to {existing}",
+            fix=f"name a smaller config or split: --data {name.repository}:CONFIG:SPLIT"
+            "    or set HF_HOME to a folder on another disk    or download some of its files, and pass their folder",
+        )
 
 
 def _library() -> Any:
@@ -115,8 +158,8 @@ def _library() -> Any:
     return datasets
 
 
-def _choose_splits(name: HubName, splits: Mapping[str, list[Path]]) -> dict[str, list[Path]]:
-    """Return the files to train on, to hold out and to leave out, by the name of the folder they belong in."""
+def _choose_splits(name: HubName, splits: Collection[str]) -> dict[str, str]:
+    """Return the splits to train on, to hold out and to leave out, by the name of the folder they belong in."""
     from gossamer.training.data.named_splits import label_of
 
     labels = {split: label_of(split) for split in splits}
@@ -129,12 +172,12 @@ def _choose_splits(name: HubName, splits: Mapping[str, list[Path]]) -> dict[str,
             why=f"its splits are {', '.join(splits)}",
             fix=f"name one: --data {name.repository}:{name.config or ''}:{(trainable or list(splits))[0]}",
         )
-    chosen = {"train": splits[train]}
+    chosen = {"train": train}
     others = label.others if (label := labels[train]) else ()
     for split, label in labels.items():
         if split != train and label and label.split != "train" and label.others == others:
-            chosen.setdefault(label.split, splits[split])
-    if unused := [split for split, files in splits.items() if files not in chosen.values()]:
+            chosen.setdefault(label.split, split)
+    if unused := [split for split in splits if split not in chosen.values()]:
         log.info("these splits of the data set are not used", splits=", ".join(unused))
     return chosen
 

@@ -19,6 +19,7 @@ from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.model import hub
 from gossamer.node.model.files import describe_files
+from gossamer.node.model.hub_headers import check_weights
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface, lora
@@ -244,8 +245,11 @@ async def download_metadata(
         *attachment_names(hub_model.files),
     }
     await hub.download(hub_model, hub_model.files & wanted)
-    await trio.to_thread.run_sync(Pretrained.read, folder)
-    return hub_model, folder, _weights_files(hub_model, folder)
+    pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
+    weights = _weights_files(hub_model, folder)
+    if not _is_complete(folder):
+        await check_weights(hub_model, weights, pretrained.config)
+    return hub_model, folder, weights
 
 
 def _weights_files(hub_model: hub.HubModel, folder: Path) -> list[str]:

@@ -22,6 +22,7 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model.disk_space import warn_if_export_would_not_fit
+from gossamer.node.partial_downloads import without_partial_files
 from gossamer.training.models.extras import INSTALL
 
 CONFIG = "config.json"
@@ -60,8 +61,9 @@ async def find_model(name: str, revision: str | None) -> HubModel:
 async def download(model: HubModel, files: Collection[str]) -> Path:
     """Download those ``files`` of ``model`` that are not cached, and return their folder. Raises HubError."""
     folder = Path()
-    for file in sorted(files):
-        folder = await _call_hub(model.name, partial(_download, model, file))
+    with without_partial_files(cache_folder() / f"models--{model.name.replace('/', '--')}"):
+        for file in sorted(files):
+            folder = await _call_hub(model.name, partial(_download, model, file))
     return folder
 
 

@@ -7,12 +7,14 @@ import shutil
 import threading
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
+from types import SimpleNamespace
 from urllib.parse import unquote, urlsplit
 
 import pytest
 from blake3 import blake3
 
 from gossamer.cli.inputs.data_files import inspect_data
+from gossamer.node.home.config import format_bytes
 from gossamer.node.hub_data import HubDataError, HubName, local_data
 from gossamer.training.data.corpus import Corpus
 
@@ -129,6 +131,22 @@ def test_data_set_is_downloaded_once_and_keeps_its_splits(hub, tmp_path):
 def test_config_and_split_can_be_named(hub):
     assert learned("acme/regions:north") == [{"north"}, {"north"}]
     assert learned("hf://datasets/acme/regions@main:south:b") == [{"south"}, {"south"}]
+
+
+def test_unused_splits_are_not_downloaded(hub, log_entries):
+    assert learned("acme/regions:south:b") == [{"south"}, {"south"}]
+    assert not [path for path in hub.requests if path.endswith(f"resolve/{COMMIT}/north.jsonl")]
+    assert [entry["size"] for entry in log_entries if "size" in entry] == [
+        format_bytes(len(records("south")))
+    ]
+    assert learned("acme/regions:south:a") == [{"north"}, {"north"}]
+
+
+def test_a_data_set_that_does_not_fit_is_not_downloaded(hub, monkeypatch):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=5000))
+    with pytest.raises(HubDataError, match="not enough disk space"):
+        local_data(Path("acme/chats"))
+    assert not [path for path in hub.requests if "/resolve/" in path and path.endswith(".jsonl")]
 
 
 @pytest.mark.parametrize(

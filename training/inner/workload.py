@@ -162,9 +162,14 @@ def _decoder_layers(model: Any) -> list[nn.Module]:
 
 def _quantized_weights(model: Any, skipped: object) -> set[nn.Parameter]:
     """Return the weights of the linear layers, except those under a name in the list ``skipped``."""
-    names = [f".{name}." for name in skipped] if isinstance(skipped, list) else []
+    names = [_comparable(str(name)) for name in skipped] if isinstance(skipped, list) else []
     layers = lora.linear_layers(model)
-    return {layer.weight for path, layer in layers if not any(name in f".{path}." for name in names)}
+    return {layer.weight for path, layer in layers if not any(name in _comparable(path) for name in names)}
+
+
+def _comparable(path: str) -> str:
+    """Older checkpoints of multimodal models have ``language_model.model`` for ``model.language_model``."""
+    return f".{path}.".replace(".language_model.model.", ".language_model.")
 
 
 def _count(parameters: Iterable[nn.Parameter], quantized: Collection[nn.Parameter]) -> ParameterCount:

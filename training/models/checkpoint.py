@@ -45,7 +45,7 @@ class Checkpoint:
     def __init__(self, paths: Sequence[Path]) -> None:
         """Raises PretrainedError."""
         self.files = [WeightFile(path) for path in paths]
-        self.tensors = _dequantized(
+        self.tensors = dequantized(
             {name: each for file in self.files for name, each in file.tensors().items()}
         )
 
@@ -76,7 +76,8 @@ def _map_file(file: Path) -> Iterator[dict[str, LazyTensor]]:
         yield {name: handle.get_slice(name) for name in handle.keys()}  # noqa: SIM118 - not a mapping
 
 
-def _dequantized(stored: dict[str, LazyTensor]) -> dict[str, LazyTensor]:
+def dequantized(stored: dict[str, LazyTensor]) -> dict[str, LazyTensor]:
+    """Replace the values and scales of each quantized tensor with one lazy tensor. Raises PretrainedError."""
     tensors = dict(stored)
     for name, tensor in stored.items():
         stem = name.removesuffix("_blocks")

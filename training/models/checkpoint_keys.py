@@ -74,7 +74,7 @@ def sources_of(skeleton: Any, keys: Iterable[str]) -> Iterator[Source]:
             key, renamings, converters, skeleton.base_model_prefix, state
         )
         if name not in state:
-            yield Renamed(key, key)
+            yield Renamed(key, key if key in state else name)
         elif pattern is None:
             yield Renamed(key, name)
         else:

@@ -130,7 +130,7 @@ def test_hub_model_is_pinned_without_downloading_weights(
     with open_hub(model, tmp_path / "cache", monkeypatch) as hub:
         code, out, err = new(capsys, file, "--model", NAME, "--lora", "--data", chats)
     assert code == ExitCode.OK, err
-    assert not any("GET" in line and "safetensors" in line for line in hub.requests)
+    assert not hub.downloaded_weights
     spec = load_run_spec(file)
     assert isinstance(spec.model, HuggingFaceSpec)
     assert (spec.model.name, spec.model.revision) == (NAME, COMMIT)

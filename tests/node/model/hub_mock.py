@@ -35,6 +35,10 @@ class HubMock:
         """If True, connections are accepted but never answered."""
         self.bytes_left: int | None = None
         """After this many bytes of weight files, every connection is cut off."""
+        self.stalls = False
+        """If True, a request for a whole weight file is answered only when the hub closes."""
+        self.downloaded_weights = False
+        """True once a whole weight file has been requested."""
         self.requests: list[str] = []
         self.released = threading.Event()
 
@@ -98,6 +102,10 @@ def _handler_of(hub: HubMock) -> type[BaseHTTPRequestHandler]:
             headers = {"X-Repo-Commit": COMMIT, "ETag": f'"{blake3(data).hexdigest()[:40]}"'}
             asked = re.fullmatch(r"bytes=(\d+)-(\d*)", self.headers.get("Range", ""))
             if asked is None:
+                if self.command == "GET" and self.path.endswith(".safetensors"):
+                    hub.downloaded_weights = True
+                    if hub.stalls:
+                        hub.released.wait()
                 self._answer(200, data, headers)
             else:
                 start, stop = int(asked[1]), int(asked[2] or len(data) - 1) + 1

@@ -74,6 +74,20 @@ async def test_multi_file_checkpoint_is_downloaded_by_its_index(served: HubMock)
 
 
 @pytest.mark.parametrize(
+    ("old", "new", "cause"),
+    [(b"wpe.weight", b"abc.weight", "wpe.weight is missing"), (b"\0", b"x", "not a safetensors")],
+)
+async def test_unusable_weights_are_not_downloaded(
+    served: HubMock, old: bytes, new: bytes, cause: str
+) -> None:
+    file = served.folder / "model.safetensors"
+    file.write_bytes(file.read_bytes().replace(old, new))
+    with pytest.raises(GossamerError, match=cause):
+        await spec_based_on(spec_of(), None)
+    assert not served.downloaded_weights
+
+
+@pytest.mark.parametrize(
     ("status", "what", "fix"),
     [
         (401, "no model acme/tiny", "hf auth login"),
@@ -237,7 +251,7 @@ async def test_disk_space_is_checked_before_the_download(served: HubMock, monkey
     with pytest.raises(hub.HubError, match="not enough disk space for acme/tiny") as refused:
         await spec_based_on(spec_of(), None)
     assert "HF_HOME" in refused.value.fix
-    assert f"GET /{NAME}/resolve/{COMMIT}/model.safetensors" not in served.requests
+    assert not served.downloaded_weights
 
     monkeypatch.setattr(hub.shutil, "disk_usage", lambda _: SimpleNamespace(free=size + 1))
     await spec_based_on(spec_of(), None)

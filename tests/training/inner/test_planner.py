@@ -230,6 +230,15 @@ def test_a_quantized_checkpoint_stays_in_4_bits_except_for_the_layers_that_it_sk
     assert work.layers[0].quantizable - work.layers[1].quantizable == 3 * 4096 * 14_336
 
 
+@pytest.mark.parametrize("prefix", ["model.language_model", "language_model.model"])
+def test_skipped_layers_may_have_their_older_names(prefix: str) -> None:
+    config = {"model_type": "gemma3", "architectures": ["Gemma3ForConditionalGeneration"]}
+    config |= {"text_config": {"num_hidden_layers": 2}, "vision_config": {"num_hidden_layers": 1}}
+    skipping = FOUR_BIT["quantization_config"] | {"llm_int8_skip_modules": [f"{prefix}.layers.1.mlp"]}
+    first, second = workload_for(config | {"quantization_config": skipping}, spec_of()).layers
+    assert first.quantizable > second.quantizable > 0
+
+
 @pytest.mark.parametrize(
     ("machine", "work", "name", "fix"),
     [

@@ -1,0 +1,95 @@
+"""Compares the headers of a checkpoint's files with its config, so that a mismatch is found without the weights."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator, Mapping
+from types import SimpleNamespace
+from typing import Annotated, Any
+
+import msgspec
+import torch
+
+from gossamer.training.models import huggingface
+from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, dequantized
+from gossamer.training.models.checkpoint_keys import Renamed, sources_of
+from gossamer.training.models.four_bit import STATE_SUFFIXES
+from gossamer.training.models.pretrained_config import CONFIG, PretrainedError
+
+HEADER_BYTES_MAX = 100_000_000
+"""The limit of the safetensors format."""
+
+
+class TensorHeader(msgspec.Struct, frozen=True):
+    """A ``LazyTensor`` without data."""
+
+    dtype: Annotated[str, msgspec.Meta(max_length=32)]
+    shape: Annotated[list[int], msgspec.Meta(max_length=64)]
+
+    def get_dtype(self) -> str:
+        return self.dtype
+
+    def get_shape(self) -> list[int]:
+        return self.shape
+
+    def __getitem__(self, index: Any, /) -> torch.Tensor:
+        return torch.empty(self.shape, device="meta")[index]
+
+
+def parse_header(header: bytes, origin: str) -> dict[str, TensorHeader]:
+    """Parse the JSON header of a safetensors file. Raises PretrainedError."""
+    try:
+        entries = msgspec.json.decode(header, type=dict[str, Any])
+        entries.pop("__metadata__", None)
+        return msgspec.convert(entries, dict[str, TensorHeader])
+    except (msgspec.DecodeError, ValueError, RecursionError) as error:
+        raise PretrainedError(
+            f"{origin} is not a safetensors file",
+            why=str(error),
+            fix="choose another revision, or another model",
+        ) from error
+
+
+def check_tensors(config: str, headers: Mapping[str, TensorHeader], origin: str) -> None:
+    """Raise PretrainedError if the model of the canonical ``config`` cannot be loaded from such tensors."""
+    skeleton = huggingface.build(config, torch.device("meta"))
+    for mismatch in _mismatches(skeleton, headers):
+        raise PretrainedError(
+            f"cannot use the weights of {origin}: {mismatch}",
+            why=f"they do not match its {CONFIG}, or their layout or quantization needs another library",
+            fix="choose the repository with the original weights, or another model",
+        )
+
+
+def _mismatches(skeleton: Any, headers: Mapping[str, TensorHeader]) -> Iterator[str]:
+    four_bit = {key.rpartition(".quant_state.")[0] for key in headers if key.endswith(STATE_SUFFIXES)}
+    tensors = dequantized(_without_scales(headers, four_bit))
+    parameters = dict(skeleton.named_parameters(remove_duplicate=False))
+    loaded: set[str] = set()
+    for source in sources_of(skeleton, tensors):
+        key, name = source.keys[0], source.names[0]
+        dtype, shape = tensors[key].get_dtype(), tensors[key].get_shape()
+        if key in four_bit or dtype in WEIGHT_DTYPES:
+            loaded.update(source.names)
+        if key in four_bit or name not in parameters:  # The shape of a 4-bit matrix is not in the header.
+            continue
+        if dtype not in WEIGHT_DTYPES:
+            yield f"{name} has the dtype {dtype!r}, and no scales in a supported format"
+        if isinstance(source, Renamed) and shape != list(parameters[name].shape):
+            yield f"{name} has the shape {shape} instead of {list(parameters[name].shape)}"
+    present = {parameters[name] for name in loaded & parameters.keys()}  # Tied parameters are stored once.
+    report = SimpleNamespace(
+        missing_keys={name for name, parameter in parameters.items() if parameter not in present},
+        unexpected_keys=loaded - skeleton.state_dict().keys(),
+    )
+    skeleton._adjust_missing_and_unexpected_keys(report)  # Removes those that the architecture tolerates.
+    yield from (f"{name} is missing" for name in sorted(report.missing_keys))
+    yield from (f"the model has no {name[:200]!r}" for name in sorted(report.unexpected_keys))
+
+
+def _without_scales(headers: Mapping[str, TensorHeader], four_bit: set[str]) -> dict[str, LazyTensor]:
+    """Leave out the tensors that accompany the ``four_bit`` matrices."""
+    return {
+        key: header
+        for key, header in headers.items()
+        if not key.endswith(STATE_SUFFIXES) and key.rpartition(".")[0] not in four_bit
+    }
