@@ -72,7 +72,7 @@ def _interpret(outcome: _Outcome) -> Finding:
             fix=shlex.join(["pip", "install", *untested]),
         )
     if outcome.error:
-        fix = 'install gossamer again    or try device = "cpu" or another base_precision in config.toml'
+        fix = 'repeat the installation    or try device = "cpu" or another base_precision in config.toml'
         return _finding(level="fail", found=found, why="a node would fail in the same way", fix=fix)
     return _finding(level="ok", found=found)
 
