@@ -22,6 +22,7 @@ from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
 from gossamer.node.model.chat_request import (
     CONTEXT_MAX,
@@ -237,7 +238,7 @@ def _load_folder(common: CommandContext, name: str, source: ModelOptions) -> Loa
     with common.activity("loading the model"):
         from gossamer.node.model.chat_models import load_named
 
-        return load_named(name, source.base, _device(common, source))
+        return load_named(name, source.base, _settings(common, source))
 
 
 def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: NoDaemon) -> LoadedModel:
@@ -258,11 +259,11 @@ def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: N
         from gossamer.node.model.chat_models import load_last_result
 
         with home.lock(), home.translate_errors():
-            return trio.run(load_last_result, home, run, source.which, _device(common, source))
+            return trio.run(load_last_result, home, run, source.which, _settings(common, source))
 
 
-def _device(common: CommandContext, source: ModelOptions) -> str:
-    return load_config(common.home.config_file, os.environ, {"device": source.device}).config.device
+def _settings(common: CommandContext, source: ModelOptions) -> NodeConfig:
+    return load_config(common.home.config_file, os.environ, {"device": source.device}).config
 
 
 class _Session:

@@ -12,6 +12,7 @@ from typing import Any
 import trio
 
 from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import WeightsKind
 from gossamer.node.model import hub
@@ -28,6 +29,7 @@ from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.last_result import stored_pretrained, stored_weights
 from gossamer.node.model.past_runs import PastRun
+from gossamer.node.model.trained_precision import trained_precision
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.memory import choose_frozen_base
 from gossamer.training.chat.prompts import ChatFormat
@@ -37,11 +39,13 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
 from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unusable
-from gossamer.training.models.streaming.loading import load_frozen
+from gossamer.training.models.streaming.loading import BaseDtype, load_frozen
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.sections import JsonlDataSpec
 
 ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
+_DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
+"""By the value of the setting ``base_precision``."""
 
 
 class LoadedModel:
@@ -64,29 +68,32 @@ class LoadedModel:
         self.format.close()
 
 
-async def load_last_result(home: Home, run: PastRun, which: WeightsKind | None, device: str) -> LoadedModel:
+async def load_last_result(
+    home: Home, run: PastRun, which: WeightsKind | None, config: NodeConfig
+) -> LoadedModel:
     """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError."""
     check_model_kind(run.spec)
     pretrained = await stored_pretrained(home, run)
     chat_format = ChatFormat(pretrained)
     check_template(chat_format, is_chat_run=isinstance(run.spec.data, JsonlDataSpec))
-    target, folder = resolve_device(device), home.run_folder(run.id) / FOLDER
+    target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
+    dtype = _DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     model = TunedModel(
         run.spec,
         pretrained,
         chat_format.template,
         device=target,
         folder=folder,
-        frozen=choose_frozen_base(pretrained, folder, detect_capabilities(target)),
+        frozen=choose_frozen_base(pretrained, folder, detect_capabilities(target), dtype),
     ).model
     layout = ParameterLayout.of(model, run.spec.exchange.fragments)
     which, (values, _) = await choose_weights(which, partial(stored_weights, home, run, layout))
     return LoadedModel(chat_format, with_weights(model, layout.views(values)), which)
 
 
-def load_named(name: str, base: Path | None, device: str) -> LoadedModel:
+def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
     """Load a model's folder, a folder of adapters for ``base``, or a model on the hub. Raises GossamerError."""
-    target = resolve_device(device)
+    target = resolve_device(config.device)
     folder = _locate(name)
     has_adapters = (folder / ADAPTER_CONFIG).is_file()
     if base is not None and not has_adapters:
@@ -99,7 +106,9 @@ def load_named(name: str, base: Path | None, device: str) -> LoadedModel:
         pretrained = _with_files_of(folder, pretrained)
     chat_format = ChatFormat(pretrained)
     check_template(chat_format, is_chat_run=False)
-    frozen = choose_frozen_base(pretrained, weights_folder, detect_capabilities(target))
+    frozen = choose_frozen_base(
+        pretrained, weights_folder, detect_capabilities(target), _DTYPES.get(config.base_precision)
+    )
     model = load_frozen(pretrained.config, pretrained.weights_in(weights_folder), frozen, target)
     if has_adapters:
         _load_adapters(model, folder)

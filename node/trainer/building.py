@@ -16,6 +16,7 @@ from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.hub_data import local_data
 from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.trained_precision import remember_precision
 from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
@@ -73,6 +74,9 @@ class TrainerBuilder:
         model = pretrained.config if pretrained else None
         plan_for = partial(plan_execution, self._config, self.spec, model, self._setup.run_folder)
         self._plan = self._team.assemble(plan_for, self._setup.run_folder)
+        if self._plan is not None and self._plan.has_frozen_base:
+            device = resolve_device(self._config.device)
+            remember_precision(self._setup.run_folder, device.type, self._plan.base_dtype)
 
     def build(self, folder: Path | None) -> Trainer:
         log.info("loading the model and the data")

@@ -9,7 +9,8 @@ import torch
 
 from gossamer.training.chat.prompts import ChatError
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.inner.workload import OVERFLOW_IN_FP16
+from gossamer.training.models import huggingface, lora, pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import is_four_bit
 from gossamer.training.models.streaming.layer_stream import Streaming
@@ -21,27 +22,59 @@ MEMORY_SHARE = 0.8
 WORKING_LAYERS = 3
 """Streaming needs memory for the current layer, the next one, and the conversion of their weights."""
 
+NF4_BYTES = 0.52
+"""Bytes per quantized weight, including its share of the scales."""
+
 log = structlog.get_logger()
 
 
-def choose_frozen_base(pretrained: Pretrained, folder: Path, machine: DeviceCapabilities) -> FrozenBase:
-    """Choose the dtype, and stream from disk the layers that do not fit. Raises GossamerError."""
+def choose_frozen_base(
+    pretrained: Pretrained, folder: Path, machine: DeviceCapabilities, dtype: BaseDtype | None = None
+) -> FrozenBase:
+    """Use ``dtype``, or else the best one that fits. Stream the layers that do not fit. Raises GossamerError."""
     info, files = huggingface.inspect_config(pretrained.config, 1), pretrained.weights_in(folder)
-    budget = MEMORY_SHARE * machine.memory
-    is_bf16 = pretrained_weights.stored_dtype(files) == torch.bfloat16
-    dtype: BaseDtype = "fp16" if machine.fast_fp16 else "bf16"
-    size = 2 * info.parameters
+    quantizable = sum(layer.weight.numel() for _, layer in lora.linear_layers(info.skeleton))
+    half = 2 * info.parameters
+    sizes = {"fp32": 2 * half, "bf16": half, "fp16": half, "nf4": half - (2 - NF4_BYTES) * quantizable}
     if is_four_bit(pretrained.config):
-        dtype, size = "nf4", sum(file.stat().st_size for file in files)
-    elif is_bf16 and machine.fast_bf16:
-        dtype = "bf16"
-    elif 4 * info.parameters <= budget:
-        dtype = "fp32"
-    elif size > budget and machine.device == "cpu" and not machine.fast_bf16:
-        dtype, size = "fp32", 2 * size  # Emulating bf16 would be slower than converting the weights.
-    if size <= budget:
-        return FrozenBase(dtype)
+        dtype, sizes["nf4"] = dtype or "nf4", sum(file.stat().st_size for file in files)
+    dtypes = [dtype] if dtype else _dtypes(info, pretrained_weights.stored_dtype(files), machine)
+    for each in dtypes:
+        if sizes[each] <= MEMORY_SHARE * machine.memory:
+            return FrozenBase(each)
+    dtype = dtype or _streamed_dtype(info, machine, sizes["nf4"])
+    return FrozenBase(dtype, _streaming(info, machine, dtype, sizes[dtype]))
 
+
+def _dtypes(info: huggingface.ModelInfo, stored: torch.dtype, machine: DeviceCapabilities) -> list[BaseDtype]:
+    """Return the dtypes for a resident model, best first."""
+    dtypes = [_half_dtype(info, machine)]
+    if stored != torch.bfloat16 or not machine.fast_bf16:
+        dtypes.insert(0, "fp32")
+    return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
+
+
+def _half_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities) -> BaseDtype:
+    overflows = info.skeleton.config.model_type.startswith(OVERFLOW_IN_FP16)
+    return "fp16" if machine.fast_fp16 and not machine.fast_bf16 and not overflows else "bf16"
+
+
+def _streamed_dtype(info: huggingface.ModelInfo, machine: DeviceCapabilities, nf4_size: float) -> BaseDtype:
+    if machine.device == "cpu" and not machine.fast_bf16:
+        return "fp32"  # Emulating bf16 would be slower than converting the weights.
+    if machine.fast_4bit and _fits_in_ram(nf4_size, machine):
+        return "nf4"  # From disk, every token would quantize the layers again.
+    return _half_dtype(info, machine)
+
+
+def _fits_in_ram(size: float, machine: DeviceCapabilities) -> bool:
+    return not machine.shares_system_memory and size <= MEMORY_SHARE * machine.host_memory
+
+
+def _streaming(
+    info: huggingface.ModelInfo, machine: DeviceCapabilities, dtype: BaseDtype, size: float
+) -> Streaming:
+    budget = MEMORY_SHARE * machine.memory
     embeddings_and_head = 2 * info.vocabulary * info.width * (4 if dtype == "fp32" else 2)
     layer = size / info.layers
     resident = int((budget - embeddings_and_head) // layer) - WORKING_LAYERS
@@ -52,8 +85,11 @@ def choose_frozen_base(pretrained: Pretrained, folder: Path, machine: DeviceCapa
             why=f"even with streamed layers it needs {needed / 1e9:.3g} GB, and {machine.memory / 1e9:.3g} GB are free",
             fix="close other programs" + ("" if machine.device == "cpu" else "    or pass --device cpu"),
         )
+    streamed = (info.layers - resident) * layer
+    in_ram = _fits_in_ram(streamed, machine)
     log.warning(
-        "the model does not fit in memory, so answers will be slow: each token reads some of its layers from disk",
-        size=f"{(info.layers - resident) * layer / 1e9:.3g} GB",
+        "the model does not fit in memory, so answers will be slow: each token reads some of its layers from"
+        f" {'RAM' if in_ram else 'disk'}",
+        size=f"{streamed / 1e9:.3g} GB",
     )
-    return FrozenBase(dtype, Streaming("disk", resident))
+    return Streaming("ram" if in_ram else "disk", resident)

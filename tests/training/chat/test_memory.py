@@ -1,9 +1,17 @@
 """A model that is too large for memory is streamed for chatting."""
 
+import json
+from dataclasses import replace
+from types import SimpleNamespace
+
 import pytest
 
+from benchmarks.memory.cards import card as gpu
+from benchmarks.memory.models import MODELS
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import chat_models
 from gossamer.node.model.chat_request import Chat, Message
+from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.memory import choose_frozen_base
 from gossamer.training.chat.prompts import ChatError
 from gossamer.training.devices.capabilities import DeviceCapabilities
@@ -12,6 +20,7 @@ from gossamer.training.models.streaming.layer_stream import Streaming
 from gossamer.training.models.streaming.loading import FrozenBase
 from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import write_model
+from tests.devices.runs import relative_error
 from tests.training.streamed_runs import gradient_of, make_run, with_layers
 from tests.training.tiny_models import CHATML
 
@@ -42,6 +51,29 @@ def test_the_choice_follows_the_free_memory(run):
         choose(cpu_with(50_000))
 
 
+T4 = replace(gpu(15), fast_bf16=False, fast_fp16=True)
+GEMMA = {"model_type": "gemma3_text", "architectures": ["Gemma3ForCausalLM"], "num_hidden_layers": 44}
+
+
+@pytest.mark.parametrize(
+    ("config", "machine", "trained", "dtype", "source"),
+    [
+        (MODELS["Qwen3-8B"], gpu(24), None, "bf16", None),
+        (MODELS["Qwen3-8B"], gpu(24), "nf4", "nf4", None),
+        (MODELS["Qwen3-8B"], gpu(12), None, "nf4", None),
+        (MODELS["Qwen3-8B"], gpu(12), "bf16", "bf16", "ram"),
+        (MODELS["Qwen3-8B"], gpu(7), None, "nf4", "ram"),
+        (MODELS["Qwen3-8B"], replace(gpu(7), host_memory=1 << 30), None, "bf16", "disk"),
+        (MODELS["Qwen3-4B"], T4, None, "fp16", None),
+        (GEMMA, T4, None, "bf16", None),
+    ],
+)
+def test_a_gpu_chats_in_the_formats_of_training(config, machine, trained, dtype, source):
+    pretrained = SimpleNamespace(config=json.dumps(config), weights_in=lambda _: [])
+    frozen = choose_frozen_base(pretrained, None, machine, trained)
+    assert (frozen.dtype, frozen.streaming and frozen.streaming.source) == (dtype, source)
+
+
 @pytest.mark.heavy
 def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, monkeypatch, log_entries):
     trainer = run.trainer("cpu")
@@ -51,7 +83,7 @@ def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, mon
     answers = []
     for memory in (1 << 30, TIGHT):
         monkeypatch.setattr(chat_models, "detect_capabilities", lambda _, memory=memory: cpu_with(memory))
-        model, parts = chat_models.load_named(str(tmp_path), None, "cpu"), []
+        model, parts = chat_models.load_named(str(tmp_path), None, NodeConfig(device="cpu")), []
         model.answer(
             Chat(messages=(Message(role="user", content="file"),), temperature=0, max_tokens=6), parts.append
         )
@@ -59,3 +91,16 @@ def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, mon
         answers.append("".join(part.text for part in parts))
     assert answers[0] == answers[1] != ""
     assert len([entry for entry in log_entries if "answers will be slow" in entry["event"]]) == 1
+
+
+@pytest.mark.heavy
+def test_exported_adapters_answer_on_a_base_in_4_bits(run, tmp_path):
+    trainer = run.trainer("cpu", base_dtype="nf4")
+    gradient_of(trainer)
+    weights = trainer.layout.views(trainer.read())
+    card = ModelCard(run="chat", run_id="ab12", data="text", tokens=1)
+    write_model(tmp_path, trainer.task, weights, merged=False, card=card)
+    model = chat_models.load_named(str(tmp_path), None, NodeConfig(device="cpu", base_precision="4bit"))
+    model.close()
+    expected = Decoder(with_weights(trainer.task.model, weights)).next_logits([5, 6, 7])
+    assert relative_error(model._decoder.next_logits([5, 6, 7]), expected) < 0.05
