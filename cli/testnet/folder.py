@@ -20,7 +20,10 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
+import torch
 
+from gossamer.cli.length.plan import find_local_model
+from gossamer.cli.testnet.memory import check_node_count, with_shares
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
@@ -28,7 +31,9 @@ from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.data.columns import NO_COLUMNS, Columns
-from gossamer.training.devices.placement import measure_free_memory, place_nodes
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.devices.placement import measure_gpus
+from gossamer.training.inner.workload import workload_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import ScheduleSpec
@@ -82,19 +87,22 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     for node in swarm:
         node.settings["wait_for"] = str(plan.nodes)
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
-    _assign_devices([*swarm, *alone], plan.device)
+    _assign_devices([*swarm, *alone], plan)
     return swarm, alone
 
 
-def _assign_devices(nodes: list[NodeProcess], device: str | None) -> None:
-    """Spread the nodes over the GPUs, and divide each GPU's memory. A node's settings file takes precedence."""
-    configs = [load_config(node.home.config_file, environ={}).config for node in nodes]
-    requested = [device or config.device for config in configs]
-    free = {} if set(requested) == {"cpu"} else measure_free_memory()
-    for node, config, placement in zip(nodes, configs, place_nodes(requested, free), strict=True):
-        node.settings["device"] = placement.device
-        if placement.memory_bytes_max and not config.memory_bytes_max:
-            node.settings["memory_bytes_max"] = str(placement.memory_bytes_max)
+def _assign_devices(nodes: list[NodeProcess], plan: LaunchPlan) -> None:
+    """Spread the nodes over the GPUs, and divide the memory. Raises FitError."""
+    configs = [load_config(node.home.config_file, {}, {"device": plan.device}).config for node in nodes]
+    gpus = {} if {config.device for config in configs} == {"cpu"} else measure_gpus()
+    devices = {"cpu": detect_capabilities(torch.device("cpu")), **gpus}
+    model = None if plan.spec.one_byte else find_local_model(plan.spec, plan.base)
+    if model is not None and (work := workload_of(plan.spec, model.pretrained.config)):
+        check_node_count(configs, devices, plan.spec, work)
+    for node, config in zip(nodes, with_shares(configs, devices), strict=True):
+        for key in ("device", "memory_bytes_max", "ram_bytes_max"):
+            if value := getattr(config, key):
+                node.settings[key] = str(value)
 
 
 def _losses_of_first_node(spec: RunSpec) -> list[MeasuredLoss]:

@@ -350,8 +350,8 @@ def _startup_error(node: NodeProcess) -> TestnetError:
     """Explain why ``node`` exited during startup, with its own error message if it printed one."""
     error = node.last_error() or GossamerError(node.state, why=node.log_tail())
     fix = error.fix or f"read its log: {node.log_file}"
-    if "memory_bytes_max" in node.settings and "memory" in error.what:
-        fix = f"the nodes share a GPU, so start fewer (--fresh -n N) or pass --device cpu    or {fix}"
+    if "ram_bytes_max" in node.settings and "memory" in error.what:
+        fix = f"the nodes share this machine's memory, so start fewer: --fresh --nodes N    or {fix}"
     return TestnetError(f"{node.name} ended while starting: {error.what}", why=error.why, fix=fix)
 
 

@@ -273,6 +273,14 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             ge=0,
         ),
     ] = 0
+    ram_bytes_max: Annotated[
+        int,
+        _about(
+            "The most RAM, in bytes, that training plans to use per device, on the CPU or for layers that are streamed"
+            " to a GPU; 0 means all that is free. Set it if several nodes share a machine, as testnet up does.",
+            ge=0,
+        ),
+    ] = 0
     checkpoint_activations: Annotated[
         Literal["auto", "on", "off"],
         _about(

@@ -42,17 +42,7 @@ def plan_execution(
     if work is None:
         return None
     device = resolve_device(config.device)
-    machine = machine or detect_capabilities(device)
-    if 0 < config.memory_bytes_max < machine.memory:
-        machine = replace(machine, memory=config.memory_bytes_max, is_limited=True)
-    preferences = Preferences(
-        allow_half=spec.train.precision == "auto",
-        compile=config.compile,
-        base_precision=config.base_precision,
-        base_streaming=config.base_streaming,
-        checkpoint_activations=config.checkpoint_activations,
-    )
-    plan = plan_memory(machine, work, preferences)
+    plan = plan_within_settings(config, spec, work, machine or detect_capabilities(device))
     if not plan.stream_from:
         return plan
     folder = config.base_path or _cached_weights(spec) or download_folder or hub.cache_folder()
@@ -62,6 +52,26 @@ def plan_execution(
     if cost.is_hopeless and plan.stream_from == "disk" and config.base_streaming == "auto":
         raise disk_too_slow(cost, bytes_per_s, folder)
     return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
+
+
+def plan_within_settings(
+    config: NodeConfig, spec: RunSpec, work: Workload, machine: DeviceCapabilities
+) -> MemoryPlan:
+    """Plan for ``machine`` without using it. Raises FitError."""
+    if 0 < config.ram_bytes_max < machine.host_memory:
+        machine = replace(machine, host_memory=config.ram_bytes_max)
+    if machine.shares_system_memory and 0 < config.ram_bytes_max < machine.memory:
+        machine = replace(machine, memory=config.ram_bytes_max, is_limited=True)
+    if 0 < config.memory_bytes_max < machine.memory:
+        machine = replace(machine, memory=config.memory_bytes_max, is_limited=True)
+    preferences = Preferences(
+        allow_half=spec.train.precision == "auto",
+        compile=config.compile,
+        base_precision=config.base_precision,
+        base_streaming=config.base_streaming,
+        checkpoint_activations=config.checkpoint_activations,
+    )
+    return plan_memory(machine, work, preferences)
 
 
 def measure_cost(

@@ -1,27 +1,29 @@
-"""Assigns the nodes on one machine to its GPUs, and divides each GPU's memory among them.
+"""Assigns the nodes on one machine to its GPUs, and divides their memory and the RAM among them.
 
 Nodes that start together would otherwise all choose the first GPU, and each would plan for all of its memory.
-``python -m gossamer.training.devices.placement`` prints the free memory of each GPU as JSON. It runs as a separate
+``python -m gossamer.training.devices.placement`` prints the capabilities of each GPU as JSON. It runs as a separate
 process because asking a GPU creates a CUDA context, which occupies memory until the process exits.
 """
 
 from __future__ import annotations
 
-import json
 import subprocess
 import sys
 from collections import Counter
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 
+import msgspec
 import torch
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.devices.unused_gpu import has_kernels_for
 
 PROCESS_BYTES = 512 << 20
 """An allowance for the memory that each process occupies on a GPU apart from its tensors."""
+NODE_RAM_BYTES = 1 << 30
+"""An allowance for the RAM that a node and its trainer occupy apart from their tensors."""
 QUERY_S_MAX = 120.0
 
 _FULL_NAMES = {"cuda": "cuda:0", "mps:0": "mps"}
@@ -55,14 +57,21 @@ def place_nodes(requested: Sequence[str], free: Mapping[str, int]) -> list[Place
     ]
 
 
+def ram_share(free: int, nodes: int) -> int:
+    """Return the RAM that each of ``nodes`` may plan for, or 0 for no limit."""
+    share = free // nodes
+    # Small models need less than the allowance, and must still run on a small machine.
+    return max(1, share - NODE_RAM_BYTES, share // 2) if nodes > 1 else 0
+
+
 def usable_gpus() -> list[str]:
     if torch.cuda.is_available():
         return [f"cuda:{index}" for index in range(torch.cuda.device_count()) if has_kernels_for(index)]
     return ["mps"] if torch.backends.mps.is_available() else []
 
 
-def measure_free_memory() -> dict[str, int]:
-    """Return the free bytes of each usable GPU. Raises GossamerError."""
+def measure_gpus() -> dict[str, DeviceCapabilities]:
+    """Return the capabilities of each usable GPU. Raises GossamerError."""
     if not usable_gpus():
         return {}
     try:
@@ -74,18 +83,18 @@ def measure_free_memory() -> dict[str, int]:
             why=str(error),
             fix="check them: gossamer doctor    or train on the CPU: --device cpu",
         ) from error
-    free: dict[str, int] = json.loads(output.splitlines()[-1])
-    return free
+    return msgspec.json.decode(output.splitlines()[-1], type=dict[str, DeviceCapabilities])
 
 
 def main() -> None:
-    free = {}
+    gpus = {}
     for name in usable_gpus():
+        device = torch.device(name)
         try:
-            free[name] = detect_capabilities(torch.device(name)).memory
+            gpus[name] = detect_capabilities(device)
         except RuntimeError:  # Another program fills the GPU or holds it exclusively.
-            free[name] = 0
-    sys.stdout.write(json.dumps(free) + "\n")
+            gpus[name] = DeviceCapabilities(device.type, 0, fast_bf16=False)
+    sys.stdout.write(msgspec.json.encode(gpus).decode() + "\n")
 
 
 if __name__ == "__main__":

@@ -225,9 +225,13 @@ def _too_large(machine: DeviceCapabilities, workload: Workload, preferences: Pre
     needed = memory_needed(machine, workload, smallest)
     why = f"{_gib(machine.memory)} is free on the device {machine.device}"
     if machine.is_limited:
-        why = f"memory_bytes_max limits this node to {_gib(machine.memory)} of the device {machine.device}"
+        setting = "ram_bytes_max" if machine.memory == machine.host_memory else "memory_bytes_max"
+        why = f"{setting} limits this node to {_gib(machine.memory)} of the device {machine.device}"
     if needed <= MEMORY_SHARE * machine.memory:
-        needed, why = host_memory_needed(workload, smallest), f"{_gib(machine.host_memory)} of RAM is free"
+        needed, why = (
+            host_memory_needed(workload, smallest),
+            f"{_gib(machine.host_memory)} of RAM is free for this node",
+        )
     streamed = " with its layers streamed" if smallest.stream_from else ""
     return FitError(
         f"this model does not fit: training it needs about {_gib(needed)} of memory{streamed}",

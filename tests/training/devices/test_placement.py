@@ -4,6 +4,7 @@ import json
 import subprocess
 from collections import Counter
 
+import psutil
 import pytest
 
 from gossamer.cli.testnet import folder as testnet_folder
@@ -12,6 +13,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.devices import placement
+from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.placement import PROCESS_BYTES, Placement, place_nodes
 from gossamer.training.inner.memory_plan import FitError
 from tests.training.devices.test_unused_gpu import CU126, fake_torch
@@ -58,17 +60,17 @@ def test_nothing_is_limited_without_a_gpu():
 def test_the_query_reports_each_usable_gpu(monkeypatch, capsys):
     fake_torch(monkeypatch, CU126, capability=(7, 5))
     placement.main()
-    assert json.loads(capsys.readouterr().out) == {"cuda:0": GIB}
+    assert json.loads(capsys.readouterr().out)["cuda:0"]["memory"] == GIB
 
 
 @pytest.mark.heavy
 def test_the_query_runs_in_a_process_of_its_own(monkeypatch):
     gpus = placement.usable_gpus()
     monkeypatch.setattr(placement, "usable_gpus", lambda: ["cuda:0"])
-    assert list(placement.measure_free_memory()) == gpus
+    assert list(placement.measure_gpus()) == gpus
     monkeypatch.setattr("sys.executable", "false")
     with pytest.raises(GossamerError) as caught:
-        placement.measure_free_memory()
+        placement.measure_gpus()
     assert "--device cpu" in caught.value.fix
 
 
@@ -89,7 +91,8 @@ def settings_at_start(node, monkeypatch):
     ],
 )
 def test_a_testnet_passes_the_placement_to_its_nodes(tmp_path, monkeypatch, spec, flag, devices, limited):
-    monkeypatch.setattr(testnet_folder, "measure_free_memory", lambda: {"cuda:0": 8 * GIB, "cuda:1": 8 * GIB})
+    gpu = DeviceCapabilities("cuda", 8 * GIB, fast_bf16=True)
+    monkeypatch.setattr(testnet_folder, "measure_gpus", lambda: {"cuda:0": gpu, "cuda:1": gpu})
     plan = LaunchPlan(tmp_path, spec, nodes=3, alone=1, keep=False, kill_demo=False, fresh=False, device=flag)
     home = prepare_nodes(plan)[0][1].home
     home.create()
@@ -98,6 +101,7 @@ def test_a_testnet_passes_the_placement_to_its_nodes(tmp_path, monkeypatch, spec
     configs = [settings_at_start(node, monkeypatch) for node in swarm + alone]
     assert [config.device for config in configs] == devices
     assert [0 < config.memory_bytes_max < 4 * GIB for config in configs] == limited
+    assert all(0 < config.ram_bytes_max < psutil.virtual_memory().total / 4 for config in configs)
 
 
 def test_a_node_plans_within_its_limit(tmp_path, spec):

@@ -1,0 +1,79 @@
+"""Divides one machine's GPUs and RAM among a testnet's nodes, and says how many nodes the model allows."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping, Sequence
+from typing import TypeAlias
+
+import structlog
+from msgspec.structs import replace
+
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model.execution_plan import plan_within_settings
+from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.devices.placement import place_nodes, ram_share
+from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.workload import Workload
+from gossamer.training.spec.run_spec import RunSpec
+
+Devices: TypeAlias = Mapping[str, DeviceCapabilities]
+"""The CPU and each usable GPU, by name."""
+
+log = structlog.get_logger()
+
+
+def with_shares(configs: Sequence[NodeConfig], devices: Devices) -> list[NodeConfig]:
+    """Return the nodes' settings with their devices and memory limits. Limits that are already set take precedence."""
+    gpus = {name: each.memory for name, each in devices.items() if name != "cpu"}
+    ram = ram_share(devices["cpu"].host_memory, len(configs))
+    return [
+        replace(
+            config,
+            device=placement.device,
+            memory_bytes_max=config.memory_bytes_max or placement.memory_bytes_max,
+            ram_bytes_max=config.ram_bytes_max or ram,
+        )
+        for config, placement in zip(
+            configs, place_nodes([each.device for each in configs], gpus), strict=True
+        )
+    ]
+
+
+def check_node_count(configs: Sequence[NodeConfig], devices: Devices, spec: RunSpec, work: Workload) -> None:
+    """Raise FitError if the nodes do not fit. Warn if fewer nodes would not have to stream the model's layers."""
+    fitting, resident, nodes = 0, 0, len(configs)
+    for count in range(1, nodes + 1):
+        try:
+            plans = _plans(configs[:count], devices, spec, work)
+        except FitError as error:
+            if not fitting:
+                raise
+            raise FitError(
+                f"{nodes} nodes do not fit in this machine's memory with this model",
+                why=f"each holds the whole model, and there is room for {fitting}, including baseline nodes",
+                fix=_fewer(resident or fitting),
+            ) from error
+        fitting = count
+        if not any(plan.stream_from for plan in plans):
+            resident = count
+    if 0 < resident < nodes:
+        log.warning(
+            f"{nodes} nodes share this machine's memory, so they stream the model's layers, which is slow",
+            fix=_fewer(resident),
+        )
+
+
+def _plans(
+    configs: Sequence[NodeConfig], devices: Devices, spec: RunSpec, work: Workload
+) -> list[MemoryPlan]:
+    """Leave out nodes with several devices or a missing one, which report their own errors."""
+    known = {"auto": devices["cpu"], **devices}
+    return [
+        plan_within_settings(config, spec, work, known[config.device])
+        for config in with_shares(configs, devices)
+        if config.device in known
+    ]
+
+
+def _fewer(nodes: int) -> str:
+    return f"start over with fewer nodes: --fresh --nodes {nodes} --alone 0"
