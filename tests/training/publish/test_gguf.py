@@ -74,6 +74,22 @@ def test_transformers_reads_back_the_tuned_model(tmp_path, name):
         torch.testing.assert_close(loaded(tokens).logits, task.model(tokens), atol=1e-4, rtol=1e-4)
 
 
+@pytest.mark.parametrize(
+    ("name", "changes"), [("smollm2", {"intermediate_size": 48}), ("qwen3_moe", {}), ("gpt2", {})]
+)
+def test_q8_0_quantizes_the_matrices_that_have_whole_blocks(tmp_path, name, changes):
+    save_model(tmp_path / "base", name, **changes)
+    task, weights = tuned_model(tmp_path / "base")
+    write_gguf(tmp_path / "exact.gguf", task, weights, name="parrots")
+    write_gguf(tmp_path / "small.gguf", task, weights, name="parrots", quantize=True)
+    (_, exact), (fields, small) = read(tmp_path / "exact.gguf"), read(tmp_path / "small.gguf")
+    assert fields["general.file_type"] == gguf.LlamaFileType.MOSTLY_Q8_0
+    assert small["blk.0.attn_output.weight"].tensor_type.name == "Q8_0"
+    assert small["output_norm.weight"].tensor_type.name == "F32"
+    for key, tensor in exact.items():
+        assert (values_of(small[key]) - values_of(tensor)).abs().max() <= values_of(tensor).abs().max() / 127
+
+
 def test_experts_are_stacked_in_order(tmp_path):
     model, task = exported(tmp_path, "qwen3_moe")
     tensors, experts = read(model)[1], task.model.model.layers[1].mlp.experts

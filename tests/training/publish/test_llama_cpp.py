@@ -72,6 +72,13 @@ def test_full_fine_tune_in_half_precision(tmp_path, dtype):
     assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.1
 
 
+def test_q8_0_stays_close_to_the_model(tmp_path):
+    save_model(tmp_path / "base", "smollm2")
+    task, weights = tuned_model(tmp_path / "base")
+    write_gguf(tmp_path / "model.gguf", task, weights, name="parrots", quantize=True)
+    assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.3
+
+
 @pytest.mark.slow
 @pytest.mark.parametrize("name", ["llama2", "mistral", "gemma3_text", "phi3"])
 def test_sentencepiece_treats_spaces_after_special_tokens_alike(tmp_path, name):

@@ -25,7 +25,7 @@ from gossamer.training.publish.gguf import modelfile
 from gossamer.training.publish.gguf.architectures import architecture_of
 from gossamer.training.publish.gguf.errors import GgufError
 from gossamer.training.publish.gguf.ollama_template import ollama_template, placeholder_conversation
-from gossamer.training.publish.gguf.tensor_file import FILE_TYPES, write_tensor_file
+from gossamer.training.publish.gguf.tensor_file import write_tensor_file
 from gossamer.training.publish.gguf.vocabulary import vocabulary_of
 from gossamer.training.publish.license import License
 from gossamer.training.publish.unfinished import replacing_file
@@ -49,11 +49,18 @@ class WrittenGguf:
 
 
 def write_gguf(
-    out: Path, task: TunedModel, weights: Mapping[str, Tensor], *, name: str, dtype: torch.dtype | None = None
+    out: Path,
+    task: TunedModel,
+    weights: Mapping[str, Tensor],
+    *,
+    name: str,
+    dtype: torch.dtype | None = None,
+    quantize: bool = False,
 ) -> WrittenGguf:
     """Export the whole model with the trained ``weights`` as ``dtype``, by default the base model's.
 
-    Nothing is written if the model cannot be converted. Raises GossamerError or OSError.
+    ``quantize`` stores the matrices in Q8_0 instead. Nothing is written if the model cannot be converted.
+    Raises GossamerError or OSError.
     """
     if out.is_dir():
         raise GgufError(
@@ -66,7 +73,14 @@ def write_gguf(
     dtype = dtype or pretrained_weights.stored_dtype(files)
     base = None if task.spec.name is UNSET else task.spec.name
     tensors = tuned_tensors(task, weights, dtype)
-    return conversion.write(out, tensors, dtype=dtype, name=name, base=base, license=License.of(task.files()))
+    return conversion.write(
+        out, tensors, dtype=dtype, quantize=quantize, name=name, base=base, license=License.of(task.files())
+    )
+
+
+def check_convertible(pretrained: Pretrained) -> None:
+    """Raise GgufError if the model's architecture, config or tokenizer cannot be converted. Needs no weights."""
+    _Conversion(pretrained, chats=False)
 
 
 class _Conversion:
@@ -99,6 +113,7 @@ class _Conversion:
         tensors: Iterable[tuple[str, Tensor]],
         *,
         dtype: torch.dtype,
+        quantize: bool,
         name: str,
         base: str | None,
         license: License,
@@ -106,11 +121,12 @@ class _Conversion:
         """Write ``out`` from a checkpoint's ``tensors``, and its Modelfile. ``base`` is the base model's Hub name."""
         writer = self._writer
         self._describe_origin(writer, name, base, license)
-        writer.add_file_type(FILE_TYPES[dtype])
         self._describe_tokenizer(writer)
         _describe_sampling(writer, self._sampling)
         converted = (part for item in tensors for part in self._architecture.convert(*item))
-        write_tensor_file(out, writer, self._planned, itertools.chain(self._computed, converted), dtype)
+        write_tensor_file(
+            out, writer, self._planned, itertools.chain(self._computed, converted), dtype, quantize=quantize
+        )
         path, problem = self._write_modelfile(out, license)
         return WrittenGguf(path, (*self._notes(), *([problem] if problem else [])))
 
