@@ -24,6 +24,7 @@ from gossamer.cli.inputs.data_files import (
     labelled_run,
     locate_data,
 )
+from gossamer.cli.inputs.data_options import DataOptions
 from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
 from gossamer.cli.views.status import parameters_text
@@ -32,6 +33,7 @@ from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import MlpSpec
 
 if TYPE_CHECKING:
+    from gossamer.cli.length.context import ContextPlan
     from gossamer.cli.length.plan import Length
     from gossamer.node.model.inspection import ModelInfo
     from gossamer.training.data.documents import Document, Encoder
@@ -51,6 +53,7 @@ def new(
     common: CommandContext,
     file: NewFile,
     asked: LengthOptions,
+    usage: DataOptions,
     name: Annotated[
         str | None, typer.Option("--name", metavar="NAME", help="Name of the run. Defaults to the file name.")
     ] = None,
@@ -97,10 +100,10 @@ def new(
     run_name = name or re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
         if data is not None and model is None and is_labelled_file(data):
-            result, lines = _write_labelled(file, run_name, data, asked, public=public)
+            result, lines = _write_labelled(file, run_name, data, asked, usage, public=public)
         else:
             result, lines = _write_new(
-                common, file, run_name, model, data, columns, asked, lora=lora, public=public
+                common, file, run_name, model, data, columns, asked, usage, lora=lora, public=public
             )
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
@@ -116,6 +119,7 @@ def _write_new(
     data: Path | None,
     columns: Columns | None,
     asked: LengthOptions,
+    usage: DataOptions,
     *,
     lora: bool,
     public: bool,
@@ -123,14 +127,13 @@ def _write_new(
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.training.inner.workload import workload_of
-    from gossamer.training.spec.defaults import for_new_run
 
     common.show_log()
-    data_info = None if data is None else inspect_data(data, columns)
+    data_info = None if data is None else inspect_data(data, columns, common.home.config_file)
     model_info = None if model is None else _inspect_model(common, model, data_info)
     if model_info is not None:
         _warn_of_unused_gpu(common)
-    spec = for_new_run(_spec(run_name, model_info, data_info, lora=lora))
+    spec, context = _spec(run_name, model_info, data_info, usage, lora=lora)
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
@@ -145,6 +148,10 @@ def _write_new(
     if data_info is not None:
         result |= {"source": data_info.source, "data": data_info.description}
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
+    if context is not None:
+        context.check()
+        result |= context.facts()
+        lines += context.lines()
     length = plan_length(
         spec, asked, locate_data(data, columns, common.home.config_file), find_local_model(spec, directory)
     )
@@ -166,11 +173,11 @@ def _write_new(
 
 
 def _write_labelled(
-    file: Path, name: str, data: Path, asked: LengthOptions, *, public: bool
+    file: Path, name: str, data: Path, asked: LengthOptions, usage: DataOptions, *, public: bool
 ) -> tuple[dict[str, object], list[str]]:
     from gossamer.cli.length.plan import plan_length
 
-    length = plan_length(labelled_run(name, data), asked, locate_data(data), None)
+    length = plan_length(usage.apply(labelled_run(name, data)), asked, locate_data(data), None)
     spec = length.spec
     assert isinstance(spec.model, MlpSpec)
     write_run(file, spec, public=public)
@@ -197,10 +204,12 @@ def new_run_for(
     common: CommandContext, model: str, data: Path, columns: Columns
 ) -> tuple[RunSpec, Pretrained]:
     """Return a spec that reads ``data`` like the one that ``train new`` writes, and the model. Raises GossamerError."""
-    from gossamer.training.spec.defaults import for_new_run
 
-    data_info, model_info = inspect_data(data, columns), _inspect_model(common, model, None)
-    return for_new_run(_spec("new", model_info, data_info, lora=True)), model_info.pretrained
+    data_info, model_info = (
+        inspect_data(data, columns, common.home.config_file),
+        _inspect_model(common, model, None),
+    )
+    return _spec("new", model_info, data_info, DataOptions(), lora=True)[0], model_info.pretrained
 
 
 def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | None) -> ModelInfo:
@@ -235,42 +244,37 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
         raise refusals[0]
 
 
-def _spec(name: str, model_info: ModelInfo | None, data_info: DataSummary | None, *, lora: bool) -> RunSpec:
+def _spec(
+    name: str, model_info: ModelInfo | None, data_info: DataSummary | None, usage: DataOptions, *, lora: bool
+) -> tuple[RunSpec, ContextPlan | None]:
+    from gossamer.cli.length.context import plan_context
     from gossamer.training.inner.trainer import resolve_device
     from gossamer.training.spec import defaults
 
     if model_info is None:
         spec = defaults.default_run(name)
-        return spec if data_info is None else msgspec.structs.replace(spec, data=data_spec(data_info))
+        if data_info is not None:
+            spec = defaults.for_new_run(msgspec.structs.replace(spec, data=data_spec(data_info)))
+        return usage.apply(spec), None
     accelerated = resolve_device("auto").type != "cpu"
-    is_short = (
-        not accelerated
-        and data_info is not None
-        and _examples_fit(data_info, model_info, defaults.CPU_SHORT_CONTEXT)
-    )
-    context = defaults.tuning_context(
-        model_info.config_info.positions, accelerated=accelerated, short_examples=is_short
-    )
-    model = model_info.spec(lora=lora, context=context)
-    return defaults.fine_tuning_run(
-        name,
-        model=model,
-        source="text" if data_info is None else data_info.source,
-        parameters=model_info.config_info.parameters,
-        accelerated=accelerated,
-    )
 
+    def tuning(context: int) -> RunSpec:
+        return defaults.fine_tuning_run(
+            name,
+            model=model_info.spec(lora=lora, context=context),
+            source="text" if data_info is None else data_info.source,
+            parameters=model_info.config_info.parameters,
+            accelerated=accelerated,
+        )
 
-def _examples_fit(data_info: DataSummary, model_info: ModelInfo, context: int) -> bool:
-    """Return whether the data consists of records, and all the sampled ones have at most ``context`` tokens."""
-    from gossamer.training.data.documents import RefusedDocument
-    from gossamer.training.tokens.tokenization import ModelEncoder
-
-    if data_info.source != "jsonl":
-        return False
-    with contextlib.closing(ModelEncoder(model_info.pretrained)) as encoder:
-        results = (encoder.try_encode([document])[0] for document in data_info.spread)
-        return all(isinstance(result, RefusedDocument) or len(result.tokens) <= context for result in results)
+    usual, short = (
+        defaults.tuning_context(
+            model_info.config_info.positions, accelerated=accelerated, short_examples=is_short
+        )
+        for is_short in (False, True)
+    )
+    plan = plan_context(tuning(usual), model_info.pretrained, data_info, asked=usage.context, short=short)
+    return usage.apply(tuning(plan.context)), plan
 
 
 def _limit_to_one_epoch(length: Length) -> Length:

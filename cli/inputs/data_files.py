@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import contextlib
 import os
-from collections.abc import Iterable, Mapping
+from collections.abc import Mapping
 from dataclasses import dataclass, replace
 from itertools import chain, islice
 from pathlib import Path
@@ -29,6 +29,7 @@ from gossamer.training.spec.sections import (
 )
 
 if TYPE_CHECKING:
+    from gossamer.cli.inputs.length_sample import LengthSample
     from gossamer.training.data.corpus import DataLocation
     from gossamer.training.data.documents import Document
     from gossamer.training.spec.run_spec import RunSpec
@@ -36,8 +37,6 @@ if TYPE_CHECKING:
 COUNTED_MAX = 100_000
 SAMPLE_DOCUMENTS = 20
 """The size of the sample. A model must be able to encode at least one document in it."""
-SPREAD_DOCUMENTS = 128
-"""Between this many documents and twice as many are kept to judge their lengths."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -47,8 +46,9 @@ class DataSummary:
     description: str
     sample: tuple[Document, ...]
     """The first documents."""
-    spread: tuple[Document, ...]
-    """Evenly spaced documents, from all that were counted."""
+    lengths: LengthSample
+    """Drawn from all documents that were counted."""
+    plain_completions: bool
 
 
 def parse_columns(text: str | Columns) -> Columns:
@@ -84,8 +84,9 @@ def has_plain_completions(config_file: Path) -> bool:
     return False
 
 
-def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
+def inspect_data(path: Path, columns: Columns | None = None, config_file: Path | None = None) -> DataSummary:
     """Detect whether ``path`` holds text or records, and count them as a new run would. Raises GossamerError."""
+    from gossamer.cli.inputs.length_sample import LengthSample
     from gossamer.training.data.corpus import UserData
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.read_report import ReadReport, printable_name
@@ -97,30 +98,21 @@ def inspect_data(path: Path, columns: Columns | None = None) -> DataSummary:
             why="an .npz file is for an MLP",
             fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
         )
-    location = replace(locate_data(path, columns), reader=CURRENT_READER)
+    location = replace(locate_data(path, columns, config_file), reader=CURRENT_READER)
     source = detect_source(location)
     report = ReadReport()
     documents = UserData(source, location, report).documents(report)
     sample = tuple(islice(documents, SAMPLE_DOCUMENTS))
-    count, spread = _count_and_spread(islice(chain(sample, documents), COUNTED_MAX + 1))
+    lengths = LengthSample()
+    for document in islice(chain(sample, documents), COUNTED_MAX + 1):
+        lengths.add(document)
+    count = lengths.count
     singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
     parts = [f"{number} {singular if count == 1 else plural} in {printable_name(path)}", *report.remarks()]
     if count > COUNTED_MAX and len(parts) > 1:
         parts.append("the rest was not counted")
-    return DataSummary(source, "; ".join(parts), sample, spread)
-
-
-def _count_and_spread(documents: Iterable[Document]) -> tuple[int, tuple[Document, ...]]:
-    kept: list[Document] = []
-    count, stride = 0, 1
-    for document in documents:
-        if count % stride == 0:
-            kept.append(document)
-        if len(kept) == 2 * SPREAD_DOCUMENTS:
-            kept, stride = kept[::2], 2 * stride
-        count += 1
-    return count, tuple(kept)
+    return DataSummary(source, "; ".join(parts), sample, lengths, location.plain_completions)
 
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:

@@ -52,6 +52,13 @@ class Length:
         return self.members * self.spec.train.steps * sequences_per_step(self.spec) / self.epoch.sequences
 
     @property
+    def held_out_bytes(self) -> int | None:
+        """The size of the held-out text, if it is known."""
+        if isinstance(self.spec.data, NpzDataSpec | StdlibDataSpec) or not isinstance(self.epoch, Epoch):
+            return None
+        return self.epoch.held_out_bytes
+
+    @property
     def duration_s(self) -> float | None:
         if not isinstance(self.step, StepTime):
             return None
@@ -117,6 +124,12 @@ class Length:
                 f"covers   {self.coverage()}, when {self.members} members with the same data divide it"
             )
             lines.append(f"         one member alone covers {replace(self, members=1).coverage()}")
+        if self.held_out_bytes == 0:
+            lines.append("held out nothing, so the run measures no held-out loss and keeps no best merge")
+        elif self.held_out_bytes:
+            lines.append(
+                f"held out {self.held_out_bytes:,} bytes, which are not trained on; set it with --held-out"
+            )
         lines.append(f"time     {self._time_text()}")
         if patience := self.spec.train.patience:
             lines.append(
@@ -166,6 +179,12 @@ def plan_length(
         ACTIVITY.set("measuring the data")
         epoch = _epoch(spec, data, model, folder, read_all=options.epochs is not None)
         length = Length(spec, options.members, epoch, None)
+        if options.patience is not None and length.held_out_bytes == 0:
+            raise SpecError(
+                "this run cannot stop early",
+                why="--patience compares held-out losses, and none of this data is held out",
+                fix="leave out --patience    or hold out other records than the trained ones: --held-out 5%",
+            )
         if options.epochs is not None:
             length = length.with_steps(length.steps_for_epochs(options.epochs))
         elif options.steps is not None:

@@ -40,7 +40,8 @@ TRAIN_NEW_NOTES = f"""
 * With a GPU, a fine-tune has {defaults.TUNING_STEPS} steps of {defaults.TOKENS_PER_STEP:,} tokens.
 * Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, or
   {defaults.CPU_SHORT_CONTEXT} if a sample of the records fits into that, and `train.batch` and `train.steps` are
-  reduced. The context never exceeds the model's own.
+  reduced. Longer records [raise the context](DATA.md#long-records), but never above the model's own.
+* `--context` sets `model.context`, and `--held-out` sets `data.held_out_share` and `data.held_out_bytes`.
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
 * `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
   `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.

@@ -154,6 +154,8 @@ def _held_out(
     held: NDArray[np.bool_] = fits & (before * (1 / size.share) < total)
     if size.bytes_max is not None:
         held &= before < size.bytes_max
+        # Next to a few huge documents, a small share of the bytes would be most of the others.
+        held &= np.cumsum(held) <= 2 * size.share * len(sizes)
     if not held.any():
         held[np.argmin(sizes)] = True
     return held

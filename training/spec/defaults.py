@@ -24,6 +24,9 @@ CPU_TOKENS_PER_STEP = 512
 CPU_SHORT_CONTEXT = 256
 """The context and the tokens per step on a CPU, if the examples fit. Twice as many steps then take the same time."""
 
+CONTEXT_MAX, CPU_CONTEXT_MAX = 8192, 4096
+"""The longest context that is chosen unasked. Beyond it, attention dominates the cost of a step."""
+
 CPU_WORK_BUDGET = 3_000_000_000_000
 """CPU budget in parameters times tokens: about 15 minutes for four members and a baseline node on two cores."""
 
@@ -74,7 +77,7 @@ def for_strangers(spec: RunSpec) -> RunSpec:
 
 
 def tuning_context(positions: int | None, *, accelerated: bool, short_examples: bool = False) -> int:
-    """Return the context length for fine-tuning, at most the model's ``positions``. Most conversations are shorter.
+    """Return the context for fine-tuning unless records need more, at most the model's ``positions``.
 
     ``short_examples`` is true if the examples fit into ``CPU_SHORT_CONTEXT``.
     """
@@ -92,10 +95,11 @@ def fine_tuning_run(
     accelerated: bool,
 ) -> RunSpec:
     """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
-    on_cpu = CPU_SHORT_CONTEXT if model.context == CPU_SHORT_CONTEXT else CPU_TOKENS_PER_STEP
-    tokens = TOKENS_PER_STEP if accelerated else on_cpu
+    on_cpu = CPU_SHORT_CONTEXT if model.context >= CPU_SHORT_CONTEXT else CPU_TOKENS_PER_STEP
+    batch = max(1, round((TOKENS_PER_STEP if accelerated else on_cpu) / model.context))
+    tokens = batch * model.context
     steps = TUNING_STEPS
     if not accelerated:
         steps = min(steps, max(TUNING_STEPS_MIN, CPU_WORK_BUDGET // (max(1, parameters) * tokens)))
-    train = {"steps": steps, "batch": max(1, tokens // model.context)}
+    train = {"steps": steps, "batch": batch}
     return _new_run(name, model=model, data={"source": source}, train=train)

@@ -19,6 +19,8 @@ from gossamer.training.spec.models import Section
 PHASE_MERGES_MAX = 10_000
 """Limit on the merges in one phase of the schedule."""
 
+HELD_OUT_BYTES_MAX, HELD_OUT_SHARE_MAX = 16 << 20, 0.5
+
 MixingRuleName = Literal["mean", "variance_corrected"]
 Wire = Literal["fp32", "bf16", "int8"]
 PartnerChoice = Literal["random", "fast"]
@@ -28,7 +30,7 @@ UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "top64"]
 
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
-    held_out_bytes: Annotated[int, Meta(ge=4096, le=16 << 20)] = 256 << 10
+    held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
     """The most held-out text that one evaluation reads, in bytes. Lower it for faster evaluations; raise it
     for a less noisy loss.
     """
@@ -44,7 +46,7 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     answer take precedence over a `text` column, and a `text` run reads files of records as records. If omitted,
     repeats count once, `text` takes precedence, and a `text` run reads every file as plain text.
     """
-    held_out_share: Annotated[float, Meta(ge=0, le=0.5)] | UnsetType = UNSET
+    held_out_share: Annotated[float, Meta(ge=0, le=HELD_OUT_SHARE_MAX)] | UnsetType = UNSET
     """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
     `recipe = 2`, `held_out_bytes` limits it. With 0, everything is trained on.
     """

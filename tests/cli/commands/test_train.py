@@ -176,7 +176,7 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
     ]
 
 
-@pytest.mark.parametrize(("later_answer", "context"), [("Yes.", 256), ("Yes. " * 100, 512)])
+@pytest.mark.parametrize(("later_answer", "context"), [("Yes.", 256), ("Yes. " * 90, 512)])
 def test_a_cpu_takes_smaller_steps_only_if_the_records_fit(
     tmp_path, capsys, monkeypatch, later_answer, context
 ):

@@ -1,0 +1,58 @@
+"""A sample of bounded size from which the lengths of all documents can be estimated, including the rare long ones."""
+
+from __future__ import annotations
+
+import heapq
+import random
+
+from gossamer.training.data.documents import Document, document_bytes
+
+DOCUMENTS_MIN, DOCUMENTS_MAX, BYTES_MAX = 16, 1000, 2 << 20
+"""The limits of each of the two parts of the sample."""
+
+
+class LengthSample:
+    """Keeps the longest documents, and a uniform sample of the others."""
+
+    def __init__(self) -> None:
+        self.count = 0
+        self._longest, self._others = _Highest(), _Highest()
+        self._random = random.Random(0)
+
+    def add(self, document: Document) -> None:
+        self.count += 1
+        size = len(document_bytes(document))
+        for _, number, other_size, other in self._longest.add((size, self.count, size, document)):
+            self._others.add((self._random.random(), number, other_size, other))
+
+    def weighted(self) -> list[tuple[Document, int]]:
+        """Return the sampled documents, each with the number of documents that it stands for."""
+        longest, others = self._longest.entries, self._others.entries
+        each, extra = divmod(self.count - len(longest), max(1, len(others)))
+        return [(entry[-1], 1) for entry in longest] + [
+            (entry[-1], each + (index < extra)) for index, entry in enumerate(others)
+        ]
+
+
+_Entry = tuple[float, int, int, Document]
+"""A priority, a unique number, a size in bytes, and the document."""
+
+
+class _Highest:
+    def __init__(self) -> None:
+        self.entries: list[_Entry] = []
+        self._bytes = 0
+        self._floor = -1.0
+
+    def add(self, entry: _Entry) -> list[_Entry]:
+        """Add ``entry``, and return the entries with the lowest priorities that no longer fit."""
+        if entry[0] <= self._floor:
+            return [entry]
+        heapq.heappush(self.entries, entry)
+        self._bytes += entry[2]
+        dropped = []
+        while len(self.entries) > (DOCUMENTS_MIN if self._bytes > BYTES_MAX else DOCUMENTS_MAX):
+            dropped.append(heapq.heappop(self.entries))
+            self._floor, _, size, _ = dropped[-1]
+            self._bytes -= size
+        return dropped

@@ -1,0 +1,182 @@
+"""Plans the context of a fine-tune from its data, its model and this machine's memory."""
+
+from __future__ import annotations
+
+import contextlib
+from bisect import bisect_left
+from collections.abc import Iterator
+from dataclasses import dataclass, field, replace
+from typing import NamedTuple
+
+import msgspec
+import numpy as np
+
+from gossamer.cli.inputs.data_files import COUNTED_MAX, DataSummary
+from gossamer.training.data.documents import (
+    Conversation,
+    Document,
+    Encoder,
+    RefusedDocument,
+    Text,
+    TokenizedDocument,
+)
+from gossamer.training.devices.capabilities import detect_capabilities
+from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.planner import plan_memory
+from gossamer.training.inner.trainer import resolve_device
+from gossamer.training.inner.workload import workload_of
+from gossamer.training.models.huggingface import inspect_config
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.spec.defaults import CONTEXT_MAX, CPU_CONTEXT_MAX
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import RunSpec, SpecError
+from gossamer.training.tokens.context_choice import MULTIPLE, needed_context, packed_context
+from gossamer.training.tokens.long_records import LongRecords, fit_record, nothing_fits
+from gossamer.training.tokens.tokenization import ModelEncoder
+
+
+class _Sampled(NamedTuple):
+    document: Document
+    whole: TokenizedDocument
+    weight: int
+
+
+@dataclass(frozen=True, slots=True)
+class ContextPlan:
+    context: int
+    records: LongRecords = field(default_factory=LongRecords)
+    basis: str = ""
+    """Where the counts come from, unless they are exact."""
+    remedy: str = ""
+    is_empty: bool = False
+    """True if no record can be trained on."""
+
+    def check(self) -> None:
+        """Raise DataError if the run would have nothing to train on."""
+        if self.is_empty:
+            raise nothing_fits(self.context, self.remedy)
+
+    def facts(self) -> dict[str, object]:
+        """Return the keys that ``--json`` prints."""
+        records = msgspec.structs.asdict(self.records) | {"is_exact": not self.basis, "remedy": self.remedy}
+        return {"context": self.context, "long_records": records}
+
+    def lines(self) -> list[str]:
+        basis = f" ({self.basis})" if self.basis else ""
+        if what := self.records.describe(self.context):
+            return [f"context  {what}{basis}", f"         {self.remedy}"]
+        longest = (
+            f", and the longest record has {self.records.longest:,}{basis}" if self.records.longest else ""
+        )
+        return [f"context  {self.context:,} tokens{longest}; set it with --context"]
+
+
+def plan_context(
+    spec: RunSpec,
+    pretrained: Pretrained,
+    data: DataSummary | None,
+    *,
+    asked: int | None,
+    short: int | None = None,
+) -> ContextPlan:
+    """Return the ``asked`` context, or else that of ``spec``, raised as far as the records need. Raises GossamerError.
+
+    If all documents fit into a ``short`` context, that replaces the one of ``spec``.
+    """
+    assert isinstance(spec.model, HuggingFaceSpec)
+    positions = inspect_config(pretrained.config, spec.model.context).positions
+    if asked and positions and asked > positions:
+        raise SpecError(
+            f"this model supports at most {positions:,} tokens, but --context is {asked:,}",
+            why="it has no position embeddings beyond that",
+            fix=f"pass --context {positions}    or choose a model with a longer context",
+        )
+    if data is None:
+        return ContextPlan(asked or spec.model.context)
+    with contextlib.closing(ModelEncoder(pretrained, plain_completions=data.plain_completions)) as encoder:
+        sample = list(_tokenized(data, encoder))
+        records = [each for each in sample if not isinstance(each.document, Text)]
+        context, cause = asked or spec.model.context, ""
+        if not asked:
+            if short and data.source == "jsonl" and all(each.whole.length <= short for each in sample):
+                context = short
+            if records:
+                context, cause = _choose(spec, pretrained, records, least=context, positions=positions)
+        counts = LongRecords()
+        for document, whole, weight in records:
+            counts.add(whole, fit_record(document, whole, encoder, context), weight)
+    basis = _basis(data)
+    remedy = _remedy(counts.longest, context, positions, cause)
+    return ContextPlan(context, counts, basis, remedy, is_empty=counts.left_out == data.lengths.count)
+
+
+def _tokenized(data: DataSummary, encoder: Encoder) -> Iterator[_Sampled]:
+    """Tokenize the sample. Text files are cut anywhere, so their lengths do not matter."""
+    sample = [
+        each for each in data.lengths.weighted() if data.source == "jsonl" or not isinstance(each[0], Text)
+    ]
+    results = encoder.try_encode([document for document, _ in sample])
+    for (document, weight), result in zip(sample, results, strict=True):
+        if not isinstance(result, RefusedDocument):
+            yield _Sampled(document, result, weight)
+
+
+def _choose(
+    spec: RunSpec, pretrained: Pretrained, records: list[_Sampled], *, least: int, positions: int | None
+) -> tuple[int, str]:
+    """Return the context, and the drawback of a longer one."""
+    assert isinstance(spec.model, HuggingFaceSpec)
+    lengths = np.repeat([each.whole.length for each in records], [each.weight for each in records])
+    needed = max(least, needed_context(lengths, free=spec.train.batch * spec.model.context))
+    allowed = CPU_CONTEXT_MAX if resolve_device("auto").type == "cpu" else CONTEXT_MAX
+    allowed = max(least, min(allowed, positions or allowed))
+    most = _longest_in_memory(spec, pretrained, least, allowed)
+    if needed > most:  # Conversations are split into longer pieces then, but single answers gain nothing.
+        useful = (
+            each.whole.length for each in records if each.whole.length <= most or _has_turns(each.document)
+        )
+        needed = max(least, max(useful, default=most))
+    cause = (
+        "needs more memory than is free here"
+        if most < min(allowed, lengths.max())
+        else "makes every step slower"
+    )
+    return packed_context(lengths, least=needed, most=most), cause
+
+
+def _has_turns(document: Document) -> bool:
+    return isinstance(document, Conversation) and sum(m.role == "assistant" for m in document.messages) > 1
+
+
+def _longest_in_memory(spec: RunSpec, pretrained: Pretrained, least: int, most: int) -> int:
+    """Return the longest context that fits in memory, without streaming a model that is resident with ``least``."""
+    machine, work = detect_capabilities(resolve_device("auto")), workload_of(spec, pretrained.config)
+    assert work is not None
+
+    def hardship(context: int) -> int:
+        try:
+            return bool(plan_memory(machine, replace(work, context=context)).stream_from)
+        except FitError:
+            return 2
+
+    # If not even the shortest context fits, the run is meant for other machines, and nothing is harder.
+    contexts = [*range(least, most, MULTIPLE), most]
+    return contexts[bisect_left(contexts, hardship(least) + 1, key=hardship) - 1]
+
+
+def _basis(data: DataSummary) -> str:
+    if data.lengths.count > COUNTED_MAX:
+        return f"estimated for the first {COUNTED_MAX:,} records"
+    return "estimated from a sample" if len(data.lengths.weighted()) < data.lengths.count else ""
+
+
+def _remedy(longest: int, context: int, positions: int | None, cause: str) -> str:
+    if longest <= context:
+        return ""
+    if positions and longest > positions:
+        more = f"pass --context {positions}, " if context < positions else ""
+        return (
+            f"the longest has {longest:,} tokens and the model supports {positions:,}:"
+            f" {more}shorten the records, or choose a model with a longer context"
+        )
+    return f"to train all of them whole, pass --context {longest}" + (f", which {cause}" if cause else "")
