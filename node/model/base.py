@@ -45,6 +45,7 @@ from gossamer.training.models.pretrained_weights import INDEX, WEIGHTS, checkpoi
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, check_one_byte_size, parse_run_spec, run_id, spec_as_toml
 from gossamer.training.spec.sections import OneByteSpec
+from gossamer.training.tokens.special_tokens import check_embedded, with_untrained_tokens
 
 _PLACEHOLDER_HASH = "0" * 64
 
@@ -127,6 +128,9 @@ async def _based_on_model(
         one_byte = msgspec.structs.replace(one_byte, base=ref.root.hex())
     else:
         pretrained = await pack_model(folder, pretrained)
+    model = await trio.to_thread.run_sync(
+        _with_tokens, msgspec.structs.replace(spec, model=model), pretrained, folder
+    )
 
     async def spec_with(packed: Pretrained) -> RunSpec:
         hashed = await _with_file_hashes(model, packed, info)
@@ -136,6 +140,14 @@ async def _based_on_model(
         if has_run(run_id(earlier := await spec_with(form))):
             return earlier
     return await spec_with(pretrained)
+
+
+def _with_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -> HuggingFaceSpec:
+    """Return the model section with the tokens to train. Raises PretrainedError if one has no embedding."""
+    check_embedded(spec, pretrained)
+    model = with_untrained_tokens(spec, pretrained, folder).model
+    assert isinstance(model, HuggingFaceSpec)
+    return model
 
 
 def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggingface.ModelInfo:

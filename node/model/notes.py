@@ -7,6 +7,7 @@ import structlog
 from gossamer.gossip.disk import Disk
 from gossamer.node import checkpoints
 from gossamer.node.model.requests import ModelFacts
+from gossamer.training.tokens.special_tokens import token_list
 
 SEPARATE_DOCUMENTS = "separate-documents"
 """This empty file marks a run that has started with its documents in separate sequences."""
@@ -20,6 +21,15 @@ async def log_model_notes(facts: ModelFacts, disk: Disk) -> None:
         log.info("only the text decoder of this multimodal model learns")
     if facts.has_frozen_experts:
         log.info("the routed experts of this model have no adapters, and stay frozen")
+    if facts.trained_tokens:
+        log.info(f"the embeddings of {token_list(facts.trained_tokens)} are trained along with the adapters")
+    if facts.unlearnable_tokens:
+        log.warning(
+            f"this run cannot learn {token_list(facts.unlearnable_tokens)}, so answers may lack them or never end",
+            why="the base model was never trained on these tokens, and their embeddings are frozen",
+            fix="list them as model.lora.train_tokens in a new run    or, for those of the chat template, build on"
+            " this run: gossamer train continue more.toml --data PATH",
+        )
     if facts.packs_documents:
         return
     log.info("each document gets its own sequence, because this model does not keep packed documents apart")

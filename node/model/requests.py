@@ -26,6 +26,8 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     is_multimodal: bool = False
     has_frozen_experts: bool = False
     packs_documents: bool = True
+    trained_tokens: tuple[str, ...] = ()
+    unlearnable_tokens: tuple[str, ...] = ()
 
 
 class _Request(msgspec.Struct, frozen=True, tag=True):

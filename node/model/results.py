@@ -110,9 +110,10 @@ def write_result(
 def _check_base(model: Task | TunedModel | None, request: Export) -> None:
     """Verify the base model if the export copies its weights. Training may have ended long ago."""
     if isinstance(model, TunedModel) and model.folder is not None:
-        copies_base = (
-            request.merged if model.spec.lora is not UNSET else Path(request.path).suffix != WEIGHTS_SUFFIX
-        )
+        if model.spec.lora is UNSET:
+            copies_base = Path(request.path).suffix != WEIGHTS_SUFFIX
+        else:
+            copies_base = request.merged or bool(model.spec.lora.train_tokens)
         if copies_base or request.is_gguf:
             check_weight_files(model.folder, model.pretrained)
 

@@ -168,6 +168,8 @@ def facts_of(task: Task) -> ModelFacts:
         and tuned.spec.lora is not UNSET
         and lora.has_fused_experts(task.model),
         packs_documents=tuned is None or packs_documents(task.model),
+        trained_tokens=(tuned.spec.lora.train_tokens or ()) if tuned and tuned.spec.lora else (),
+        unlearnable_tokens=tuple(task.unlearnable_tokens()) if isinstance(task, LanguageTask) else (),
     )
 
 

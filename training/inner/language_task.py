@@ -7,6 +7,7 @@ from collections.abc import Iterator
 from pathlib import Path
 from typing import Any, Literal
 
+import numpy as np
 import torch
 from torch import Tensor
 from torch.func import functional_call
@@ -29,6 +30,9 @@ EVALUATION_LOGITS = 1 << 25
 
 SPARSE_LOGITS_BELOW = 0.875
 """If a smaller fraction of a batch's tokens is in the loss mask, logits are computed only for those tokens."""
+
+SAMPLED_SEQUENCES = 64
+"""The number of sequences that are searched for untrained tokens."""
 
 
 class LanguageTask(TunedModel):
@@ -108,6 +112,25 @@ class LanguageTask(TunedModel):
             if len(self._text(tokens)) >= prompt_bytes + count:
                 break
         return self._text(tokens)[prompt_bytes:][:count]
+
+    def unlearnable_tokens(self) -> list[str]:
+        """Return the added tokens in a sample of the data that are both untrained and frozen."""
+        if not self.spec.lora:
+            return []
+        added = self._tokenizer.get_added_tokens_decoder()
+        frozen = {
+            number
+            for number, token in added.items()
+            if token.content not in (self.spec.lora.train_tokens or ())
+        }
+        sample = self._batches.select(np.arange(min(len(self._batches), SAMPLED_SEQUENCES)))
+        precedes_target = (sample.targets != IGNORE_INDEX)[:, ::-1].cumsum(1)[
+            :, ::-1
+        ] > 0  # Padding does not.
+        inputs, targets = (
+            frozen & set(np.unique(ids).tolist()) for ids in (sample.tokens[precedes_target], sample.targets)
+        )
+        return [added[number].content for number in sorted(self.base_rows().untrained(inputs, targets))]
 
     def _text(self, tokens: list[int]) -> bytes:
         text: str = self._tokenizer.decode(tokens, skip_special_tokens=False)

@@ -122,7 +122,8 @@ def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHea
 
 
 def _suits_torch(head: OutputHead) -> bool:
-    return hasattr(nn, "LinearCrossEntropyOptions") and head.is_linear and head.weight.dtype == torch.float32
+    is_plain = head.is_linear and head.deltas is None and head.weight.dtype == torch.float32
+    return is_plain and hasattr(nn, "LinearCrossEntropyOptions")
 
 
 def _torch_loss(head: OutputHead, hidden_ND: Tensor, targets_N: Tensor, size: int) -> Tensor:

@@ -18,6 +18,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
+from gossamer.training.models import token_deltas
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.models.towers import trainable_modules
@@ -58,7 +59,9 @@ def add_adapters(model: Any, lora: LoraSpec, *, seed: int, freeze_towers: bool =
 
 def adapter_config(model: Any, lora: LoraSpec) -> Any:
     """Return peft's config for the adapters that ``model`` has."""
-    return _config(lora, {name: layer.get_base_layer() for name, layer in _adapted(model)})
+    config = _config(lora, {name: layer.get_base_layer() for name, layer in _adapted(model)})
+    config.trainable_token_indices = token_deltas.trained_rows(model) or None
+    return config
 
 
 def count_trained(model: Any, lora: LoraSpec, *, freeze_towers: bool = False) -> int:
@@ -69,7 +72,8 @@ def count_trained(model: Any, lora: LoraSpec, *, freeze_towers: bool = False) ->
         if _is_transposed(module):
             fan_out, fan_in = fan_in, fan_out
         sides += fan_out if lora.freeze_a else fan_in + fan_out
-    return lora.rank * sides
+    deltas = len(lora.train_tokens) * token_deltas.values_per_token(model) if lora.train_tokens else 0
+    return lora.rank * sides + deltas
 
 
 def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Callable[..., Tensor]]]:
@@ -80,6 +84,7 @@ def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Ca
             for part in ("lora_A", "lora_B")
         )
         yield f"{name}.weight", partial(_merged, layer, a, b)
+    yield from token_deltas.mergers(model, trained)
 
 
 def has_fused_experts(model: Any) -> bool:
@@ -94,9 +99,13 @@ def peft_weights(model: Any, trained: Mapping[str, Tensor]) -> dict[str, Tensor]
         for name, parameter in model.named_parameters()
         if f".{ADAPTER}." in name
     }
-    return {
-        f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}": tensor for name, tensor in weights.items()
-    }
+    return {peft_key(name): tensor for name, tensor in weights.items()}
+
+
+def peft_key(name: str) -> str:
+    """Return the key of a parameter in peft's files. Despite its name, that of token deltas holds whole rows."""
+    name = name.replace(token_deltas.SUFFIX, ".token_adapter.trainable_tokens_delta")
+    return f"base_model.model.{name.replace(f'.{ADAPTER}.', '.')}"
 
 
 def linear_layers(model: Any) -> Iterator[tuple[str, Any]]:

@@ -16,6 +16,8 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
+from gossamer.training.models.token_deltas import add_to_logits
+
 _TINY, _HUGE = 2.0**-12, 2.0**30
 """A soft cap leaves the first value unchanged and turns the second into the cap itself."""
 _RAMP_MAX = 100.0
@@ -30,6 +32,8 @@ class OutputHead:
     bias: Tensor | None
     scale: float = 1.0
     cap: float | None = None
+    deltas: tuple[Tensor, Tensor] | None = None
+    """The ids and the deltas of trained tokens (``training.models.token_deltas``)."""
 
     @property
     def is_linear(self) -> bool:
@@ -37,7 +41,10 @@ class OutputHead:
 
     def logits(self, hidden: Tensor) -> Tensor:
         """Return the logits in fp32."""
-        return self.transform(F.linear(hidden, self.weight, self.bias).float())
+        values = F.linear(hidden, self.weight, self.bias)
+        if self.deltas is not None:
+            values = add_to_logits(values, hidden, *self.deltas)
+        return self.transform(values.float())
 
     def transform(self, values: Tensor) -> Tensor:
         if self.cap is not None:
@@ -48,14 +55,16 @@ class OutputHead:
         """Return the head that ``model`` has under ``functional_call(model, weights)``."""
         given = {id(tensor): weights[name] for name, tensor in model.named_parameters() if name in weights}
         bias = given.get(id(self.bias), self.bias)
-        return OutputHead(given.get(id(self.weight), self.weight), bias, self.scale, self.cap)
+        deltas = self.deltas and (self.deltas[0], given.get(id(self.deltas[1]), self.deltas[1]))
+        return OutputHead(given.get(id(self.weight), self.weight), bias, self.scale, self.cap, deltas)
 
 
 @torch.no_grad()
 def probe_output_head(model: Any, run: Callable[[], Tensor]) -> OutputHead | None:
     """Return the head of ``model``, or None if it has another form. ``run`` returns the logits of one token."""
     layer = model.get_output_embeddings()
-    if type(layer) is not nn.Linear:
+    trained = getattr(layer, "token_deltas", None)
+    if type(layer) is not nn.Linear and trained is None:
         return None
     values = torch.linspace(-_RAMP_MAX, _RAMP_MAX, layer.out_features)
     values[:2] = torch.tensor([_TINY, _HUGE])
@@ -65,5 +74,5 @@ def probe_output_head(model: Any, run: Callable[[], Tensor]) -> OutputHead | Non
     if results.shape != values.shape or not (scale > 0 and largest > 0):
         return None
     cap = None if math.isclose(largest, scale * _HUGE, rel_tol=_TOLERANCE) else largest
-    head = OutputHead(layer.weight, layer.bias, scale, cap)
+    head = OutputHead(layer.weight, layer.bias, scale, cap, trained and (trained.index, trained.weight))
     return head if torch.allclose(head.transform(values), results, rtol=_TOLERANCE) else None

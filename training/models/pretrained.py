@@ -12,7 +12,7 @@ Attachments (``training.models.attachments``) are in the blob only if the run sp
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -62,6 +62,11 @@ PROCESSOR_TEMPLATE = "chat_template.json"
 
 TOOL_TEMPLATE = "additional_chat_templates/tool_use.jinja"
 """Some models have a second chat template, for conversations with tools."""
+
+RESIZE = (
+    "resize the model, in Python: model = AutoModelForCausalLM.from_pretrained(DIRECTORY); "
+    "model.resize_token_embeddings(len(AutoTokenizer.from_pretrained(DIRECTORY))); model.save_pretrained(DIRECTORY)"
+)
 
 EXTRA_FILES_KEY = "gossamer"
 
@@ -224,6 +229,17 @@ class Pretrained:
         added = json.loads(self.tokenizer).get("added_tokens", ())
         return [token["content"] for token in added if token["content"] not in kept]
 
+    def token_ids(self, tokens: Sequence[str]) -> list[int]:
+        """Return the ids of ``model.lora.train_tokens``. Raises PretrainedError."""
+        ids = list(map(self.open_tokenizer().token_to_id, tokens))
+        if None in ids:
+            raise PretrainedError(
+                f"the model has no token {tokens[ids.index(None)][:80]!r}",
+                why="model.lora.train_tokens lists tokens that are both in the tokenizer and in the embeddings",
+                fix=f"spell it as in {TOKENIZER}    or, if you added it, {RESIZE}",
+            )
+        return ids
+
     def shapes(self) -> Shapes:
         """Return the parameter shapes by name, listing tied parameters once. Raises PretrainedError."""
         return shapes_of(huggingface.build(self.config, torch.device("meta")))
@@ -255,7 +271,7 @@ class Pretrained:
             raise PretrainedError(
                 f"the tokenizer has token ids up to {largest:,}, but the model's vocabulary is {vocabulary:,}",
                 why="the tokenizer must belong to the model",
-                fix=f"put the model's own {TOKENIZER} beside its {CONFIG}",
+                fix=f"put the model's own {TOKENIZER} beside its {CONFIG}    or, if you added tokens, {RESIZE}",
             )
 
     def build_model(self) -> nn.Module:

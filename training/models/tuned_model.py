@@ -8,9 +8,10 @@ from typing import Any
 import torch
 from msgspec import UNSET
 
-from gossamer.training.models import huggingface, lora, pretrained_weights, towers
+from gossamer.training.models import huggingface, lora, pretrained_weights, token_deltas, towers
 from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.chat_templates import ChatTemplate
+from gossamer.training.models.embedding_rows import EmbeddingRows
 from gossamer.training.models.packed_inputs import take_packed_inputs
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import RESIDENT_FP32, BaseDtype, FrozenBase, load_frozen
@@ -50,6 +51,11 @@ class TunedModel:
         """Return the base model's files by name, except its weights. Raises PretrainedError."""
         return ({} if self.folder is None else read_attachments(self.folder)) | self.pretrained.files()
 
+    def base_rows(self) -> EmbeddingRows:
+        """Open the base model's embeddings and output head. Raises PretrainedError."""
+        assert self.folder is not None
+        return EmbeddingRows(self.pretrained.config, self.pretrained.weights_in(self.folder))
+
     def _build(self, seed: int, device: torch.device, frozen: FrozenBase) -> Any:
         if self.folder is None:
             return self.pretrained.build_model().to(device)
@@ -66,5 +72,7 @@ class TunedModel:
             towers.freeze_untrained(model, freeze_towers=self.spec.freeze_towers)
         else:
             lora.add_adapters(model, self.spec.lora, seed=seed, freeze_towers=self.spec.freeze_towers)
+            if self.spec.lora.train_tokens:
+                token_deltas.add_deltas(model, self.pretrained.token_ids(self.spec.lora.train_tokens))
         take_packed_inputs(model)
         return model

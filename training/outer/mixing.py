@@ -153,7 +153,8 @@ class MeasuredValues:
                     return RejectedValues("non-finite", f"an element of {span.name} is not finite")
                 continue
             size = span.stop - span.start
-            floor = ZERO_RMS_FLOOR if span.kind == "bias" or ".lora_B." in span.name else RMS_FLOOR
+            starts_at_zero = span.kind == "bias" or ".lora_B." in span.name or ".token_deltas." in span.name
+            floor = ZERO_RMS_FLOOR if starts_at_zero else RMS_FLOOR
             floor_square = (WARMING_UP_RMS_FLOOR if warming_up else floor) ** 2
             mine_square, peer_square = mine.mean_square, peer.mean_square
             # Negated so that NaN and infinity are rejected too.

@@ -19,7 +19,7 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.tasks import Task
-from gossamer.training.models import lora, pretrained_weights
+from gossamer.training.models import lora, pretrained_weights, token_deltas
 from gossamer.training.models.attachments import is_attachment
 from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG
@@ -107,6 +107,9 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
         name: tensor.detach().cpu().contiguous()
         for name, tensor in lora.peft_weights(task.model, weights).items()
     }
+    for path, ids in token_deltas.trained_rows(task.model).items():
+        name = path + token_deltas.SUFFIX
+        tensors[lora.peft_key(name)] = task.base_rows().read(path, ids) + weights[name].detach().cpu()
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
     (folder / "adapter_model.safetensors").write_bytes(save(tensors, metadata={"format": "pt"}))
 

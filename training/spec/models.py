@@ -19,6 +19,8 @@ BASE_PARAMETERS_MAX = 1 << 40
 MODEL_FILES_BYTES_MAX = 64 << 20
 """Limit on the combined size of a Hugging Face model's config and tokenizer files."""
 
+TRAIN_TOKENS_MAX = 1024
+
 
 class Section(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True):
     """Base class of all spec sections. Sections are immutable, reject unknown keys and bound every value."""
@@ -101,6 +103,15 @@ class LoraSpec(Section, frozen=True):
     """Train only the B matrices. This roughly halves the traffic and makes merges exact: if both A and B are
     trained, the product of their averages differs from the average of their products.
     """
+    train_tokens: Annotated[tuple[str, ...], Meta(max_length=TRAIN_TOKENS_MAX)] | UnsetType = UNSET
+    """Tokens whose embeddings and rows of the output head are trained too, such as `["<|im_end|>"]`. With recipe 2,
+    the start and end tokens and those of the chat template are added when the run starts, if the base model never
+    learned them. An empty list turns that off.
+    """
+
+    def __post_init__(self) -> None:
+        if self.train_tokens and len(set(self.train_tokens)) < len(self.train_tokens):
+            raise ValueError("train_tokens lists a token twice")
 
 
 class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="huggingface"):

@@ -187,7 +187,7 @@ class SharedPasses:
             if outputs and _is_same(hidden, outputs[-1]):
                 inner_outputs.append(outputs[-1])
             else:
-                _check_constant(hidden)
+                _check_independent(hidden, outputs)
                 chains.append(Chain([], [hidden]))
             _check_constant([others, kwargs])
             chains[-1].calls.append(LayerCall(index, tuple(others), kwargs))
@@ -197,10 +197,7 @@ class SharedPasses:
 
         with autocast(), self.stream.intercepting(record_call):
             result = self._model(inputs)
-        if torch.is_grad_enabled() and inner_outputs:
-            gradients = torch.autograd.grad(result.sum(), inner_outputs, allow_unused=True)
-            if any(gradient is not None for gradient in gradients):
-                raise _NotAChain
+        _check_independent(result, inner_outputs)
         return chains
 
     def _output_form(self, call: LayerCall, hidden: Tensor) -> Callable[[Tensor], Any]:
@@ -243,6 +240,14 @@ def _is_same(hidden: Tensor, output: Tensor) -> bool:
     """Return whether ``hidden`` is a layer's ``output``, or a view of all of it."""
     layouts = {(each.data_ptr(), each.shape, each.stride()) for each in (hidden, output)}
     return len(layouts) == 1 and (not output.requires_grad or hidden is output or hidden._base is output)
+
+
+def _check_independent(value: Tensor, outputs: Sequence[Tensor]) -> None:
+    """``value`` may still have a gradient, as the embeddings of trained tokens do."""
+    if value.requires_grad and outputs:
+        gradients = torch.autograd.grad(value.sum(), outputs, allow_unused=True, retain_graph=True)
+        if any(gradient is not None for gradient in gradients):
+            raise _NotAChain
 
 
 def _check_constant(arguments: Any) -> None:
