@@ -105,6 +105,8 @@ class Node(Generic[M]):
         self._pace = pace
         self._stopping = trio.Event()
         self._withdrawn = False
+        self.is_handing_over = False
+        """True if another process continues from this node's checkpoint at once."""
         self.is_held = False
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""

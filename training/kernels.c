@@ -22,7 +22,7 @@
 #define INLINE static inline __attribute__((always_inline))
 #define ALIGNED _Alignas(64)
 
-const int interface_version = 1; /* Raise it when the arguments of a kernel change. */
+const int interface_version = 2; /* Raise it when the arguments of a kernel change. */
 
 enum { BLOCK = 256, TILE = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
 
@@ -174,7 +174,7 @@ struct input {
     int64_t each;        /* Values per byte: 2 or 4. */
 };
 
-/* A whole block of NF2 codes, and its two magnitudes. */
+/* A block of NF2 codes, and its two magnitudes. */
 struct nf2_block {
     const uint8_t *packed;
     float small, large;
@@ -182,6 +182,7 @@ struct nf2_block {
 
 INLINE struct nf2_block nf2_block_at(const struct input *from, int64_t start) {
     float scale = from->scales[start / BLOCK];
+    if (scale < 0.0f) return (struct nf2_block){from->packed + start / 4, 0.0f, -scale}; /* Ternary. */
     return (struct nf2_block){from->packed + start / 4, from->levels[0] * scale, from->levels[4] * scale};
 }
 
@@ -233,11 +234,17 @@ INLINE void classify(const float *values, const float *sizes, float threshold, f
     }
 }
 
+INLINE int count_nonzero(const float *values) {
+    int count = 0;
+    for (int i = 0; i < BLOCK; i++) count += values[i] != 0.0f;
+    return count;
+}
+
 /* Encode `values`, minus `subtrahend` if it is not NULL, as NF2. Accumulate the subtrahend into `tally` if that is not
- * NULL. Return 0 if a value is not finite. */
+ * NULL. Unless `ternary_limit` is 0, blocks that contain zeros are ternary. Return 0 if a value is not finite. */
 WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, struct tally *tally, float small,
-                  float large, float limit, float large_square, float small_square, float scale_max, float *scales,
-                  uint8_t *packed) {
+                  float large, float limit, float large_square, float small_square, float scale_max,
+                  float ternary_limit, float *scales, uint8_t *packed) {
     ALIGNED float buffer[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
     uint8_t quads[BLOCK / 4];
     for (int64_t start = 0; start < count; start += BLOCK) {
@@ -254,15 +261,17 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, s
             sizes[i] = fabsf(from[i]) / unit;
             squares[i] = sizes[i] * sizes[i];
         }
-        float threshold = sqrtf(sum_by_halves(squares) / (float)here) * limit;
+        int counted = ternary_limit != 0.0f && bits ? count_nonzero(from) : here, is_ternary = counted < here;
+        float threshold = sqrtf(sum_by_halves(squares) / (float)counted) * (is_ternary ? ternary_limit : limit);
         if (subtrahend) fetch_ahead(subtrahend + start);
         classify(from, sizes, threshold, larges, quads);
         float product = sum_by_halves(sizes) * small;
         product += sum_by_halves(larges) * large;
         float weight = (float)large_ones(quads) * large_square;
         weight += (float)here * small_square;
-        float scale = product / weight * largest;
-        scales[start / BLOCK] = scale < scale_max ? scale : scale_max;
+        float scale = (is_ternary ? sum_by_halves(larges) / (float)large_ones(quads) : product / weight) * largest;
+        scale = scale < scale_max ? scale : scale_max;
+        scales[start / BLOCK] = is_ternary ? -scale : scale;
         if (here == BLOCK) memcpy(packed + start / 4, quads, sizeof quads);
         else memcpy(packed + start / 4, quads, (size_t)(here + 3) / 4);
         tally_tiles(tally, subtrahend, start + here, count);
@@ -297,7 +306,8 @@ WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *p
     return 1;
 }
 
-INLINE void decode(const struct input *from, int64_t start, int64_t count, int each, float *values) {
+INLINE void decode_e3m0(const struct input *from, int64_t start, int64_t count, float *values) {
+    const int each = 2;
     const float *levels = from->levels;
     for (int64_t at = 0; at < count; at += BLOCK) {
         float scale = from->scales[(start + at) / BLOCK];
@@ -338,11 +348,22 @@ INLINE void decode_signed(const struct input *from, int64_t start, int64_t count
     }
 }
 
+INLINE float nf2_value(struct nf2_block block, int at) {
+    int code = block.packed[at / 4] >> 2 * (at % 4);
+    float size = code & 1 ? block.large : block.small;
+    return code & 2 ? -size : size;
+}
+
+INLINE void decode_nf2(const struct input *from, int64_t start, int64_t count, float *values) {
+    int64_t whole = count / BLOCK * BLOCK;
+    decode_signed(from, start, whole, values);
+    for (int i = 0; i < count - whole; i++) values[whole + i] = nf2_value(nf2_block_at(from, start + whole), i);
+}
+
 /* `start` must be a multiple of BLOCK. */
 INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
-    if (from->each == 4 && count % BLOCK == 0) decode_signed(from, start, count, values);
-    else if (from->each == 4) decode(from, start, count, 4, values);
-    else decode(from, start, count, 2, values);
+    if (from->each == 4) decode_nf2(from, start, count, values);
+    else decode_e3m0(from, start, count, values);
 }
 
 /* Decode `ranges` and concatenate them. */
@@ -531,6 +552,12 @@ WIDE void squares(const struct input *from, int64_t count, double *sums) {
         const uint8_t *packed = from->packed + start / from->each;
         int here = at_most(count - start, BLOCK), whole = here / (int)from->each, at = 0;
         double sums_apart[4] = {0.0}, scale = from->scales[start / BLOCK];
+        if (scale < 0.0) {
+            int ones = here == BLOCK ? large_ones(packed) : 0;
+            for (int i = 0; i < here % BLOCK; i++) ones += packed[i / 4] >> 2 * (i % 4) & 1;
+            sums[start / BLOCK] = ones * scale * scale;
+            continue;
+        }
         if (from->each == 4 && here == BLOCK) {
             sums_apart[0] = whole * of_byte[0] + large_ones(packed) * (of_byte[1] - of_byte[0]);
             at = whole;

@@ -24,7 +24,7 @@ BLOCK = 256
 """Quantization block size: the number of values that share a scale."""
 
 _FILE = Path(__file__).with_name(f"_kernels{sysconfig.get_config_var('EXT_SUFFIX')}")
-_INTERFACE_VERSION = 1
+_INTERFACE_VERSION = 2
 """Must equal ``interface_version`` in ``kernels.c``. A checkout may hold a library built from older sources."""
 _TILE = 1024
 """Values that a kernel processes at a time, sized for the L1 cache. Must equal ``TILE`` in ``kernels.c``."""
@@ -58,7 +58,7 @@ class _Tally(ctypes.Structure):
 
 _INPUTS, _TALLY = ctypes.POINTER(_Input), ctypes.POINTER(_Tally)
 _ARGUMENTS = {
-    "nf2_pack": (_POINTER, _COUNT, _POINTER, _TALLY, *[_FLOAT] * 6, _POINTER, _POINTER),
+    "nf2_pack": (_POINTER, _COUNT, _POINTER, _TALLY, *[_FLOAT] * 7, _POINTER, _POINTER),
     "e3m0_pack": (_POINTER, _COUNT, _POINTER, _POINTER),
     "unpack": (_INPUTS, _POINTER, _COUNT, _POINTER),
     "average": (_INPUTS, _POINTER, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, *[_POINTER] * 4),

@@ -243,7 +243,7 @@ def stop(
 ) -> None:
     """Stop the node.
 
-    The node notifies its peers, writes a checkpoint and exits, usually within ten seconds.
+    The node merges its last steps, notifies its peers, writes a checkpoint and exits, usually within ten seconds.
     """
     from gossamer.node.daemon.control.socket import Stop
 

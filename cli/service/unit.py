@@ -18,8 +18,8 @@ MARK = "# Written by gossamer service install"
 BOOTSTRAP_ONLY = "--bootstrap-only"
 BACK_OFF_SINCE = 254
 """The first systemd version that supports restart backoff."""
-STOP_S_MAX = 30
-"""A node normally exits within ten seconds of SIGTERM, but a machine that is swapping may take longer."""
+STOP_S_MAX = 330
+"""A node normally exits within ten seconds of SIGTERM, but its closing merge may take five minutes."""
 START_S_MAX = 30 * 60
 """A node in one-byte mode may have to download the base weights before it reports that it is ready."""
 WATCHDOG_S = 120

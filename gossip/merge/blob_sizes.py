@@ -7,10 +7,19 @@ result, the next *state*. In a streaming run, most merges average only the parti
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
+from enum import IntEnum
 
 from gossamer.gossip.messages import BlobRef
+
+
+class Precision(IntEnum):
+    """How finely a member encodes its pseudo-gradient. A merge with an unusually precise one is a *closing* merge."""
+
+    USUAL = 0
+    FINE = 1
+    EXACT = 2
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,6 +65,8 @@ class MergeShape:
     points: int = 0
     is_frequent: bool = False
     robust: RobustRules | None = None
+    closing: tuple[tuple[int, ...], ...] = ()
+    """Like ``updates``, for each precision above the usual one. Empty if the run has no closing merges."""
 
     @property
     def earns_vote(self) -> bool:
@@ -83,13 +94,23 @@ class MergeShape:
         """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""
         return bool(self.updates) and (self.shared_init or not first)
 
-    def input_sizes(self, moved: Sequence[int], *, first: bool) -> list[int]:
-        sizes = self.updates if self.uses_updates(first=first) else self.weights
-        return [sizes[partition] for partition in moved]
+    def updates_at(self, precision: Precision) -> tuple[int, ...]:
+        return self.closing[precision - 1] if precision and self.closing else self.updates
 
-    def update_size(self, partition: int, *, first: bool) -> int | None:
-        """Return the size of a partition's update, or None if the merge exchanges weights."""
-        return self.updates[partition] if self.uses_updates(first=first) else None
+    def are_inputs(self, refs: Sequence[BlobRef], moved: Sequence[int], *, first: bool) -> bool:
+        """Return whether ``refs`` have the sizes of one member's contribution to the partitions ``moved``."""
+        allowed = (self.updates, *self.closing) if self.uses_updates(first=first) else (self.weights,)
+        return any([ref.size for ref in refs] == [sizes[p] for p in moved] for sizes in allowed)
+
+    def update_size(self, partition: int, inputs: Iterable[BlobRef], *, first: bool) -> int | None:
+        """Return the size of the sum of a partition's valid ``inputs``, or None if the merge exchanges weights.
+
+        In a closing merge, it has the lowest of the precisions above the usual one.
+        """
+        if not self.uses_updates(first=first):
+            return None
+        usual = self.updates[partition]
+        return min((ref.size for ref in inputs if ref.size > usual), default=usual)
 
     def are_results(self, refs: Sequence[BlobRef]) -> bool:
         """Return whether ``refs`` have the sizes of the results of some merge."""

@@ -7,6 +7,7 @@ from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.messages import (
     Ballot,
     CommittedRecord,
@@ -46,7 +47,9 @@ class MergeHost(Protocol):
     def judge(self) -> MergeJudge:
         """Used only in a robust run."""
 
-    async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
+    async def contribute(
+        self, parent: bytes, moved: Sequence[int], precision: Precision
+    ) -> Contribution | None:
         """Snapshot the given partitions of the live weights, and store and pin them.
 
         Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
@@ -133,6 +136,11 @@ class Participation(Protocol):
         """Return whether this node contributes to the merge at ``point``, for which it has just been called."""
 
 
+class ContributionPolicy(Participation, Protocol):
+    def precision(self, point: int) -> Precision:
+        """Return the precision of this node's contribution to the merge at ``point``."""
+
+
 class FullParticipation:
     """Every member contributes to every merge."""
 
@@ -144,6 +152,9 @@ class FullParticipation:
 
     async def takes_part(self, point: int) -> bool:
         return True
+
+    def precision(self, point: int) -> Precision:
+        return Precision.USUAL
 
 
 class BlobPush(Protocol):
@@ -183,7 +194,7 @@ class MemberCallbacks(Protocol):
     """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
 
     @property
-    def participation(self) -> Participation: ...
+    def participation(self) -> ContributionPolicy: ...
 
     @property
     def is_behind(self) -> bool:

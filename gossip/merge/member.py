@@ -60,6 +60,7 @@ from gossamer.gossip.merge.record import (
     check_record,
     electorate,
     has_majority,
+    input_bytes,
     record_hash,
     require,
     sign_acknowledgement,
@@ -118,6 +119,10 @@ class MergeMember:
         self._contribution_lock = trio.Lock()
         self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
         """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
+        self.planned_bytes = 0
+        """The largest contribution in the current plan. In a closing merge, it may exceed this node's own."""
+        self._offered_at = 0
+        """The merge point for which this node took its latest snapshot."""
         self._called_after = b""
         """The parent of the last round in which this node has contributed, or has declined to."""
         self._adopted = chain.head
@@ -160,12 +165,17 @@ class MergeMember:
         """Note that the live weights are now based on the global weights of ``head``."""
         self._adopted = head
         self._contributions.clear()
+        self.planned_bytes = 0
         self._adoption.notify()
 
     @property
     def has_contributed(self) -> bool:
         """True if this node has contributed to the current round."""
         return bool(self._contributions.get(self._chain.head))
+
+    def can_close(self) -> bool:
+        """Return False if this node's contribution to the current round is too old and coarse for the final merge."""
+        return not (self._shape.closing and self.has_contributed and self._offered_at < self._shape.points)
 
     @property
     def is_involved(self) -> bool:
@@ -326,6 +336,7 @@ class MergeMember:
             round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
         )
         self._merger.heard(request.ballot)
+        self._note_plan(request.contributors)
         sums = await self._all_reduce.sum_owned(request)
         if self._shape.robust is None:
             return sums
@@ -413,6 +424,10 @@ class MergeMember:
         if self._validated != (round_, record):
             check_record(record, round_, self._shape, self._signer)
             self._validated = round_, record
+            self._note_plan(record.contributors)
+
+    def _note_plan(self, contributors: list[SignedContribution]) -> None:
+        self.planned_bytes = input_bytes(contributors) if self._shape.closing else 0
 
     def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
         self._merger.hint(peer, parent)
@@ -499,8 +514,11 @@ class MergeMember:
             moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
             is_ready = self._adopted == round_.parent == self._chain.head and self._departures.own is None
             if moved not in offered and is_ready:
+                precision = self._merger.participation.precision(point)
+                if not offered:
+                    self._offered_at = point
                 try:
-                    contribution = await self._host.contribute(round_.parent, moved)
+                    contribution = await self._host.contribute(round_.parent, moved, precision)
                 except (GossamerError, OSError) as error:
                     self.problem = f"this node votes but contributes nothing: {error}"
                     return None

@@ -35,7 +35,13 @@ from gossamer.gossip.merge.effects import (
     StartTimer,
 )
 from gossamer.gossip.merge.guard import Guard
-from gossamer.gossip.merge.host import BlobPush, FullParticipation, MergeHost, Participation, ResultRefused
+from gossamer.gossip.merge.host import (
+    BlobPush,
+    ContributionPolicy,
+    FullParticipation,
+    MergeHost,
+    ResultRefused,
+)
 from gossamer.gossip.merge.member import ABSENT_PERIODS, MergeMember
 from gossamer.gossip.merge.messages import (
     MERGE_PROTOCOL,
@@ -53,7 +59,7 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
-from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, outranks
+from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, input_bytes, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
 from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
@@ -97,7 +103,7 @@ class Merger:
         rules: MergeRules,
         is_near: Callable[[int, PeerId], bool],
         announce: Callable[[], VotingStatus],
-        participation: Participation | None = None,
+        participation: ContributionPolicy | None = None,
         pusher: BlobPush | None = None,
     ) -> None:
         limits = limits_for_model(swarm.limits, sum(rules.shape.weights))
@@ -110,7 +116,8 @@ class Merger:
         self._announce = announce
         self._absent_after_s = ABSENT_PERIODS * rules.period_s
 
-        self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s)
+        usual_bytes = sum(rules.shape.updates) if rules.shape.closing else None
+        self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s, usual_bytes)
         self._rotation = ProposerRotation(
             local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng
         )
@@ -346,7 +353,7 @@ class Merger:
     async def _take_turns(self) -> None:
         while True:
             own = self.member.contributions(self.head)
-            self._rotation.model_bytes = sum(ref.size for ref in own[-1].inputs) if own else 0
+            self._rotation.model_bytes = max(input_bytes(own[-1:]), self.member.planned_bytes)
             now_s = trio.current_time()
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
@@ -376,10 +383,13 @@ class Merger:
         self._rotation.reconsider(round_, lambda point: self.is_near(point, self._local))
         ballot = self._rotation.next_ballot(self.member.promised)
         alive, absent = self._attendance()
+        point = self._rotation.point(round_)
+        if point >= self._rules.shape.points and not self.member.can_close():
+            point = round_.point  # The next round then takes new snapshots.
         proposal = Proposal(
             round_=round_,
             ballot=ballot,
-            point=self._rotation.point(round_),
+            point=point,
             liveness=Liveness(alive, absent, self.member.absent, self.participation.slow_members()),
             rules=self._rules,
             timeouts=self._timeouts,
@@ -484,7 +494,7 @@ class Merger:
         await events.send(partial(proposal.on_deadline, effect.stage))
 
     async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
-        size = sum(ref.size for ref in effect.contributors[0].inputs)
+        size = input_bytes(effect.contributors)
         parent = proposal.round.parent
         timeout_s = self._timeouts.transfer_s(size)
         result = await self._all_reduce.recompute(parent, effect.partition, effect.contributors, timeout_s)

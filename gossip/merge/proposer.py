@@ -56,6 +56,7 @@ from gossamer.gossip.merge.record import (
     check_record,
     check_sums,
     electorate,
+    input_bytes,
     next_review,
     next_roster,
     quorum,
@@ -320,8 +321,7 @@ class Proposal:
             contributors, round_=self.round, moved=self._moved, shape=self._shape, replicas=self._replicas
         )
         self._awaited = self._sums.owners()
-        input_bytes = max(sum(ref.size for ref in contribution.inputs) for contribution in contributors)
-        wait_s = self._timeouts.transfer_s(input_bytes)
+        wait_s = self._timeouts.transfer_s(input_bytes(contributors))
         plan = MergePlan(
             parent=self.round.parent,
             ballot=self._ballot,

@@ -77,7 +77,9 @@ class MergePush:
         await self._blobs.collect(ref, holders, expected=expected, volatile=volatile)
 
     def _is_small(self, contributors: Sequence[SignedContribution]) -> bool:
-        return len(contributors) <= MEMBERS_MAX and self._blobs.fits(contributors[0].inputs)
+        return len(contributors) <= MEMBERS_MAX and all(
+            self._blobs.fits(each.inputs) for each in contributors
+        )
 
     def _predicted_owners(self, parent: bytes, contribution: SignedContribution) -> list[list[PeerId]]:
         """Return the peers that each input of ``contribution`` is pushed to, or an empty list if none is pushed."""

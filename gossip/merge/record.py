@@ -49,6 +49,8 @@ ROSTER_ROUNDS = 3
 NEWCOMER_WEIGHT_DIVISOR = 8
 """Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
 FIXED_OWNERS_BYTES = 1 << 28
+FIXED_OWNERS_MAX = 8
+"""With more contributors than a model has partitions, ownership has to rotate to spread the traffic."""
 CONTRIBUTION_PURPOSE = "gossamer/contribution/1"
 SUMS_PURPOSE = "gossamer/sums/1"
 ACKNOWLEDGEMENT_PURPOSE = "gossamer/merge-acknowledgement/1"
@@ -234,15 +236,33 @@ def owners_in(
     In a robust run, the choice depends on the height instead of the parent's hash, which its proposer could vary
     until its accomplices own a partition. Newcomers that have yet to earn their vote own nothing. A large model's
     unchecked sums keep their owners, so that each member holds the error feedback of its own partitions only.
+    So do those of a run with closing merges, in which only a partition's owner can deliver that error.
     """
     salt = round_.parent
-    if shape.robust is not None:
+    if shape.closing and replicas == 1 and len(contributors) <= FIXED_OWNERS_MAX:
+        salt = round_.run + bytes(8)
+    elif shape.robust is not None:
         is_fixed = replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
         salt = round_.run + (0 if is_fixed else round_.height).to_bytes(8, "big")
     if shape.earns_vote:
         voters = round_.members
         contributors = [peer for peer in contributors if peer in voters] or contributors
     return dict(zip(moved, owners(salt, contributors, len(moved), replicas), strict=True))
+
+
+def input_bytes(contributions: Sequence[Contribution]) -> int:
+    """Return the size of the largest of ``contributions``, or 0."""
+    return max((sum(ref.size for ref in each.inputs) for each in contributions), default=0)
+
+
+def inputs_to(partition: int, contributions: Sequence[Contribution]) -> list[BlobRef]:
+    """Return the blobs that ``contributions`` have for ``partition``. They need not have been validated."""
+    return [
+        ref
+        for each in contributions
+        for at, ref in zip(each.moved, each.inputs, strict=False)
+        if at == partition
+    ]
 
 
 def capped_weights(
@@ -346,10 +366,10 @@ def check_contributions(
     signer: Signer,
 ) -> None:
     """Raise RecordRefused unless the contributions are sorted, signed for this round and of the right shape."""
-    expected = shape.input_sizes(moved, first=parent == genesis_hash(run))
+    first = parent == genesis_hash(run)
     _check_ascending([contribution.peer for contribution in contributions], "contributors")
     for contribution in contributions:
-        fits = contribution.moved == list(moved) and [ref.size for ref in contribution.inputs] == expected
+        fits = contribution.moved == list(moved) and shape.are_inputs(contribution.inputs, moved, first=first)
         require(fits, "shape", "a contribution that does not fit the model's shape")
         peer, claim = PeerId(contribution.peer), _contribution_claim(run, parent, contribution)
         is_valid = signer.verify(peer, CONTRIBUTION_PURPOSE, claim, contribution.signature)
@@ -491,9 +511,9 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     if restored_height(record):
         fits = not record.updates and shape.are_results(record.results)
         return require(fits, "shape", "a record that does not fit the model's shape")
-    updates = [size for partition in moved if (size := shape.update_size(partition, first=first)) is not None]
+    sizes = [shape.update_size(p, inputs_to(p, record.contributors), first=first) for p in moved]
     fits = [record.results[p].size for p in moved] == [shape.result_size(p, first=first) for p in moved]
-    fits &= [ref.size for ref in record.updates] == updates
+    fits &= [ref.size for ref in record.updates] == [size for size in sizes if size is not None]
     require(fits, "shape", "a record that does not fit the model's shape")
 
 

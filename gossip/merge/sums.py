@@ -17,7 +17,7 @@ from gossamer.gossip.merge.messages import (
     SumsSignature,
     WrongSum,
 )
-from gossamer.gossip.merge.record import MergeRound, owners_in, require
+from gossamer.gossip.merge.record import MergeRound, inputs_to, owners_in, require
 from gossamer.p2p.transport import PeerId
 
 
@@ -60,7 +60,8 @@ class PlanSums:
             require(owned, "malformed", "a result for another owner's partition")
             fits = result.blob.size == self._shape.result_size(result.partition, first=self._first)
             update_bytes = result.update.size if result.update is not None else None
-            fits &= update_bytes == self._shape.update_size(result.partition, first=self._first)
+            inputs = inputs_to(result.partition, self.contributors)
+            fits &= update_bytes == self._shape.update_size(result.partition, inputs, first=self._first)
             require(fits, "shape", f"a sum of the wrong size for partition {result.partition}")
         self._reports[owner] = results
         self._missing |= {(owner, PeerId(peer)) for peer in results.missing if peer != owner}

@@ -41,9 +41,19 @@ def limits_for_model(limits: Limits, weights_bytes: int) -> Limits:
 
 
 class MergeTimeouts:
-    """Timeouts of calls and transfers. ``slowest_step_s()`` is the longest step time of any training member, or 0."""
+    """Timeouts of calls and transfers. ``slowest_step_s()`` is the longest step time of any training member, or 0.
 
-    def __init__(self, limits: Limits, slowest_step_s: Callable[[], float] = lambda: 0.0) -> None:
+    In a run with closing merges, ``usual_bytes`` is the size of an ordinary contribution. Larger ones get more time in
+    proportion, so that any link that carries the ordinary merges also carries the closing ones.
+    """
+
+    def __init__(
+        self,
+        limits: Limits,
+        slowest_step_s: Callable[[], float] = lambda: 0.0,
+        usual_bytes: int | None = None,
+    ) -> None:
+        self._usual_bytes = usual_bytes
         self._limits = limits
         self._slowest_step_s = slowest_step_s
         self._calls_s: deque[float] = deque(maxlen=OBSERVATIONS_MAX)
@@ -74,6 +84,9 @@ class MergeTimeouts:
 
     def transfer_s(self, model_bytes: int) -> float:
         """Return how long to wait for the owners' sums, or for acknowledgements, for a model of ``model_bytes``."""
+        if self._usual_bytes is not None and model_bytes > self._usual_bytes:
+            scaled_s = self.transfer_s(self._usual_bytes) * model_bytes / self._usual_bytes
+            return min(self._limits.merge_transfer_timeout_s, scaled_s)
         slowest_s = TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min
         cap_s = min(self._limits.merge_transfer_timeout_s, slowest_s)
         return _adapt(self._transfers_s, TRANSFER_FLOOR_S, cap_s)

@@ -9,6 +9,7 @@ import numpy as np
 from torch import Tensor
 
 from gossamer.common.buffers import Data
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, SignedContribution
 from gossamer.gossip.merge.record import MergeRound, owners_in, restored_height
 from gossamer.gossip.messages import BlobRef
@@ -71,7 +72,9 @@ class ExactAverage(BaseChecker):
 
         self.hook(host.snapshot).after(remember)
 
-        def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None]:
+        def contribute(
+            parent: bytes, moved: Sequence[int], precision: Precision
+        ) -> Callable[[Contribution | None], None]:
             def done(contribution: Contribution | None) -> None:
                 if contribution is not None:
                     self._check_contribution(
@@ -208,7 +211,7 @@ class ExactAverage(BaseChecker):
             return
         passed, share = stage or OuterStage()
         ramp = min(1.0, passed / warmup) if warmup else 1.0
-        rate, memory = 1.0 + (self._updates.rate - 1.0) * ramp, self._updates.momentum_factor * ramp * share
+        memory = self._updates.momentum_factor * ramp * share
         after = list(self._states.get(record.parent) or [None] * len(partitions))
         for partition, update in zip(record.moved, record.updates, strict=True):
             result, state, data = record.results[partition], after[partition], self._bytes_of(update)
@@ -216,7 +219,9 @@ class ExactAverage(BaseChecker):
                 stored = self._bytes_of(result)
                 after[partition] = None if stored is None else split_state(stored)
                 continue
-            delta = self._updates.codec.decode(data, partitions.size(partition)).numpy()
+            optimizer = self._updates.for_update(len(data), partitions.size(partition))
+            rate = 1.0 + (optimizer.rate - 1.0) * ramp
+            delta = optimizer.codec.decode(data, partitions.size(partition)).numpy()
             after[partition] = expected = nesterov_step(*state, delta, rate=rate, beta=memory)
             if result != blob_ref_of(np.concatenate(expected).tobytes()):
                 self.fail(

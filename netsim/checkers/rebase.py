@@ -6,6 +6,7 @@ from collections.abc import Callable, Sequence
 
 import torch
 
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.messages import Contribution, MergeRecord
 from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
@@ -13,6 +14,7 @@ from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailur
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
 from gossamer.node.weights.merge_values import OriginReader, PendingContribution
 from gossamer.node.weights.mode import WeightsNode
+from gossamer.training.codecs.closing import codec_for
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
@@ -118,7 +120,9 @@ class Rebase(BaseChecker):
 
             return done
 
-        def contributed(contribution: Contribution | None, parent: bytes, moved: Sequence[int]) -> None:
+        def contributed(
+            contribution: Contribution | None, parent: bytes, moved: Sequence[int], precision: Precision
+        ) -> None:
             if contribution is not None:
                 own_inputs[parent] = contribution.inputs
 
@@ -142,8 +146,9 @@ class Rebase(BaseChecker):
         contribution = observed.contribution
         for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):
             at = slice(*partitions.bounds[partition : partition + 2])
-            if not self._updates.codec.lossless and (data := node.store.peek(ref)) is not None:
-                values[at] = state.partition(partition).global_weights - self._updates.codec.decode(
+            codec = codec_for(self._updates.codec, partitions.size(partition), [ref.size])
+            if not codec.lossless and (data := node.store.peek(ref)) is not None:
+                values[at] = state.partition(partition).global_weights - codec.decode(
                     data, partitions.size(partition)
                 )
         return values

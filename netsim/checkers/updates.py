@@ -13,6 +13,7 @@ import numpy as np
 import torch
 from msgspec import UNSET, UnsetType
 
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, PartitionResult, Verdict
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
@@ -29,6 +30,8 @@ from gossamer.netsim.checkers.contributions import (
 )
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
+from gossamer.training.codecs.closing import codec_for
+from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
@@ -105,7 +108,12 @@ class ExactUpdates(BaseChecker):
         pending: dict[BlobRef, tuple[int, Values | None]] = {}
         """For each update blob, the partition and the residual that apply if that update is committed."""
 
-        def contribute(parent: bytes, moved: Sequence[int]) -> Callable[[Contribution | None], None] | None:
+        def codec_of(partition: int, *sizes: int) -> BlockCodec:
+            return codec_for(codec, partitions.size(partition), sizes)
+
+        def contribute(
+            parent: bytes, moved: Sequence[int], precision: Precision
+        ) -> Callable[[Contribution | None], None] | None:
             state = host.state
             if sends_full_weights(spec, parent) or state is None:
                 return None
@@ -117,8 +125,10 @@ class ExactUpdates(BaseChecker):
                     return
                 values = split_partitions(partitions, observed.values)
                 encoded = [
-                    codec.encode(torch.from_numpy(global_weights[partition] - values[partition]))
-                    for partition in moved
+                    codec_of(partition, ref.size).encode(
+                        torch.from_numpy(global_weights[partition] - values[partition])
+                    )
+                    for partition, ref in zip(moved, observed.contribution.inputs, strict=True)
                 ]
                 if observed.contribution.inputs != list(map(blob_ref_of, encoded)):
                     self.fail(
@@ -146,7 +156,10 @@ class ExactUpdates(BaseChecker):
                 if before is None or len(given) < len(inputs):
                     pending[result.update] = partition, None
                     return
-                decoded = [codec.decode(data, partitions.size(partition)).numpy() for data in given]
+                decoded = [
+                    codec_of(partition, len(data)).decode(data, partitions.size(partition)).numpy()
+                    for data in given
+                ]
                 new = newcomers_among(spec, [peer for peer, _, _ in inputs], round_)
                 weights = [weight for _, _, weight in inputs]
                 is_disjoint, is_corrected = (
@@ -162,14 +175,15 @@ class ExactUpdates(BaseChecker):
                 if trust and (fault := robust_fault(expected, decoded, trust, result.verdict)):
                     self.fail(f"the update of partition {partition} {fault}", machine.number)
                 expected = expected + before
-                data = codec.encode(torch.from_numpy(expected))
+                wire = codec_of(partition, *map(len, given))
+                data = wire.encode(torch.from_numpy(expected))
                 if result.update != blob_ref_of(data):
                     self.fail(
                         f"the update of partition {partition} in round {short_hash(parent)} is not its inputs' average",
                         machine.number,
                     )
                 if error_feedback:
-                    pending[result.update] = partition, expected - codec.decode(data, len(expected)).numpy()
+                    pending[result.update] = partition, expected - wire.decode(data, len(expected)).numpy()
 
             return summed
 

@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.schema_errors import explain, fields_of, nearest, with_default_kinds
 from gossamer.netsim.scenario import Scenario
+from gossamer.training.spec.recipe import with_recipe
 
 SCENARIO_BYTES_MAX = 256 << 10
 
@@ -139,6 +140,8 @@ def _folder() -> Path:
 
 
 def _to_scenario(data: dict[str, Any], origin: str) -> Scenario:
+    if isinstance(run := data.get("run"), dict):
+        data = data | {"run": with_recipe(run)}
     data = with_default_kinds(data, Scenario)
     try:
         return msgspec.convert(data, Scenario)

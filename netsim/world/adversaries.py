@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.gossip.membership.messages import RollbackVote
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.effects import ProposerEffect
 from gossamer.gossip.merge.guard import Guard
 from gossamer.gossip.merge.messages import (
@@ -64,11 +65,12 @@ def sending_noise(factor: float) -> Corrupt:
 
 def boasting_with_zeros(node: WeightsNode) -> None:
     async def contribute(
-        honest: Callable[[bytes, Sequence[int]], Awaitable[Contribution | None]],
+        honest: Callable[[bytes, Sequence[int], Precision], Awaitable[Contribution | None]],
         parent: bytes,
         moved: Sequence[int],
+        precision: Precision,
     ) -> Contribution | None:
-        contribution = await honest(parent, moved)
+        contribution = await honest(parent, moved, precision)
         return contribution and replace(contribution, weight=MANY_TOKENS)
 
     scaling(0.0)(node)

@@ -9,10 +9,12 @@ import torch
 from msgspec.structs import replace
 from torch import Tensor
 
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.messages import Contribution
 from gossamer.netsim.world.patching import replace_method
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.codecs.codec import Codec
+from gossamer.training.codecs.closing import codec_for
+from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.partitions import Partitions
@@ -35,11 +37,12 @@ def contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
         updates = outer_optimizer_of(node.spec.outer)
 
         async def contribute(
-            honest: Callable[[bytes, Sequence[int]], Awaitable[Contribution | None]],
+            honest: Callable[[bytes, Sequence[int], Precision], Awaitable[Contribution | None]],
             parent: bytes,
             moved: Sequence[int],
+            precision: Precision,
         ) -> Contribution | None:
-            contribution = await honest(parent, moved)
+            contribution = await honest(parent, moved, precision)
             if contribution is None:
                 return None
             await node.store.release("forged")
@@ -61,10 +64,11 @@ def contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
 
 
 def forged_bytes(
-    data: bytes, forge: Forge, partitions: Partitions, partition: int, codec: Codec = FP32
+    data: bytes, forge: Forge, partitions: Partitions, partition: int, codec: BlockCodec = FP32
 ) -> bytes:
     """Apply ``forge`` to encoded weights, pseudo-gradients or optimizer state."""
     count = len(data) // 4 if codec is FP32 else partitions.size(partition)
+    codec = codec_for(codec, count, [len(data)])
     forged = forge(codec.decode(data, count), partitions.spans(partition))
     # Fall back to fp32 for values that the codec cannot encode.
     fits = codec is not FP32 and len(forged) == count and bool(torch.isfinite(forged).all())

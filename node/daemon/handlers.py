@@ -85,6 +85,7 @@ class NodeHandlers(ContactHandlers):
         """Wait until stopping loses no work, then stop so that another process can take over."""
         with trio.move_on_after(request.wait_s) as waiting:
             await self._mode.wait_settled()
+        self._node.is_handing_over = True
         await super().hand_over(request)
         return {"settled": not waiting.cancelled_caught}
 

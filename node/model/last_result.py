@@ -196,8 +196,8 @@ class MergeReplay:
         base = await self.state_after(before.record, partition, steps + 1)
         if base is None or partition not in record.moved:
             return base
-        optimizer = optimizer.for_partition(self.partitions, partition)
         update = record.updates[record.moved.index(partition)]
+        optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
         stage = stage_after(before.record, self.spec, points=len(Schedule.of(self.spec).merge_points))
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)

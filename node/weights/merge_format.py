@@ -5,6 +5,7 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
+from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.robust import AMONG_FRIENDS, AMONG_STRANGERS, RobustRule
@@ -38,6 +39,8 @@ class MergeFormat:
     spares_light: bool = False
     """True if members may skip steps or pause, so that a contribution can be a single noisy step."""
     robust: RobustRules | None = None
+    closes: bool = False
+    """True if the run has closing merges (``node.weights.closing``)."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:
@@ -54,6 +57,7 @@ class MergeFormat:
             robust=RobustRules(spec.merge.replicas, spec.merge.newcomers == "earned")
             if spec.merge.robust
             else None,
+            closes=spec.recipe_number >= 2,
         )
 
     def robust_rule(self, *, holds_buffers: bool) -> RobustRule:
@@ -70,12 +74,18 @@ class MergeFormat:
         weights = tuple(FP32.size_bytes(size) for size in sizes)
         if updates is None:
             return MergeShape(weights, robust=self.robust)
+        by_partition = [
+            [
+                codec.size_bytes(size)
+                for codec in codecs_by_precision(updates.for_partition(partitions, at).codec, size)
+            ]
+            for at, size in enumerate(sizes)
+        ]
+        usual, *closing = zip(*by_partition, strict=True)
         return MergeShape(
             weights,
-            updates=tuple(
-                updates.for_partition(partitions, partition).codec.size_bytes(size)
-                for partition, size in enumerate(sizes)
-            ),
+            updates=usual,
+            closing=tuple(closing) if self.closes else (),
             states=tuple(state_bytes(size) for size in sizes),
             shared_init=self.shared_init,
             turns=partitions.by_fragment if self.streaming else (),

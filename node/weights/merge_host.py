@@ -6,7 +6,7 @@ Adoption *rebases* the live weights, which preserves the steps taken during the 
 
 A node left out of the average rebases against the previous global weights, so its progress carries into the
 next round. Likewise, a lossily compressed contribution counts as its decoded value. The compression error
-stays in the live weights as error feedback, except in the final merge.
+stays in the live weights as error feedback, until a closing merge (``node.weights.closing``) delivers it.
 
 Inputs stay pinned until the commit, and results for two more merges. Before the node accepts a record, it
 makes the results recoverable from disk (``node.weights.retention``), because it may become their only holder.
@@ -28,7 +28,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
 from gossamer.gossip.merge.record import genesis_hash, restored_height
 from gossamer.gossip.merge.record import record_hash as hash_of
@@ -120,6 +120,8 @@ class NodeMergeHost:
         """True if recovering the last merge failed. The checkpoint is then the best available starting point."""
         self.tokens_at_last_merge = tokens_at_last_merge
         """Tokens whose training is already in the global weights, or was discarded for them."""
+        self.is_closed = True
+        """False if the last contribution that was merged has left a compression error behind."""
         self._head = self.based_on = self.genesis
         """The merge whose results are held, and the merge that the live weights are based on."""
         self._head_record: MergeRecord | None = None
@@ -149,7 +151,15 @@ class NodeMergeHost:
     def shape(self) -> MergeShape:
         return self.values.shape
 
-    async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
+    @property
+    def has_unmerged_progress(self) -> bool:
+        """True if steps, or a compression error that a closing merge could deliver, are only in the live weights."""
+        has_error = bool(self.shape.closing) and not self.is_closed
+        return has_error or self._trainer.tokens > self.tokens_at_last_merge
+
+    async def contribute(
+        self, parent: bytes, moved: Sequence[int], precision: Precision
+    ) -> Contribution | None:
         """Return this node's contribution to the round after ``parent``. All attempts get the same one.
 
         Returns None until ``parent`` is adopted, because the live weights are not based on it before that.
@@ -163,7 +173,7 @@ class NodeMergeHost:
                 return None  # The first merge was adopted in the meantime.
             weight = max(1, self._trainer.tokens - self.tokens_at_last_merge)
             last = read is not None and self._has_taken_last_step()
-            self.pending[parent] = PendingContribution(read, weight, last)
+            self.pending[parent] = PendingContribution(read, weight, last, precision)
         pending = self.pending[parent]
         try:
             inputs = await self.values.offer(state, pending, moved, owner=_inputs_owner(parent))
@@ -386,6 +396,7 @@ class NodeMergeHost:
             if pending is None:
                 log.info("caught up", height=record.height)
             else:
+                self.is_closed = pending.precision != Precision.USUAL
                 # A contribution without new tokens has the weight 1, which must not count as a token.
                 self.tokens_at_last_merge = min(
                     self.tokens_at_last_merge + pending.weight, self._trainer.tokens

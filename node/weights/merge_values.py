@@ -19,6 +19,7 @@ from gossamer.common.buffers import Data, raise_memory_budget
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.messages import MergeRecord, PartitionResult, Verdict
 from gossamer.gossip.merge.standings import Trust
@@ -29,6 +30,7 @@ from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
+from gossamer.training.codecs.closing import codec_for, codecs_by_precision, read_values
 from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_difference
@@ -87,6 +89,7 @@ class PendingContribution:
     weight: int
     is_final: bool
     """True if this node has taken its last step."""
+    precision: Precision
     sent: dict[int, EncodedValues] = field(default_factory=dict)
     """The pseudo-gradient as sent, for each partition that was compressed lossily or has no snapshot."""
     measured: dict[int, MeasuredValues] = field(default_factory=dict)
@@ -199,7 +202,8 @@ class MergeValues:
         own = self.partitions.cut(weights, partition)
         if self._updates is None or base is None:
             return memory_of(own)
-        codec, spans = self._optimizer(partition).codec, self.partitions.spans(partition)
+        codec = codecs_by_precision(self._optimizer(partition).codec, len(own))[pending.precision]
+        spans = self.partitions.spans(partition)
         accumulator = MomentAccumulator(spans) if pending.read is None else None
         data = encode_difference(codec, base.partition(partition).global_weights, own, accumulator)
         if accumulator is not None:
@@ -259,11 +263,20 @@ class MergeValues:
         assert base is not None
         update, total, stored, verdict = outcome
         ref = await self._store.put(update, volatile=True)
-        if self.form.error_feedback and not total.codec.lossless:
+        if self._uses_residual(inputs):
             self._remember_sum(inputs.partition, ref, total)
         self._start_from(base)
         blob = await self._store_applied(base, inputs.partition, ref, stored)
         return PartitionResult(partition=inputs.partition, blob=blob, update=ref, verdict=verdict or UNSET)
+
+    def _uses_residual(self, inputs: SumInputs) -> bool:
+        """Return whether a sum includes this owner's earlier compression error, and leaves its own behind."""
+        is_alone = [ref.size for _, ref, _ in inputs.blobs] == [self.shape.updates[inputs.partition]]
+        if is_alone and self._live.trainer.spec.is_custom:
+            return (
+                False  # A program that trains alone keeps its exact weights, which hold this error already.
+            )
+        return self.form.error_feedback and not self._optimizer(inputs.partition).codec.lossless
 
     def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
         sums = self._sums_made.setdefault(partition, {})
@@ -280,7 +293,8 @@ class MergeValues:
         This is a single call, because each thread switch costs training more than the arithmetic.
         """
         summing = self._summing(base, inputs, payloads)
-        residual = None if base is None else self._residuals[inputs.partition].values()
+        has_residual = base is not None and self._uses_residual(inputs)
+        residual = self._residuals[inputs.partition].values() if has_residual else None
         corrected = self.form.variance_correction and not self.partitions.holds_buffers(inputs.partition)
         total: PartitionSum | InputFault
         verdict = None
@@ -308,11 +322,11 @@ class MergeValues:
         """Raises ValueError if a payload is invalid."""
         codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
         average = self.robust_recipe(
-            partition, blobs, trust, [EncodedValues(codec, data, count) for data in payloads]
+            partition, blobs, trust, [read_values(codec, data, count) for data in payloads]
         )
         judged = average.judgement
         verdict = Verdict(agreements=judged.agreements, too_long=judged.too_long, opposed=judged.opposed)
-        return encode_robust(average, codec, count, residual), verdict
+        return encode_robust(average, codec_for(codec, count, map(len, payloads)), count, residual), verdict
 
     def robust_recipe(
         self,
@@ -355,7 +369,7 @@ class MergeValues:
 
         def compare() -> bool:
             return could_include(
-                *(EncodedValues(codec, data, count) for data in payloads), count=count, seed=update.root
+                *(read_values(codec, data, count) for data in payloads), count=count, seed=update.root
             )
 
         return await self._live.in_background(compare, cost_s=0.0)
@@ -370,7 +384,7 @@ class MergeValues:
         def norm(partition: int) -> float:
             codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
             try:
-                return EncodedValues(codec, payloads[partition], count).norm()
+                return read_values(codec, payloads[partition], count).norm()
             except ValueError:
                 return math.inf
 

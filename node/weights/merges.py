@@ -131,6 +131,11 @@ class MergeTracker:
             while self.last is None:
                 await self._progress.wait()
 
+    async def wait_reported(self, height: int) -> MergeReport:
+        while self.last is None or self.last.height < height:
+            await self._progress.wait()
+        return self.last
+
     def is_settled(self) -> bool:
         if self._merger.in_progress:
             return False
@@ -142,9 +147,7 @@ class MergeTracker:
         height = self._merger.head_height + 1
         self._merger.merge_now()
         with trio.move_on_after(timeout_s):
-            while self.last is None or self.last.height < height:
-                await self._progress.wait()
-            return self.last
+            return await self.wait_reported(height)
         raise GossamerError(
             f"no merge was committed within {timeout_s:.0f} s",
             why=self._merger.waiting or self._merger.problem or "too few members answered",

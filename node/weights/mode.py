@@ -40,9 +40,11 @@ from gossamer.node.status import (
     NodeStatus,
     PeerStatus,
     cannot_roll_back,
+    duration,
 )
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
+from gossamer.node.weights.closing import ClosingMerges
 from gossamer.node.weights.data_sharing import DataSharing
 from gossamer.node.weights.early_stopping import EarlyStopping
 from gossamer.node.weights.exchange import Exchanger
@@ -87,6 +89,8 @@ FAR_AHEAD_FACTOR = 3.0
 """A tensor that starts at zero grows with the steps, so its variance may be the square of this factor times ours."""
 FINISH_MERGE_S = 4.0
 """How long a stopping node waits for a merge that it takes part in."""
+EARLY_CHECKPOINT_S = 5.0
+"""If a closing merge takes longer, a stopping node writes a checkpoint meanwhile, in case it is killed."""
 RECOVERY_WAIT_S = 60.0
 """How long a command waits for the weights of a merge that is committed but not loaded yet."""
 SLICE_S = 0.1
@@ -178,6 +182,7 @@ class WeightsMode:
         )
         is_adaptive = spec.schedule.preset == "adaptive"
         self.pace = self._build_pace(values.shape)
+        self.closing = ClosingMerges(self._node, self.pace, self.merge_host)
         self.merger = Merger(
             self._contact.swarm,
             host=self.merge_host,
@@ -191,7 +196,7 @@ class WeightsMode:
             ),
             is_near=self._is_near,
             announce=self._announce,
-            participation=self.pace,
+            participation=self.closing,
             pusher=BlobPusher(self._node.blob_server, self._node.fetcher) if is_adaptive else None,
         )
         guard = self.merger.guard
@@ -442,6 +447,35 @@ class WeightsMode:
         await self.merges.wait_settled()
 
     async def withdraw(self) -> None:
+        await self._merge_last_steps(pause=True)
+        await self._depart()
+
+    async def _merge_last_steps(self, *, pause: bool) -> None:
+        host = self.merge_host
+        may_merge = not (self._contact.reputation.pause_reason or self._node.is_handing_over)
+        if not (host.shape.closing and host.has_unmerged_progress and may_merge) or self._has_final_merge():
+            return
+        timeout_s, is_merged = self.closing.timeout_s(), False
+        log.info("merging the last steps before leaving", at_most=duration(timeout_s))
+        with trio.move_on_after(timeout_s):
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._checkpoint_soon)
+                if pause:
+                    await self.live.pause()
+                is_merged = await self.closing.merge_rest(self.merger, gives_up=True)
+                nursery.cancel_scope.cancel()
+        if not is_merged:
+            log.warning(
+                "the last steps are only in this node's checkpoint",
+                why=self.merger.waiting or self.merger.problem or "no merge was committed in time",
+                fix="to get these weights: gossamer export --which live --out PATH",
+            )
+
+    async def _checkpoint_soon(self) -> None:
+        await trio.sleep(EARLY_CHECKPOINT_S)
+        self._tasks.start_soon(self.checkpointer.take)
+
+    async def _depart(self) -> None:
         deadline_s = trio.current_time() + FINISH_MERGE_S
         await self.merger.leave(deadline_s)
         with trio.move_on_at(deadline_s):

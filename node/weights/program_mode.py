@@ -40,7 +40,13 @@ class ProgramMode(WeightsMode):
         super().__init__(node, trainer=trainer, state=state, eligible=eligible)
         self._program = trainer
         self.programs = ProgramSessions(
-            node, trainer, merger=self.merger, merges=self.merges, host=self.merge_host, pace=self.pace
+            node,
+            trainer,
+            merger=self.merger,
+            merges=self.merges,
+            host=self.merge_host,
+            pace=self.pace,
+            closing=self.closing,
         )
 
     def _build_pace(self, shape: MergeShape) -> OpenEndedPace:
@@ -55,8 +61,10 @@ class ProgramMode(WeightsMode):
         nursery.start_soon(self.programs.run)
 
     async def withdraw(self) -> None:
+        if self.programs.has_steps_to_merge:
+            await self._merge_last_steps(pause=False)
         self.programs.say_goodbye()
-        await super().withdraw()
+        await self._depart()
 
     async def persist(self) -> None:
         with trio.move_on_after(self._program.stalled_after_s + STOP_TIMEOUT_S):

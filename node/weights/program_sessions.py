@@ -24,6 +24,7 @@ from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
+from gossamer.node.weights.closing import ClosingMerges
 from gossamer.node.weights.merge_host import NodeMergeHost
 from gossamer.node.weights.merges import MergeTracker
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
@@ -73,6 +74,7 @@ class ProgramSessions:
         merges: MergeTracker,
         host: NodeMergeHost,
         pace: OpenEndedPace,
+        closing: ClosingMerges,
     ) -> None:
         self._node = node
         self._learner = learner
@@ -80,6 +82,7 @@ class ProgramSessions:
         self._merges = merges
         self._host = host
         self._pace = pace
+        self._closing = closing
         self.arrivals, self._arrivals = trio.open_memory_channel[Program](1)
         self.current: Program | None = None
         self.is_training = False
@@ -90,6 +93,11 @@ class ProgramSessions:
     def based_on(self) -> bytes | None:
         """The merge that the program's weights are based on, if it has applied every change."""
         return self._host.based_on if self.is_training and self._learner.is_up_to_date else None
+
+    @property
+    def has_steps_to_merge(self) -> bool:
+        """True if a program is taking steps, so that its weights can be read at once."""
+        return self.is_training and self._node.steps_per_s > 0
 
     def training_members(self) -> list[str]:
         others = [peer for peer, beat in self._heartbeats().items() if not beat.wants_stop]
@@ -231,10 +239,13 @@ class ProgramSessions:
 
     # --- merging on request -------------------------------------------------------------------------------------------
 
+    def _merge_timeout_s(self) -> float:
+        last = self._merges.last
+        return MERGE_S + MERGE_DURATIONS * (last.duration_s if last else 0.0)
+
     async def _flush(self, program: Program | None = None) -> GossamerError | None:
         """Wait until all steps so far are in an adopted merge, or return why they are not."""
-        last = self._merges.last
-        deadline_s = trio.current_time() + MERGE_S + MERGE_DURATIONS * (last.duration_s if last else 0.0)
+        deadline_s = trio.current_time() + self._merge_timeout_s()
         if program is not None:
             program.waiting = "merging"
         self._pace.is_flushing = True
@@ -248,8 +259,7 @@ class ProgramSessions:
                 if report.contributed and self._host.tokens_at_last_merge >= self._learner.tokens:
                     return None
         except GossamerError as error:
-            why = self._merger.member.problem or error.why
-            return GossamerError("the latest steps could not be merged", why=why, fix="see: gossamer status")
+            return _not_merged(self._merger.member.problem or error.why)
         finally:
             self._pace.is_flushing = False
 
@@ -260,7 +270,7 @@ class ProgramSessions:
         self.is_training, failure = False, None
         if not leave.interrupted:
             self._set_phase("merging")
-            failure = await self._flush(program)
+            failure = await self._merge_rest(program)
             self._set_phase("idle")
             if failure is None:
                 failure = await self._wait_for_others(program, leave.wait_s)
@@ -274,6 +284,19 @@ class ProgramSessions:
         finally:
             if is_stopping:
                 self._node.stop()
+
+    async def _merge_rest(self, program: Program | None = None) -> GossamerError | None:
+        """Like ``_flush``, but with a closing merge if the run has them."""
+        if not self._host.shape.closing:
+            return await self._flush(program)
+        if program is not None:
+            program.waiting = "merging"
+        self._node.publish_heartbeat()
+        with trio.move_on_after(self._merge_timeout_s() + self._closing.timeout_s()):
+            await self._closing.merge_rest(self._merger, before_request=self._pace.advance_point)
+            await self._merges.wait_reported(self._merger.head_height)
+            return None
+        return _not_merged(self._merger.waiting or self._merger.problem or "too few members answered")
 
     async def _wait_for_others(self, program: Program, timeout_s: float) -> GossamerError | None:
         """Wait until every member is idle and has this node's last merge, so that all end with the same weights."""
@@ -302,10 +325,10 @@ class ProgramSessions:
         if not self._learner.has_weights:
             log.warning("the program has ended without leaving: continuing from the last merge")
             await self._host.discard_progress()
-        elif self._learner.tokens > self._host.tokens_at_last_merge and not self._node.is_stopping:
+        elif self._host.has_unmerged_progress and not self._node.is_stopping:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_on_arrival, nursery.cancel_scope)
-                await self._flush()
+                await self._merge_rest()
                 nursery.cancel_scope.cancel()
 
     async def _cancel_on_arrival(self, scope: trio.CancelScope) -> None:
@@ -340,3 +363,7 @@ class ProgramSessions:
                 with trio.move_on_after(POLL_S):
                     await self._node.changed.wait()
         return condition()
+
+
+def _not_merged(why: str) -> GossamerError:
+    return GossamerError("the latest steps could not be merged", why=why, fix="see: gossamer status")

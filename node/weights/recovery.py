@@ -33,6 +33,7 @@ class RecoveryState:
 
     def __init__(self, store: BlobStore, shape: MergeShape) -> None:
         self._store = store
+        self._usual_bytes = sum(shape.updates)
         self.every = written_every(shape)
         self._newest = b""
         """Hash of the newest recoverable record."""
@@ -49,6 +50,7 @@ class RecoveryState:
         if self.can_recover(record_hash):
             return
         follows = self.can_recover(record.parent) and len(record.updates) == len(record.results)
+        follows &= sum(ref.size for ref in record.updates) <= self._usual_bytes
         if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)
             self._since += 1

@@ -46,7 +46,8 @@ pytestmark = pytest.mark.skipif(not kernels.available(), reason="the C kernels w
 
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
-CODECS = [NF2(), E3M0()]
+NF2Z = NF2(keeps_zeros=True)
+CODECS = [NF2(), NF2Z, E3M0()]
 
 
 @pytest.fixture(scope="module", autouse=True, params=["installed", "portable"])
@@ -130,7 +131,7 @@ def test_ordered_squares_match_numpy(
     ranges = [slice(*ends) for ends in pairwise(sorted({0, count, *(cut for cut in cuts if cut < count)}))]
     vectors = [random_values(seed + index, count, size) for index in range(len(weights))]
     vectors[::packed_every] = [
-        NF2().packed(NF2().encode(values), count) for values in vectors[::packed_every]
+        NF2Z.packed(CODECS[seed % 2].encode(values), count) for values in vectors[::packed_every]
     ]
     decoded = list(zip(map(kernels.as_tensor, vectors), weights, strict=True))
     sums = ordered_squares(list(zip(vectors, weights, strict=True)), ranges)
@@ -199,7 +200,7 @@ def test_rebase_onto_a_lazy_step_matches_the_eager_result(
 )
 def test_average_of_nf2_values_matches_torch(seed, count, size, weights):
     packed = [
-        NF2().packed(NF2().encode(random_values(seed + index, count, size)), count)
+        NF2Z.packed(CODECS[index % 2].encode(random_values(seed + index, count, size)), count)
         for index in range(len(weights))
     ]
     decoded = list(zip(map(kernels.as_tensor, packed), weights, strict=True))

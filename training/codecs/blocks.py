@@ -109,7 +109,7 @@ class SubByteCodec(abc.ABC):
             part = slice(at, at + ROWS_AT_ONCE)
             out = values[part].view(self.table.dtype).view(-1, *self.table.shape[1:])
             torch.index_select(self.table, 0, codes[part].flatten().int(), out=out)
-            values[part].mul_(scales[part, None])
+            self._scale(values[part], scales[part])
         return values.flatten()[:count]
 
     def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
@@ -121,8 +121,14 @@ class SubByteCodec(abc.ABC):
         check_size(self, data, count)
         at = self.sections(count)[0]
         scales = tensor_in(data[:at], torch.float32)
-        check_scales(scales, self.scale_max)
+        self._check_scales(scales)
         return scales, tensor_in(data[at:], torch.uint8)
+
+    def _check_scales(self, scales: Tensor) -> None:
+        check_scales(scales, self.scale_max)
+
+    def _scale(self, levels: Tensor, scales: Tensor) -> None:
+        levels.mul_(scales[:, None])
 
     @abc.abstractmethod
     def encode(self, values: Tensor) -> bytes: ...

@@ -6,30 +6,46 @@ normal. For any input the error is smaller than the input, so error feedback eve
 
 from __future__ import annotations
 
+from dataclasses import dataclass
+
 import torch
 from torch import Tensor
 
 from gossamer.common.buffers import allocate_buffer
 from gossamer.training import kernels
 from gossamer.training.codecs.blocks import ROWS_AT_ONCE, SubByteCodec
-from gossamer.training.codecs.codec import NotFinite, bytes_of, check_finite, in_blocks, require_finite
+from gossamer.training.codecs.codec import (
+    NotFinite,
+    bytes_of,
+    check_finite,
+    check_scales,
+    in_blocks,
+    require_finite,
+)
 
 SMALL, LARGE = 0.4528, 1.5104
 """The two magnitudes for values with a mean square of 1. ``LIMIT`` is the threshold between them."""
 LIMIT = 0.9816
+TERNARY_LIMIT = 0.612
+"""The best threshold if the small magnitude is zero."""
 
 _LARGEST_SCALE = torch.finfo(torch.float32).max / 2
 _LEVELS = torch.tensor([SMALL, LARGE, -SMALL, -LARGE])
 _KERNEL_CONSTANTS = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, _LARGEST_SCALE
 
 
+@dataclass(frozen=True)
 class NF2(SubByteCodec):
     """Two bits per value: the block's scale times 0.4528 or 1.5104, with a sign.
 
     The scale is a least-squares fit. Each byte holds four values, the first in its lowest bits. There is no
     code for zero; an all-zero block gets a scale of zero.
+
+    With ``keeps_zeros``, a block in which only some values are zero is *ternary*: its scale is stored negated, and its
+    magnitudes are 0 and 1. Values that nobody trains, such as unused rows of an embedding, then never move.
     """
 
+    keeps_zeros: bool = False
     per_byte = 4
     scale_max = _LARGEST_SCALE
     table = _LEVELS[torch.arange(256)[:, None].bitwise_right_shift(torch.arange(0, 8, 2)).bitwise_and(3)]
@@ -37,6 +53,18 @@ class NF2(SubByteCodec):
     @property
     def has_kernel(self) -> bool:
         return self.block == kernels.BLOCK and kernels.available()
+
+    @property
+    def _constants(self) -> tuple[float, ...]:
+        return (*_KERNEL_CONSTANTS, TERNARY_LIMIT if self.keeps_zeros else 0.0)
+
+    def _check_scales(self, scales: Tensor) -> None:
+        check_scales(scales.abs() if self.keeps_zeros else scales, self.scale_max)
+
+    def _scale(self, levels: Tensor, scales: Tensor) -> None:
+        is_ternary = scales < 0
+        levels[is_ternary] = levels[is_ternary].trunc()
+        levels.mul_(torch.where(is_ternary, -scales, scales)[:, None])
 
     def encode_difference(
         self, values: Tensor, subtrahend: Tensor, counter: kernels.MomentCounter | None = None
@@ -48,7 +76,7 @@ class NF2(SubByteCodec):
         assert subtrahend.shape == values.shape
         data = allocate_buffer(self.size_bytes(len(values)))
         tally = None if counter is None else counter.tally
-        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, tally, *_KERNEL_CONSTANTS):
+        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, tally, *self._constants):
             raise NotFinite("a value is not finite")
         return data
 
@@ -57,7 +85,7 @@ class NF2(SubByteCodec):
         if self.has_kernel:
             size_bytes = self.size_bytes(len(values))
             return require_finite(
-                kernels.encode("nf2_pack", values, None, None, *_KERNEL_CONSTANTS, size_bytes=size_bytes)
+                kernels.encode("nf2_pack", values, None, None, *self._constants, size_bytes=size_bytes)
             )
         rows = in_blocks(values, self.block)
         counts = torch.full((len(rows),), float(self.block))
@@ -68,17 +96,25 @@ class NF2(SubByteCodec):
         packed = torch.empty(len(rows), self.block // 4, dtype=torch.uint8)
         for at in range(0, len(rows), ROWS_AT_ONCE):
             part = slice(at, at + ROWS_AT_ONCE)
-            # Normalize by the largest magnitude so that the squares neither overflow nor underflow.
-            magnitudes = rows[part].abs().div_(largest[part].clamp(min=torch.finfo(torch.float32).tiny))
-            mean_square = _sum_by_halves(magnitudes.square()).div_(counts[part])
-            is_large = magnitudes > mean_square.sqrt_().mul_(LIMIT)[:, None]
-            fitted = _fit_scales(magnitudes, is_large.float(), counts[part])
-            scales[part] = fitted.mul_(largest[part, 0]).clamp_(max=_LARGEST_SCALE)
+            scales[part], is_large = self._quantize(rows[part], largest[part, 0], counts[part])
             codes = is_large.to(torch.uint8).add_(rows[part] < 0, alpha=2)
             # View four codes as one int32, shift them together and keep the low byte.
             quads = codes.view(torch.int32)
             packed[part] = (quads | quads >> 6 | quads >> 12 | quads >> 18).to(torch.uint8)
         return bytes_of(scales, packed.flatten()[: -(-len(values) // 4)])
+
+    def _quantize(self, rows: Tensor, largest: Tensor, counts: Tensor) -> tuple[Tensor, Tensor]:
+        """Return the scale of each block, and which of its values get the large magnitude."""
+        # Normalize by the largest magnitude so that the squares neither overflow nor underflow.
+        magnitudes = rows.abs().div_(largest[:, None].clamp(min=torch.finfo(torch.float32).tiny))
+        counted = torch.where(largest > 0, rows.count_nonzero(1), counts) if self.keeps_zeros else counts
+        is_ternary = counted < counts
+        typical = _sum_by_halves(magnitudes.square()).div_(counted).sqrt_()
+        is_large = magnitudes > typical.mul_(torch.where(is_ternary, TERNARY_LIMIT, LIMIT))[:, None]
+        fitted = _fit_scales(magnitudes, is_large.float(), counts)
+        ones = is_large[is_ternary]
+        fitted[is_ternary] = -_sum_by_halves(magnitudes[is_ternary] * ones) / ones.sum(1)
+        return fitted.mul_(largest).clamp_(-_LARGEST_SCALE, _LARGEST_SCALE), is_large
 
 
 def _fit_scales(magnitudes: Tensor, is_large: Tensor, counts: Tensor) -> Tensor:

@@ -18,6 +18,7 @@ UPDATE_CODECS: dict[UpdateWire, BlockCodec] = {
     "int8": Int8(),
     "e3m0": E3M0(),
     "nf2": NF2(),
+    "nf2z": NF2(keeps_zeros=True),
     "top64": TopK(one_in=64),
 }
 """Codecs for pseudo-gradients, whose compression error is sent later through error feedback."""

@@ -16,6 +16,7 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, allocate_buffer, prefetch
+from gossamer.training.codecs.closing import codec_for, read_values
 from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_blocks
 from gossamer.training.kernels import BLOCK, as_tensor, subtract
@@ -158,7 +159,7 @@ class PartitionAverager:
     def _validate(self, own: int) -> InputFault | None:
         for number in sorted(range(len(self._inputs)), key=lambda number: number != own):
             try:
-                contribution = EncodedValues(self._codec, self._inputs[number].data, self._count)
+                contribution = read_values(self._codec, self._inputs[number].data, self._count)
                 self._contributions[number] = contribution
                 outcome = self._norm(contribution, warming_up=self._inputs[number].warming_up)
             except ValueError as error:
@@ -236,8 +237,9 @@ class PartitionAverager:
             blocks = ((at, correction.apply(at, values)) for at, values in blocks)
         if self._global_weights is not None:
             blocks = ((at, _plus(values, residual, at)) for at, values in blocks)
-        data = encode_blocks(self._codec, blocks, self._count)
-        return self.fault or PartitionSum(data, self._codec, inputs, correction)
+        codec = codec_for(self._codec, self._count, (len(item.data) for item in self._inputs))
+        data = encode_blocks(codec, blocks, self._count)
+        return self.fault or PartitionSum(data, codec, inputs, correction)
 
 
 def apply_update(
@@ -254,6 +256,7 @@ def apply_update(
     ``on_block(offset, data)`` receives the bytes of the new state block by block, while they are in the cache.
     """
     count, accumulator = len(before.global_weights), MomentAccumulator(reference.spans)
+    optimizer = optimizer.for_update(len(update), count)
     try:
         state = LazyOuterState(optimizer, before, EncodedValues(optimizer.codec, update, count))
         for offset, data in state.encoded_blocks(accumulator):

@@ -21,6 +21,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.training import kernels
+from gossamer.training.codecs.closing import codec_for
 from gossamer.training.codecs.codec import (
     BlockCodec,
     bytes_of,
@@ -272,6 +273,14 @@ class OuterOptimizer:
         rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
         momentum_factor *= before.stage.momentum_share
         return OuterStep(before.global_weights, delta, before.momentum, rate, momentum_factor)
+
+    def for_update(self, size_bytes: int, count: int) -> OuterOptimizer:
+        """Return the optimizer for an update of this size.
+
+        A rate above 1 makes up for the shortening of a compressed sum, so it does not apply to a closing merge.
+        """
+        codec = codec_for(self.codec, count, [size_bytes])
+        return self if codec is self.codec else replace(self, codec=codec, rate=min(self.rate, 1.0))
 
     def for_partition(self, partitions: Partitions, partition: int) -> OuterOptimizer:
         """Return the optimizer of one partition. Buffers get the exact mean, so that a variance stays positive."""

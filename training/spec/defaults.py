@@ -60,6 +60,8 @@ def custom_run(name: str, model: CustomSpec, *, every_steps: int = MERGE_STEPS_M
 def for_new_run(spec: RunSpec) -> RunSpec:
     """Return ``spec`` under the latest recipe. It keeps its values, and a switch that it omits stays off."""
     fields = msgspec.to_builtins(replace(spec, recipe=LATEST))
+    if fields["outer"].get("wire") == "nf2":
+        fields["outer"]["wire"] = "nf2z"
     switched_off = {
         name: {key: False if value is True else value for key, value in section.items()}
         for name, section in recipe_defaults(fields).items()
@@ -71,7 +73,7 @@ def for_new_run(spec: RunSpec) -> RunSpec:
 def for_strangers(spec: RunSpec) -> RunSpec:
     """Return ``spec`` with the rules for a run that anyone can join."""
     outer = spec.outer
-    if isinstance(outer, NesterovSpec) and outer.wire == "nf2" and outer.rate == 1.0:
+    if isinstance(outer, NesterovSpec) and outer.wire in ("nf2", "nf2z") and outer.rate == 1.0:
         outer = replace(outer, rate=REPLICATED_NF2_RATE)
     return replace(spec, outer=outer, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
 

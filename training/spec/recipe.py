@@ -30,7 +30,13 @@ _MERGE: Table = {"period_s": 30.0, "robust": True}
 
 # A 2-bit codec allows twice as many merges as a 4-bit one on the same connection. Variance correction lengthens the
 # averaged step enough, and outer momentum on top of it overshoots when fine-tuning.
-_OUTER: Table = {"kind": "nesterov", "rate": 1.0, "momentum": 0.0, "wire": "nf2", "variance_correction": True}
+_OUTER: Table = {
+    "kind": "nesterov",
+    "rate": 1.0,
+    "momentum": 0.0,
+    "wire": "nf2z",
+    "variance_correction": True,
+}
 
 _DILOCO: Table = {
     "schedule": {"preset": "adaptive"},
@@ -81,6 +87,11 @@ def _fine_tuning(*, has_adapters: bool) -> Table:
         "train": {"sampling": "disjoint"},
         "outer": _OUTER | {"scale_with_swarm": True},
     }
+
+
+def with_recipe(fields: Table) -> Table:
+    """Return the parsed TOML of a spec, with the defaults of its recipe filled in."""
+    return with_defaults(fields, recipe_defaults(fields)) if fields.get("recipe") == LATEST else fields
 
 
 def recipe_defaults(fields: Table) -> Table:

@@ -19,7 +19,7 @@ from gossamer.common.errors import GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
-from gossamer.training.spec.recipe import LATEST, Table, recipe_defaults, with_defaults
+from gossamer.training.spec.recipe import LATEST, Table, with_recipe
 from gossamer.training.spec.sections import (
     AdamWSpec,
     DataSpec,
@@ -322,9 +322,7 @@ def spec_from_fields(fields: Table, *, origin: str) -> RunSpec:
         raise _too_old(
             f"the run spec {origin} has recipe = {recipe}, and the latest known recipe is {LATEST}"
         )
-    if recipe == LATEST:
-        fields = with_defaults(fields, recipe_defaults(fields))
-    fields = with_default_kinds(fields, RunSpec)
+    fields = with_default_kinds(with_recipe(fields), RunSpec)
     try:
         return msgspec.convert(fields, RunSpec)
     except msgspec.ValidationError as error:

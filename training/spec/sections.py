@@ -26,7 +26,7 @@ Wire = Literal["fp32", "bf16", "int8"]
 PartnerChoice = Literal["random", "fast"]
 Init = Literal["per-peer", "shared"]
 Outliers = Literal["leave-out", "keep"]
-UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "top64"]
+UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "top64"]
 
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
@@ -306,7 +306,8 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     """
     wire: UpdateWire = "e3m0"
     """Encoding of pseudo-gradients: `fp32` (32 bits per value), `bf16` (16), `int8` (8), `e3m0` (4), `nf2`
-    (2) or `top64` (0.25). Error feedback carries the compression error into later merges. `top64`, which
+    (2), `nf2z` (2; values that nobody trained stay unchanged) or `top64` (0.25).
+    Error feedback carries the compression error into later merges. `top64`, which
     sends one value in 64, is experimental: it needs well over 100 merges, and in our measurements it trained
     worse than a single node.
     """

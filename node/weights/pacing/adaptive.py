@@ -19,8 +19,9 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat, MergePace
-from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.gossip.merge.merger import Merger
+from gossamer.node.contact import Allowance
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
@@ -101,9 +102,17 @@ class AdaptivePace:
         return own_interval(
             traffic,
             upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
-            allowance=self._contact.allowance,
+            allowance=self._allowance(members),
             run_s=self._own_progress().eta_s(1.0),
         )
+
+    def _allowance(self, members: int) -> Allowance | None:
+        """Return the data budget, less what a closing merge needs."""
+        allowance, replicas = self._contact.allowance, self._node.spec.merge.replicas
+        if allowance is None or not self._shape.closing:
+            return allowance
+        closing = MergeTraffic.of(self._shape, members=members, replicas=replicas, precision=Precision.FINE)
+        return allowance._replace(bytes=max(0.0, allowance.bytes - closing.payload))
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._skipped)

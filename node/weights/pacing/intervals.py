@@ -13,7 +13,7 @@ from dataclasses import dataclass
 from typing import NamedTuple
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
-from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.node.contact import Allowance
 from gossamer.node.status import PaceLimit
 from gossamer.node.weights.schedule import MemberProgress
@@ -45,8 +45,11 @@ class MergeTraffic(NamedTuple):
     overhead: float
 
     @classmethod
-    def of(cls, shape: MergeShape, *, members: int, replicas: int) -> MergeTraffic:
-        share = sum(shape.updates or shape.weights) / max(1, len(shape.turns)) / members
+    def of(
+        cls, shape: MergeShape, *, members: int, replicas: int, precision: Precision = Precision.USUAL
+    ) -> MergeTraffic:
+        turns = max(1, len(shape.turns)) if precision == Precision.USUAL else 1
+        share = sum(shape.updates_at(precision) or shape.weights) / turns / members
         return cls((members - 1) * (replicas + 1) * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
 
     def rate_in(self, merge_s: float) -> float | None:

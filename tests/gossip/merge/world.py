@@ -87,7 +87,7 @@ class IntegerHost:
         self.fetches: Counter[bytes] = Counter()
         """Number of requests for each blob."""
 
-    async def contribute(self, parent: bytes, moved: Sequence[int]) -> Contribution | None:
+    async def contribute(self, parent: bytes, moved: Sequence[int], precision: int) -> Contribution | None:
         await trio.sleep(0.01)
         inputs = [self.keep(self.live[partition]) for partition in moved]
         return Contribution(

@@ -165,7 +165,7 @@ def test_proposers_that_invent_results_do_not_hold_up_the_merges():
 
 
 def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_it():
-    async def nothing(parent, moved):
+    async def nothing(parent, moved, precision):
         return None
 
     async def script(world):

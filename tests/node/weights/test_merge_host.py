@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gossamer.gossip.blobs.manifests import Blob, path_of
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
@@ -195,7 +196,7 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
     last = await merge_without_us(node, GENESIS, 1, global_weights=5.0)
     head = record_hash(last.record)
     node.host._recovery_failed = recovery_failed
-    ours = await node.host.contribute(head, [0])
+    ours = await node.host.contribute(head, [0], Precision.USUAL)
     assert (ours is not None) == recovery_failed
     await node.host.recover(last, head, rebase=True)
     assert node.learner.live[0] == 5.0
@@ -229,7 +230,7 @@ async def test_late_contribution_leaves_nothing_pinned(autojump_clock):
     offers = []
 
     async def contribute() -> None:
-        offers.append(await node.host.contribute(GENESIS, [0]))
+        offers.append(await node.host.contribute(GENESIS, [0], Precision.USUAL))
 
     async with trio.open_nursery() as nursery, node.workers.train:
         nursery.start_soon(contribute)
@@ -311,7 +312,7 @@ async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
     node.learner.tokens = 0
     for height in (1, 2, 3):
         node.learner.tokens += 100
-        ours = await node.host.contribute(parent, [0])
+        ours = await node.host.contribute(parent, [0], Precision.USUAL)
         weights.append(ours.weight)
         merge = await merge_without_us(node, parent, height, global_weights=0.0)
         await adopt_left_out(node, merge)
@@ -349,7 +350,7 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
 async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock):
     node = Node(1.0, updates=OuterOptimizer(UPDATE_CODECS["nf2"], 0.7, 0.9))
     before, made = weakref.ref(node.host.state.partition(0).buffer), []
-    await node.host.contribute(GENESIS, [0])
+    await node.host.contribute(GENESIS, [0], Precision.USUAL)
     for way in (-0.25, -0.5):
         update = await node.store.put(node.values.form.updates.codec.encode(filled(way)), volatile=True)
         made.append(await node.host.apply_update(GENESIS, 0, update))
@@ -394,9 +395,11 @@ async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autoj
     monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.learner.lazy_read = node.learner.read = node.learner.peek = None  # A call would fail.
-    ours = await node.host.contribute(GENESIS, [0])
+    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
-    assert await node.host.contribute(GENESIS, [0]) == ours, "a second attempt gets the same contribution"
+    assert await node.host.contribute(GENESIS, [0], Precision.USUAL) == ours, (
+        "a second attempt gets the same contribution"
+    )
     result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])
     await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
@@ -412,7 +415,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.learner.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
-        await node.host.contribute(GENESIS, [0])
+        await node.host.contribute(GENESIS, [0], Precision.USUAL)
     await adopt_left_out(node, await merge_without_us(node, GENESIS, 1, global_weights=0.5))
     assert node.host.merges_missed == 0
     assert node.learner.live[0] == 1.5
@@ -428,7 +431,7 @@ async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
     monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=updates)
     node.learner.step = step
-    await node.host.contribute(GENESIS, [0])
+    await node.host.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
     assert torch.equal(node.host.pending[GENESIS].values, filled(1.0))
 
@@ -528,7 +531,7 @@ async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_i
         rebase(changes.setdefault(merge, filled(0.0)), global_weights, base)
 
     node.live.prepares_rebases, node.live.prepare_rebase = True, prepare
-    ours = await node.host.contribute(GENESIS, [0])
+    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
     result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])
     contributors = merge.record.contributors

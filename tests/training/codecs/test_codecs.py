@@ -25,6 +25,7 @@ CODECS: list[Codec] = [
     E3M0(),
     E3M0(block=32),
     NF2(),
+    NF2(keeps_zeros=True),
     NF2(block=32),
     TopK(),
     TopK(one_in=8),
@@ -125,6 +126,19 @@ def test_nf2_error_is_smaller_than_the_input(flat: Tensor, block: int) -> None:
     for part, decoded in zip(flat.double().split(block), back.double().split(block), strict=True):
         assert (part - decoded).norm() <= part.norm() * (1 + 1e-5) + 1e-36
         assert (part * decoded >= 0).all(), "no sign changes"
+
+
+@pytest.mark.parametrize("share", [0.01, 0.5, 0.99])
+def test_nf2z_keeps_zeros_and_loses_at_most_a_fifth_of_the_variance(share):
+    codec, generator = NF2(keeps_zeros=True), torch.Generator().manual_seed(1)
+    dense = torch.randn(100_001, generator=generator)
+    flat = dense * (torch.rand(len(dense), generator=generator) > share)
+    back = codec.decode(codec.encode(flat), len(flat))
+    assert not back[flat == 0].any()
+    assert (back - flat).square().sum() < 0.2 * flat.square().sum()
+    assert codec.encode(dense) == NF2().encode(dense)
+    with pytest.raises(ValueError, match="negative"):
+        NF2().decode(codec.encode(flat), len(flat))
 
 
 def test_nf2_loses_an_eighth_of_the_variance_of_normal_values() -> None:

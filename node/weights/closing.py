@@ -1,0 +1,113 @@
+"""Closing merges: the final merge of a run, and the last one of a member that leaves.
+
+Error feedback leaves a third of each 2-bit pseudo-gradient to later merges. When none will follow, a member sends fp32
+or, if that would take too long, 8 bits. The owners then send their sums as precisely, including their own residuals.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+import trio
+from msgspec import UNSET
+
+from gossamer.gossip.merge.blob_sizes import Precision
+from gossamer.gossip.merge.member import ADOPTED_WAIT_S
+from gossamer.gossip.merge.merger import Merger
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.pacing.intervals import MergeTraffic
+from gossamer.node.weights.pacing.pace import Pace
+from gossamer.p2p.transport import PeerId
+
+EXACT_SHARE, EXACT_S_MIN, EXACT_S_MAX = 0.02, 1.0, 30.0
+"""An exact merge may take this share of the time that the node has been running, within these bounds."""
+EXACT_BYTES = 256 << 10
+"""An exact merge this small is always quick. Its compressed blobs are too small to measure a connection with."""
+ASSUMED_UPLINK_BYTES_PER_S = 2.5e6
+LEAVING_S_MIN, LEAVING_S_MAX, LEAVING_SLACK = 15.0, 300.0, 4.0
+POLL_S = 0.05
+
+
+class ClosingMerges:
+    """Implements ``ContributionPolicy``: follows ``pace``, except in closing merges."""
+
+    def __init__(self, node: Node[Mode], pace: Pace, host: NodeMergeHost) -> None:
+        self._node = node
+        self._pace = pace
+        self._host = host
+        self._began_s = trio.current_time()
+        self._leaving: Merger | None = None
+
+    def slow_members(self) -> frozenset[PeerId]:
+        return self._pace.slow_members()
+
+    def slowest_step_s(self) -> float:
+        return self._pace.slowest_step_s()
+
+    async def takes_part(self, point: int) -> bool:
+        if (merger := self._leaving) is None:
+            has_left = self._node.is_stopping and self._host.shape.closing
+            return not has_left and await self._pace.takes_part(point)
+        with trio.move_on_after(ADOPTED_WAIT_S):  # The last merge may have been the closing one.
+            while merger.is_behind:  # noqa: ASYNC110
+                await trio.sleep(POLL_S)
+        return not merger.is_behind and not self._host.is_closed
+
+    def precision(self, point: int) -> Precision:
+        shape = self._host.shape
+        is_closing = shape.closing and (self._leaving is not None or point >= shape.points)
+        return self._affordable() if is_closing else Precision.USUAL
+
+    async def merge_rest(
+        self,
+        merger: Merger,
+        *,
+        gives_up: bool = False,
+        before_request: Callable[[Merger], None] = lambda _: None,
+    ) -> bool:
+        """Request merges until one has all of this node's progress. The caller must bound the wait.
+
+        With ``gives_up``, return False as soon as there is no quorum, or this node cannot contribute.
+        """
+        self._leaving, self._host.is_closed = merger, False
+        try:
+            while not self._host.is_closed:
+                if gives_up and (merger.waiting or merger.member.problem):
+                    break
+                if not merger.is_behind:
+                    before_request(merger)
+                    merger.merge_now()
+                await trio.sleep(POLL_S)
+        finally:
+            self._leaving = None
+        return self._host.is_closed
+
+    def timeout_s(self) -> float:
+        """Return how long a member that leaves should wait for its closing merge."""
+        merge_s = self._transfer_s(self._affordable()) + self._pace.slowest_step_s()
+        return min(LEAVING_S_MAX, LEAVING_S_MIN + LEAVING_SLACK * merge_s)
+
+    def _affordable(self) -> Precision:
+        payload, allowance = self._payload(Precision.EXACT), self._node.contact.allowance
+        if allowance is not None and payload > allowance.bytes / 2:
+            return Precision.FINE
+        limit_s = min(max(EXACT_SHARE * (trio.current_time() - self._began_s), EXACT_S_MIN), EXACT_S_MAX)
+        is_quick = payload <= EXACT_BYTES or self._transfer_s(Precision.EXACT) <= limit_s
+        return Precision.EXACT if is_quick else Precision.FINE
+
+    def _transfer_s(self, precision: Precision) -> float:
+        """Estimate a merge's duration from this node's uplink, and from the intervals that the others ask for."""
+        node, payload = self._node, self._payload(precision)
+        measured = node.blob_server.uplink_bytes_per_s() or ASSUMED_UPLINK_BYTES_PER_S
+        uplink = min(measured, node.options.upload_bytes_per_s_max or measured)
+        beats = node.contact.members.latest_heartbeats(trio.current_time())
+        others_s = max((beat.pace.interval_s for _, beat, _ in beats if beat.pace is not UNSET), default=0.0)
+        return max(payload / uplink, others_s * payload / (self._payload(Precision.USUAL) or 1.0))
+
+    def _payload(self, precision: Precision) -> float:
+        members, replicas = len(self._node.contact.swarm.alive()), self._node.spec.merge.replicas
+        return MergeTraffic.of(
+            self._host.shape, members=members, replicas=replicas, precision=precision
+        ).payload

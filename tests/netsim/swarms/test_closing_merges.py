@@ -1,0 +1,174 @@
+"""When a run ends or a member leaves, its progress reaches the global weights without the codec's error."""
+
+import pytest
+import torch
+import trio
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from gossamer.gossip.merge.blob_sizes import Precision
+from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.forgery import override
+from gossamer.training.spec.defaults import default_run, for_strangers
+from gossamer.training.spec.sections import ScheduleSpec
+from tests.netsim.checked_world import simulate
+from tests.netsim.swarms.test_adaptive_schedule import limit_uplinks
+from tests.sim.departures import until
+
+PROBLEM = QuadraticProblem(dimension=1 << 15)
+
+
+def spec_with(steps, preset="adaptive", **outer):
+    spec = default_run("closing")
+    return replace(
+        spec,
+        train=replace(spec.train, steps=steps),
+        schedule=ScheduleSpec(preset=preset),
+        exchange=replace(spec.exchange, every_steps=10),
+        outer=replace(spec.outer, momentum=0.0, **outer),
+    )
+
+
+def track_progress(world, *, frozen=slice(0)):
+    """Return a list that receives the change that each slice of steps makes. No step changes ``frozen``."""
+    changes = []
+
+    class Observer:
+        def started(self, machine):
+            trainer = machine.node.mode.trainer
+
+            def run_slice(honest, steps):
+                before = trainer.read()
+                report = honest(steps)
+                trainer._live[frozen] = before[frozen].numpy()
+                changes.append(trainer.read() - before)
+                return report
+
+            override(trainer.run_slice, run_slice)
+            world.initial = trainer.read()
+
+        def stopped(self, machine, how):
+            pass
+
+    world.observers.append(Observer())
+    return changes
+
+
+def error_of(node, world, expected):
+    moved = node.mode.merge_host.global_weights - world.initial
+    return ((moved - expected).norm() / expected.norm()).item()
+
+
+async def finish(nodes):
+    await until(lambda: all(node.phase == "finished" for node in nodes), 600)
+    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+
+
+def sizes(refs):
+    return tuple(ref.size for ref in refs)
+
+
+@pytest.mark.parametrize("preset", ["adaptive", "final-only"])
+@pytest.mark.parametrize("snapshots", [True, False])
+@pytest.mark.parametrize("leaves", [True, False])
+def test_result_of_a_member_alone_is_what_it_trained(preset, snapshots, leaves):
+    async def script(world):
+        changes = track_progress(world)
+        [node] = await world.start_all()
+        node.mode.merge_host.values.always_snapshots = snapshots
+        await until(lambda: node.step > 25, 60)
+        await (world.leave(0) if leaves else finish([node]))
+        assert error_of(node, world, sum(changes)) < 1e-5
+
+    assert simulate(script, machines=1, spec=spec_with(60, preset), problem=PROBLEM, checked=snapshots) == []
+
+
+@pytest.mark.parametrize(
+    ("recipe", "public", "low", "high"), [(2, False, 0, 1e-5), (2, True, 0, 1e-5), (UNSET, False, 0.2, 1)]
+)
+def test_single_merge_is_the_mean_of_the_members_progress(recipe, public, low, high):
+    async def script(world):
+        changes = track_progress(world)
+        await finish(nodes := await world.start_all())
+        assert low <= error_of(nodes[0], world, sum(changes) / 2) < high
+
+    spec = replace(spec_with(60, "final-only", variance_correction=False, warmup=0.0), recipe=recipe)
+    assert simulate(script, machines=2, spec=for_strangers(spec) if public else spec, problem=PROBLEM) == []
+
+
+def test_final_merge_delivers_the_errors_of_all_earlier_ones(monkeypatch):
+    monkeypatch.setattr(
+        "gossamer.training.outer.robust._weighted", lambda values, _: [(v, 1) for v in values]
+    )
+
+    async def script(world):
+        changes = track_progress(world)
+        await finish(nodes := await world.start_all())
+        merger = nodes[0].mode.merger
+        assert merger.head_participants == 2 * merger.head_height > 6
+        assert error_of(nodes[0], world, sum(changes) / 2) < 1e-5
+
+    spec = spec_with(150, variance_correction=False)
+    spec = replace(spec, exchange=replace(spec.exchange, every_steps=30))
+    assert simulate(script, machines=2, spec=spec, problem=PROBLEM) == []
+
+
+def test_values_that_nobody_trains_never_move():
+    frozen = slice(0, None, 7)
+
+    async def script(world):
+        track_progress(world, frozen=frozen)
+        await finish(nodes := await world.start_all())
+        result = nodes[0].mode.merge_host.global_weights
+        assert torch.equal(result[frozen], world.initial[frozen])
+        assert not torch.equal(result, world.initial)
+
+    assert simulate(script, machines=3, spec=spec_with(80), problem=PROBLEM) == []
+
+
+@pytest.mark.parametrize("leaving", [[2], [0, 1, 2]])
+def test_members_that_leave_keep_nothing_back(leaving):
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(8.3)
+        with trio.fail_after(10):
+            async with trio.open_nursery() as nursery:
+                for number in leaving:
+                    nursery.start_soon(world.leave, number)
+        for mode in (nodes[number].mode for number in leaving):
+            torch.testing.assert_close(mode.trainer.read(), mode.merge_host.global_weights)
+            assert mode.merge_host.tokens_at_last_merge == mode.trainer.tokens
+        for number in leaving:
+            world.switch_on(number)
+        await trio.sleep(5)
+        await finish([machine.node for machine in world.machines])
+
+    assert simulate(script, machines=3, spec=spec_with(250), problem=PROBLEM) == []
+
+
+def test_member_without_a_quorum_leaves_with_its_steps_in_its_checkpoint():
+    async def script(world):
+        node, _ = await world.start_all()
+        await trio.sleep(8)
+        world.kill(1)
+        await trio.sleep(30)
+        with trio.fail_after(6):
+            await world.leave(0)
+        assert node.mode.merge_host.has_unmerged_progress
+        restarted = await world.start(0)
+        await until(lambda: restarted.step >= node.step, 2)
+
+    assert simulate(script, machines=2, spec=spec_with(2000)) == []
+
+
+@pytest.mark.parametrize("uplinks", [(60e3, 60e3, 60e3), (2e6, 2e6, 60e3)])
+def test_slow_links_close_in_eight_bits_with_every_member(uplinks):
+    async def script(world):
+        limit_uplinks(world, *uplinks)
+        await finish(nodes := await world.start_all())
+        record, shape = nodes[0].mode.merger.head_record.record, nodes[0].mode.merge_host.shape
+        assert [sizes(each.inputs) for each in record.contributors] == 3 * [shape.updates_at(Precision.FINE)]
+        assert sizes(record.updates) == shape.updates_at(Precision.FINE)
+
+    problem = QuadraticProblem(dimension=1 << 18, noise=0.0)
+    assert simulate(script, machines=3, spec=spec_with(150), problem=problem) == []
