@@ -1,4 +1,4 @@
-"""This version's public interface as plain data. ``python -m tests.compatibility.offered`` prints it.
+"""This version's public interface as plain data. ``python -m tests.compatibility.offered`` stores it.
 
 ``offered.json`` is a stored snapshot. Later versions may add to it, but never remove anything.
 """
@@ -10,6 +10,7 @@ import json
 import re
 from collections.abc import Iterator
 from inspect import getsource
+from pathlib import Path
 from typing import Any, Literal, get_args, get_origin
 
 import typer
@@ -24,7 +25,9 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from scripts.reference import python_api
+from tests.compatibility.breaking import all_breaking_changes
 
+LIST = Path(__file__).with_name("offered.json")
 ANSWERS = {
     "status": NodeStatus,
     "merge now": MergeReport,
@@ -156,4 +159,7 @@ def as_text(interface: dict[str, Any]) -> str:
 
 
 if __name__ == "__main__":
-    print(as_text(offered()))
+    text = as_text(offered())
+    if changes := all_breaking_changes(json.loads(LIST.read_text()), json.loads(text)):
+        raise SystemExit("\n".join(["these changes would break existing users:", *changes]))
+    LIST.write_text(text + "\n")

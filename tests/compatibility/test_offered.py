@@ -3,73 +3,42 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Iterator
-from pathlib import Path
-from typing import Any
 
 import pytest
 
-from tests.compatibility.offered import offered
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.compatibility.breaking import _arguments, all_breaking_changes, breaking_changes
+from tests.compatibility.offered import LIST, as_text, offered
 
-BEFORE = json.loads((Path(__file__).parent / "offered.json").read_text())
-OUTPUT_SECTIONS = {"json"}
-"""Narrowing the values of an output is compatible. Narrowing those of an input is not."""
+BEFORE = json.loads(LIST.read_text())
+GENERATED_IDS = {
+    "scratch": "e2e0333d1aa0e2b9aaca220a64fbd49d2e847c62562d6555a8a509d7ec12ef59",
+    "full": "75b7eb97513d6c0e29980071e0148f4279db334020850639289c05e97d70f8ea",
+    "lora": "5f1b942cd27cf9e9da7f4a57f6cebadbc5956ae63fbb6018d547f4ec3a8a018d",
+    "public": "0df8dfffbb6a70e70cdee08335dc57b1a9fd863b243de23a0f0254536db4bac1",
+    "mlp": "c633a126cc4735fc4b034602bce9d758b13e4d2a1d9a3665028a4c54e61bb93a",
+    "custom": "85696ee3487e1a19227677501246318a2cbe4e10a9f13f90f9b2e081b71049f6",
+}
+"""The ids that version 0.1.0 gave to the specs that it generated, which are in ``specs/``."""
 
 
 @pytest.fixture(scope="module")
-def now() -> dict[str, Any]:
-    # Round-trip through JSON to turn tuples into lists.
-    return json.loads(json.dumps(offered()))  # type: ignore[no-any-return]
+def now():
+    return json.loads(as_text(offered()))
 
 
-def breaking_changes(before: Any, now: Any, path: str, *, is_output: bool = False) -> Iterator[str]:
-    """Yield the path of everything that ``before`` allows and ``now`` does not."""
-    if isinstance(before, dict):
-        for key, value in before.items():
-            inner = f"{path} > {key}"
-            if key == "kinds" and "kinds" not in now and is_output:
-                continue  # A free-form string became a set of choices.
-            if key in {"ge", "gt", "min_length"}:
-                if now.get(key, value) > value:
-                    yield f"{inner}: {now[key]}, was {value}"
-            elif key in {"le", "lt", "max_length"}:
-                if now.get(key, value) < value:
-                    yield f"{inner}: {now[key]}, was {value}"
-            elif key == "arguments":
-                yield from _arguments(value, now[key], inner)
-            elif key == "required":
-                continue
-            elif key not in now:
-                yield inner
-            else:
-                yield from breaking_changes(value, now[key], inner, is_output=is_output)
-        if now.get("required") is True and not before.get("required") and not is_output:
-            yield f"{path}: is now required"
-    elif isinstance(before, list):
-        if not is_output and (gone := [each for each in before if each not in now]):
-            yield f"{path}: no {', '.join(map(str, gone))}"
-    elif before != now:
-        yield f"{path}: {now}, was {before}"
+def test_no_breaking_changes(now):
+    assert all_breaking_changes(BEFORE, now) == []
 
 
-def _arguments(before: list[dict[str, Any]], now: list[dict[str, Any]], path: str) -> Iterator[str]:
-    """Compare positional arguments by position. Their names may change."""
-    for index, argument in enumerate(now):
-        if index < len(before):
-            yield from breaking_changes(
-                before[index] | {"name": argument["name"]}, argument, f"{path} {index + 1}"
-            )
-        elif argument.get("required"):
-            yield f"{path}: {argument['name']} is now required"
-    yield from (f"{path}: no {argument['name']}" for argument in before[len(now) :])
+def test_the_list_is_complete(now):
+    assert now == BEFORE, "run: python -m tests.compatibility.offered"
 
 
-@pytest.mark.parametrize("section", BEFORE)
-def test_no_breaking_changes(section: str, now: dict[str, Any]) -> None:
-    assert (
-        list(breaking_changes(BEFORE[section], now[section], section, is_output=section in OUTPUT_SECTIONS))
-        == []
-    )
+@pytest.mark.parametrize("name", GENERATED_IDS)
+def test_specs_generated_by_the_first_version_keep_their_ids(name):
+    spec = parse_run_spec((LIST.parent / "specs" / f"{name}.toml").read_text())
+    assert run_id(spec).hex() == GENERATED_IDS[name]
 
 
 def test_breaking_changes_are_detected() -> None:
