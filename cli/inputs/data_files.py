@@ -116,7 +116,9 @@ def inspect_data(path: Path, columns: Columns | None = None, config_file: Path |
 
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
-    """Return the ``data.source`` that suits most of the bytes at ``location``. Raises DataError."""
+    """Return the ``data.source`` that suits most bytes at ``location``, ignoring media and markup. Raises DataError."""
+    from gossamer.training.data.encodings import begins_like_text
+    from gossamer.training.data.markup import markup_files
     from gossamer.training.data.read_report import ReadReport
     from gossamer.training.data.structured_files import format_of
     from gossamer.training.data.text_files import find_files
@@ -124,7 +126,13 @@ def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
     assert location.path is not None
     files = find_files(location.path, None, ReadReport())
     structured_bytes = sum(file.size for file in files if format_of(file.name))
-    return "jsonl" if 2 * structured_bytes > sum(file.size for file in files) else "text"
+    markup, text_bytes = set(markup_files(files)), 0
+    for file in files:
+        if text_bytes >= structured_bytes:
+            break
+        if not format_of(file.name) and file not in markup and begins_like_text(file.path, file.size):
+            text_bytes += file.size
+    return "jsonl" if structured_bytes > text_bytes else "text"
 
 
 def is_labelled_file(path: Path) -> bool:

@@ -31,7 +31,7 @@ from gossamer.training.spec.defaults import CONTEXT_MAX, CPU_CONTEXT_MAX
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.tokens.context_choice import MULTIPLE, needed_context, packed_context
-from gossamer.training.tokens.long_records import LongRecords, fit_record, nothing_fits
+from gossamer.training.tokens.long_records import LongRecords, describe_cut_texts, fit_record, nothing_fits
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 
@@ -48,6 +48,8 @@ class ContextPlan:
     basis: str = ""
     """Where the counts come from, unless they are exact."""
     remedy: str = ""
+    cut_texts: int = 0
+    """The records of plain text that continue in another sequence."""
     is_empty: bool = False
     """True if no record can be trained on."""
 
@@ -58,17 +60,22 @@ class ContextPlan:
 
     def facts(self) -> dict[str, object]:
         """Return the keys that ``--json`` prints."""
-        records = msgspec.structs.asdict(self.records) | {"is_exact": not self.basis, "remedy": self.remedy}
+        records = msgspec.structs.asdict(self.records) | {
+            "is_exact": not self.basis,
+            "remedy": self.remedy,
+            "cut_texts": self.cut_texts,
+        }
         return {"context": self.context, "long_records": records}
 
     def lines(self) -> list[str]:
         basis = f" ({self.basis})" if self.basis else ""
+        texts = [f"         {describe_cut_texts(self.cut_texts)}{basis}"] if self.cut_texts else []
         if what := self.records.describe(self.context):
-            return [f"context  {what}{basis}", f"         {self.remedy}"]
+            return [f"context  {what}{basis}", f"         {self.remedy}", *texts]
         longest = (
             f", and the longest record has {self.records.longest:,}{basis}" if self.records.longest else ""
         )
-        return [f"context  {self.context:,} tokens{longest}; set it with --context"]
+        return [f"context  {self.context:,} tokens{longest}; set it with --context", *texts]
 
 
 def plan_context(
@@ -105,9 +112,13 @@ def plan_context(
         counts = LongRecords()
         for document, whole, weight in records:
             counts.add(whole, fit_record(document, whole, encoder, context), weight)
-    basis = _basis(data)
+    texts = sum(
+        each.weight for each in sample if isinstance(each.document, Text) and each.whole.length > context
+    )
     remedy = _remedy(counts.longest, context, positions, cause)
-    return ContextPlan(context, counts, basis, remedy, is_empty=counts.left_out == data.lengths.count)
+    return ContextPlan(
+        context, counts, _basis(data), remedy, texts, is_empty=counts.left_out == data.lengths.count
+    )
 
 
 def _tokenized(data: DataSummary, encoder: Encoder) -> Iterator[_Sampled]:

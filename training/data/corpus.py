@@ -26,6 +26,7 @@ from gossamer.training.data.documents import Conversation, Document, document_by
 from gossamer.training.data.documents import DataError as DataError
 from gossamer.training.data.held_out import A_TENTH, HeldOutSize, Passage, Split
 from gossamer.training.data.read_report import (
+    LATER_CORRECTIONS,
     Correction,
     ReadProgress,
     ReadReport,
@@ -203,17 +204,25 @@ class UserData:
         return split
 
     def announce_corrections(self, report: ReadReport) -> None:
-        """Warn if a run from before ``data.reader`` now learns something other than it did."""
-        if report.corrections and self.location.reader == FIRST_READER:
+        """Warn if a run without a recipe now learns something other than it did."""
+        reader, later = self.location.reader, [correction.value for correction in LATER_CORRECTIONS]
+        changes = [change for change in report.corrections if reader == FIRST_READER or change in later]
+        if changes and reader < CURRENT_READER:
+            report.has_announced = True
             log.warning(
                 "corrected result: earlier releases read this data wrongly, so the run now learns differently",
-                changes="; ".join(report.corrections),
+                changes="; ".join(changes),
             )
 
     def _train(self, report: ReadReport) -> Iterator[Document]:
         plan = self._plan
         for what, name in plan.notes:
             report.note(what, name)
+        for file in plan.markup:
+            if plan.skips_markup:
+                report.skip(SkipReason.MARKUP, file.name)
+            else:
+                report.note("markup or unrecognized records learned as plain text", file.name)
         for file in plan.splits.test:
             report.skip(SkipReason.TEST_SPLIT, file.name)
         if any(format_of(file.name) != ".arrow" for file in plan.splits.validation + plan.splits.test):

@@ -15,6 +15,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO, cast
 
 from gossamer.common.user_text import detect_encoding
+from gossamer.training.data.code_pages import sample_word, suspected_code_page
 from gossamer.training.data.read_report import ReadProgress, SkipReason
 
 BLOCK = 1 << 20
@@ -40,6 +41,10 @@ _POLISH = re.compile(r"[^\W\d_][¹³¿][^\W\d_]")
 class DetectedEncoding(NamedTuple):
     encoding: str
     damaged: bool
+    suspected: str | None = None
+    """A code page that is more likely than Windows-1252."""
+    sample: str = ""
+    """A word that shows whether Windows-1252 is right."""
 
 
 def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
@@ -65,7 +70,23 @@ def sniff_file(path: Path, size: int) -> DetectedEncoding | SkipReason:
     counts = _CharacterCounts.of(path, size, "cp1252")
     if counts.damaged or counts.in_runs * 2 > counts.non_ascii or counts.polish * 20 > counts.non_ascii:
         return SkipReason.CODE_PAGE
-    return DetectedEncoding("cp1252", False)
+    with open_decompressed(path, size) as stream:
+        block = next((block for block in iter(lambda: stream.read(BLOCK), b"") if not block.isascii()), b"")
+    return DetectedEncoding("cp1252", False, suspected_code_page(block), sample_word(block))
+
+
+def begins_like_text(path: Path, size: int) -> bool:
+    """Return whether a file may be text, judging by its first bytes only."""
+    if size <= 0:
+        return False
+    try:
+        with open_decompressed(path, min(size, HEAD_BYTES)) as stream:
+            head = stream.read(HEAD_BYTES)
+    except READ_ERRORS:
+        return False
+    text = head.decode(detect_encoding(head), "replace").encode()
+    controls = len(text) - len(text.translate(None, _CONTROLS))
+    return not head.startswith(_DOCUMENT_MAGIC) and controls <= 1 + len(text) // 1000
 
 
 def open_text(path: Path, size: int, encoding: str, errors: str = "replace") -> TextIO:

@@ -1,4 +1,4 @@
-"""Parses chat messages in the formats of transformers, OpenAI, Anthropic and ShareGPT."""
+"""Parses messages in the formats of transformers, OpenAI, Anthropic, Gemini, Cohere, ShareGPT and LLaMA-Factory."""
 
 from __future__ import annotations
 
@@ -7,7 +7,7 @@ from typing import Any
 
 from gossamer.training.data.columns import normal_name
 from gossamer.training.data.documents import ChatMessage, ToolCall
-from gossamer.training.data.read_report import Correction, SkipReason
+from gossamer.training.data.read_report import Correction, SkipReason, printable_name
 from gossamer.training.data.record_values import (
     Findings,
     UnusableExample,
@@ -16,23 +16,17 @@ from gossamer.training.data.record_values import (
     encodable,
     flag_of,
     is_blank,
+    is_media_name,
     is_missing,
     json_text,
 )
+from gossamer.training.data.roles import CALL_ROLES, ROLE_CHARACTERS_MAX, ROLES, STANDARD_ROLES, intended_role
 
 ROLE_KEYS = ("role", "from", "speaker")
-CONTENT_KEYS = ("content", "value", "text", "parts")
+CONTENT_KEYS = ("content", "value", "text", "parts", "message")
 REASONING_KEYS = ("reasoning_content", "reasoning", "thinking", "thought")
-WEIGHT_KEYS = ("weight", "train", "training", "loss", "loss_mask")
+WEIGHT_KEYS = ("weight", "train", "training", "loss", "loss_mask", "loss_weight")
 
-STANDARD_ROLES = ("system", "user", "assistant")
-ROLE_ALIASES = {
-    "human": "user",
-    **dict.fromkeys(("gpt", "chatgpt", "model", "bot", "ai"), "assistant"),
-    **dict.fromkeys(("observation", "function", "function_response", "tool_response"), "tool"),
-}
-CALL_ROLES = ("function_call", "tool_call")
-"""Roles of messages whose content is an assistant's tool call."""
 MEDIA_WORDS = ("image", "audio", "video", "file", "document", "inline_data")
 
 
@@ -61,6 +55,14 @@ def is_message_list(value: object) -> bool:
         and bool(value)
         and all(isinstance(item, dict) and "role" in item and "content" in item for item in value)
     )
+
+
+def is_message(value: object) -> bool:
+    """Tell a message from other JSON, which may well have a ``role`` or a ``text``."""
+    fields = _Fields(decoded(value), "", Findings())
+    role = fields.take(*ROLE_KEYS, kind=str) or ""
+    has_content = fields.take(*CONTENT_KEYS, "tool_calls", "function_call") is not None
+    return (has_content and role.strip().lower() in ROLES) or is_message_list([value])
 
 
 class _Fields:
@@ -107,6 +109,8 @@ class _Fields:
     def finish(self) -> None:
         for key, value in self._left.items():
             self.findings.ignore(f"{self._path}.{key}", value)
+            if value and is_media_name(key):
+                self.findings.media = key
 
 
 @dataclass(slots=True)
@@ -131,7 +135,9 @@ def _add_message(messages: list[ChatMessage], fields: _Fields) -> None:
     if written is None:
         raise UnusableExample("has no role")
     written = encodable(written.strip().lower())
-    role = "assistant" if written in CALL_ROLES else ROLE_ALIASES.get(written, written)
+    role = ROLES.get(written) or _unknown_role(written, fields.findings)
+    if role == "assistant" and flag_of(fields.item.get("loss_weight")) is False:
+        fields.findings.corrections.append(Correction.LOSS_WEIGHT)
     if role != written or "role" not in fields.item or any(key in fields.item for key in CONTENT_KEYS[1:]):
         fields.findings.corrections.append(Correction.ROLES)
     value = fields.take(*CONTENT_KEYS)
@@ -148,6 +154,15 @@ def _add_message(messages: list[ChatMessage], fields: _Fields) -> None:
         messages[-1] = last._replace(tool_calls=last.tool_calls + message.tool_calls)
     else:
         messages.append(message)
+
+
+def _unknown_role(role: str, findings: Findings) -> str:
+    if intended := intended_role(role[:ROLE_CHARACTERS_MAX]):
+        raise UnusableExample(
+            f'has the role "{printable_name(role)}" instead of "{intended}"', SkipReason.MISTYPED_ROLE
+        )
+    findings.notes.append(f'messages with the unknown role "{printable_name(role)}" are context only')
+    return role
 
 
 def _message(role: str, content: _Content, fields: _Fields) -> ChatMessage | None:
@@ -181,6 +196,9 @@ def _content(value: object, role: str, fields: _Fields) -> _Content:
     if role == "tool" and not _is_part_list(value):
         fields.findings.corrections.append(Correction.TOOLS)
         return _Content(json_text(value))
+    if role == "assistant" and _is_structured(value):
+        fields.findings.corrections.append(Correction.LAYOUTS)
+        return _Content(json_text(value))
     if not isinstance(value, list):
         raise UnusableExample("has no text content")
     content = _Content(None if value else "")
@@ -189,13 +207,24 @@ def _content(value: object, role: str, fields: _Fields) -> _Content:
     return content
 
 
+def _is_structured(value: object) -> bool:
+    """Tell an answer that is a JSON object from an object that wraps an answer's text or media."""
+    if not isinstance(value, dict) or "parts" in value or set(value) <= set(CONTENT_KEYS):
+        return False
+    return value.get("type") not in ("text", "image_url", *MEDIA_WORDS)
+
+
 def _is_part_list(value: object) -> bool:
     """Tell a list of content parts from a tool's result that happens to be a list."""
 
     def is_part(item: object) -> bool:
         if not isinstance(item, dict):
             return isinstance(item, str)
-        return isinstance(item.get("text"), str) or item.get("type") in ("image", "image_url")
+        return (
+            isinstance(item.get("text"), str)
+            or item.get("type") in ("image", "image_url")
+            or (item.get("type") == "text" and "value" in item)
+        )
 
     return isinstance(value, list) and all(map(is_part, value))
 
@@ -204,15 +233,17 @@ def _add_part(content: _Content, item: object, role: str, message: _Fields) -> N
     part = message.inner("content", item)
     kind = part.take("type", kind=str) or ""
     if kind in ("thinking", "reasoning") and role == "assistant":
-        content.reasoning += part.take_text(*REASONING_KEYS, "text") or ""
+        content.reasoning += part.take_text(*REASONING_KEYS, "text", "value") or ""
     elif kind == "tool_use" and role == "assistant":
         content.calls.append(_call(part))
+    elif kind == "tool_call" and role == "assistant":
+        content.calls += _calls(part.take("value"), part) or [_call(part)]
     elif kind == "tool_result":
         result = _content(part.take("content"), "tool", part).text or ""
         content.results.append(ChatMessage("tool", result, tool_call_id=part.take_text("tool_use_id")))
     elif media := next((word for word in MEDIA_WORDS if word in kind), None) or part.media():
         raise UnusableExample(f"has a part that is not text ({media})", SkipReason.MEDIA)
-    elif (text := part.take("text", kind=str)) is not None:
+    elif (text := part.take("text", *("value", "content") * (kind == "text"), kind=str)) is not None:
         content.text = (content.text or "") + encodable(text)
     else:
         raise UnusableExample("has a part that is not text")

@@ -27,6 +27,10 @@ class SkipReason(Enum):
         "file in an unknown encoding: save it as UTF-8",
         "files in unknown encodings: save them as UTF-8",
     )
+    MARKUP = (
+        "file of markup or unrecognized records: add .txt to its name to learn it as it is",
+        "files of markup or unrecognized records: add .txt to their names to learn them as they are",
+    )
     UNREADABLE = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"
     MALFORMED_EXAMPLE = "malformed example", "malformed examples"
@@ -39,6 +43,7 @@ class SkipReason(Enum):
         "conversation with a role that the chat template omits",
         "conversations with roles that the chat template omits",
     )
+    MISTYPED_ROLE = "conversation with a mistyped role", "conversations with mistyped roles"
     NO_ANSWER = "conversation without an answer to train on", "conversations without an answer to train on"
     TOO_LONG = "record that is too long", "records that are too long"
     EMPTY_EXAMPLE = "empty example", "empty examples"
@@ -68,10 +73,20 @@ class Correction(Enum):
     FORMATS = "records that were skipped or misread are learned"
     HEADERS = "repeated header rows are no longer learned"
     SPLITS = "validation and test files are no longer learned"
+    MEDIA = "records about images, audio or video are no longer learned"
+    LOSS_WEIGHT = "answers with a loss_weight of 0 are no longer learned"
+    MISTYPED_ROLES = "conversations with mistyped roles are no longer learned"
+    LAYOUTS = "structured answers and more layouts of records are learned"
+
+
+LATER_CORRECTIONS = (Correction.MEDIA, Correction.LOSS_WEIGHT, Correction.MISTYPED_ROLES, Correction.LAYOUTS)
+"""These also concern runs with ``data.reader = 2``."""
 
 
 class ReadReport:
     def __init__(self) -> None:
+        self.has_announced = False
+        """True once the user has been warned of the corrections."""
         self.files = 0
         self.documents = 0
         self._skipped: defaultdict[SkipReason, _Names] = defaultdict(_Names)

@@ -7,8 +7,9 @@ from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.columns import Columns
+from gossamer.training.data.markup import markup_files
 from gossamer.training.data.named_splits import NamedSplits, find_splits, without_saved_metadata
-from gossamer.training.data.record_formats import FIRST_READER
+from gossamer.training.data.record_formats import FIRST_READER, SECOND_READER
 from gossamer.training.data.structured_files import TEXT_FORMATS, StructuredFiles, format_of
 from gossamer.training.data.text_files import DataFile, TextFiles
 
@@ -26,6 +27,9 @@ class ReadingPlan(NamedTuple):
     validation: list[Reader]
     notes: list[tuple[str, str]]
     """Remarks for the read report, each with a file name."""
+    markup: list[DataFile]
+    """The files of a text run that are neither prose nor records."""
+    skips_markup: bool
 
 
 def plan_reading(
@@ -43,12 +47,19 @@ def plan_reading(
     def readers(files: list[DataFile]) -> list[Reader]:
         if source == "jsonl":
             return [records(files)]
+        files = [file for file in files if file not in skipped]
         structured = [file for file in files if reader > FIRST_READER and holds_records(file)]
         if not structured:
-            return [TextFiles(root, files)]
-        return [records(structured), TextFiles(root, [file for file in files if not holds_records(file)])]
+            return [TextFiles(root, files, reader)]
+        return [
+            records(structured),
+            TextFiles(root, [file for file in files if not holds_records(file)], reader),
+        ]
 
     splits = find_splits(without_saved_metadata(files), holds_records)
+    markup = [file for file in markup_files(splits.train) if source == "text" and not holds_records(file)]
+    skips_markup = reader > SECOND_READER and root.is_dir()  # A file that the user names is meant.
+    skipped = set(markup if skips_markup else ())
     notes = [("held out", file.name) for file in splits.validation]
     if source == "text":
         found = [file for file in splits.train if holds_records(file)]
@@ -66,4 +77,4 @@ def plan_reading(
                 )
         if columns and not (found and reader > FIRST_READER):
             notes.append(("the column mapping is not used, because the data is read as plain text", ""))
-    return ReadingPlan(splits, readers(splits.train), readers(splits.validation), notes)
+    return ReadingPlan(splits, readers(splits.train), readers(splits.validation), notes, markup, skips_markup)

@@ -7,6 +7,7 @@ from collections.abc import Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
 from gossamer.training.data.columns import IGNORE, Columns, normal_name
+from gossamer.training.data.record_values import is_media_name
 
 FIRST_READER, SECOND_READER, CURRENT_READER = 1, 2, 3
 """Versions of the rules for reading data. ``data.reader = 2`` selects the second, and ``recipe = 2`` the third."""
@@ -60,6 +61,8 @@ class Layout(NamedTuple):
     """The key that may mark an answer as good or bad."""
     columns: frozenset[str]
     """The columns of the user's mapping that are present."""
+    media: tuple[str, ...]
+    """The keys that may hold images, audio or video."""
 
 
 @functools.lru_cache(maxsize=256)
@@ -69,13 +72,32 @@ def layout_of(keys: tuple[str, ...], columns: Columns, reader: int) -> Layout:
     taken = [(field, names.pop(normal_name(column))) for field, column in found]
     mapped = {field: key for field, key in taken if field != IGNORE}
     names |= mapped
+    if reader > SECOND_READER and "systeminstruction" in names:
+        names.setdefault("system_instruction", names["systeminstruction"])
     formats = list(_formats(keys, names, mapped))
+    if reader > SECOND_READER and "instruction" in names and "question" in names:
+        formats = [_with_query(format, names["instruction"], names["question"]) for format in formats]
     if reader == FIRST_READER:
         formats = [*_original_formats(keys, names), *formats]
     formats.sort(key=lambda format: -len(set(mapped.values()) & set(format.slots.values())))
     marks = _slots(names, mapped, ("rejected", "label"))
     return Layout(
-        tuple(formats), marks.get("rejected"), marks.get("label"), frozenset(column for _, column in found)
+        tuple(formats),
+        marks.get("rejected"),
+        marks.get("label"),
+        frozenset(column for _, column in found),
+        tuple(key for name, key in names.items() if is_media_name(name)),
+    )
+
+
+def _with_query(format: Format, instruction: str, question: str) -> Format:
+    """Use a ``question`` that stands next to an ``instruction``, which is often the same in every record."""
+    if format.slots.get("question") != instruction:
+        return format
+    return format._replace(
+        slots=format.slots | {"query": question},
+        required=format.required[-1:],
+        unused=tuple(key for key in format.unused if key != question),
     )
 
 

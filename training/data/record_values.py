@@ -5,11 +5,13 @@ from __future__ import annotations
 import ast
 import json
 import math
+import re
 import warnings
 from collections.abc import Collection
 from dataclasses import dataclass, field
 from itertools import islice
 
+from gossamer.training.data.columns import normal_name
 from gossamer.training.data.read_report import Correction, SkipReason, printable_name
 
 KEYS_SHOWN = 12
@@ -36,6 +38,9 @@ class Findings:
     ignored: dict[str, None] = field(default_factory=dict)
     """Field names, as an ordered set."""
     corrections: list[Correction] = field(default_factory=list)
+    notes: list[str] = field(default_factory=list)
+    media: str | None = None
+    """A field of a message that holds an image, audio or video."""
 
     def ignore(self, name: str, value: object) -> None:
         """Note that the field ``name`` is not used, unless its ``value`` is blank."""
@@ -50,6 +55,10 @@ def is_missing(value: object) -> bool:
 
 def is_blank(value: object) -> bool:
     return is_missing(value) or (isinstance(value, str | list | dict) and not value)
+
+
+def is_media_name(name: str) -> bool:
+    return re.fullmatch(r"(image|audio|video)s?(_?(url|path|file)s?)?", normal_name(name)) is not None
 
 
 def flag_of(value: object) -> bool | None:

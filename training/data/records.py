@@ -3,14 +3,29 @@
 from __future__ import annotations
 
 import json
+import re
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
 from gossamer.training.data.columns import IGNORE, Columns, normal_name
-from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
-from gossamer.training.data.messages import is_message_list, parse_messages
-from gossamer.training.data.read_report import Correction, ReadReport, SkipReason, printable_name
-from gossamer.training.data.record_formats import NAMES, Format, Layout, layout_of
+from gossamer.training.data.documents import (
+    ChatMessage,
+    Completion,
+    Conversation,
+    DataError,
+    Document,
+    Text,
+    document_bytes,
+)
+from gossamer.training.data.messages import is_message, is_message_list, parse_messages
+from gossamer.training.data.read_report import (
+    LATER_CORRECTIONS,
+    Correction,
+    ReadReport,
+    SkipReason,
+    printable_name,
+)
+from gossamer.training.data.record_formats import NAMES, SECOND_READER, Format, Layout, layout_of
 from gossamer.training.data.record_values import (
     Findings,
     UnknownFormat,
@@ -29,6 +44,10 @@ Record: TypeAlias = Mapping[str, Any]
 
 _INCOMPLETE_KEYS = ("messages", "prompt", "completion", "text")
 """A record with one of these keys and no usable format counts as empty rather than malformed."""
+
+_CHAT_EXPORTS = ({"mapping", "current_node"}, {"chat_messages", "uuid"})
+_PLACEHOLDER = re.compile(rb"<(image|audio|video)>")
+NOTES_MAX = 8
 
 
 class PreferenceData(DataError):
@@ -51,6 +70,7 @@ class RecordReader:
         self._reader = reader
         self._report = report
         self._columns_seen: set[str] = set()
+        self._notes: set[str] = set()
         self._first_keys: tuple[str, ...] = ()
         self._has_original = self._has_other = False
 
@@ -66,9 +86,10 @@ class RecordReader:
             raise _no_format(layout, record)
         findings = Findings()
         document = _document(format, layout, record, findings)
+        self._refuse_media(document, layout, record, findings)
         for key in format.unused:
             findings.ignore(key, record[key])
-        self._report.ignore(findings.ignored)
+        self._report_findings(findings)
         if format.is_original and is_original_file:
             self._has_original = True
             for correction in (*findings.corrections, *_corrections(document)):
@@ -76,6 +97,29 @@ class RecordReader:
         else:
             self._has_other = True
         return document
+
+    def _refuse_media(self, document: Document, layout: Layout, record: Record, findings: Findings) -> None:
+        """A text stands by itself. Runs without a recipe lose only the records that clearly refer to their media."""
+        column = next(
+            (key for key in layout.media if not is_missing(record[key]) and decoded(record[key])), None
+        )
+        if isinstance(document, Text) or not (key := column or findings.media):
+            return
+        if self._reader > SECOND_READER or _PLACEHOLDER.search(document_bytes(document)):
+            self._report.correct(Correction.MEDIA.value)
+            name = printable_name(key)
+            advice = f" (if the answers do not depend on it: --columns {IGNORE}={name})" if column else ""
+            raise UnusableExample(f"the model cannot see its {name}{advice}", SkipReason.MEDIA)
+
+    def _report_findings(self, findings: Findings) -> None:
+        self._report.ignore(findings.ignored)
+        for correction in findings.corrections:
+            if correction in LATER_CORRECTIONS:
+                self._report.correct(correction.value)
+        for note in findings.notes:
+            if len(self._notes) < NOTES_MAX:
+                self._notes.add(note)
+                self._report.note(note)
 
     def has_label(self, record: Record) -> bool:
         label = layout_of(tuple(record), self._columns, self._reader).label
@@ -114,9 +158,8 @@ def _applies(format: Format, record: Record) -> bool:
     if (key := format.slots.get("messages")) and key != "messages" and isinstance(record[key], str):
         # A column such as "conversation" often holds a plain transcript or an id.
         return str(record[key]).lstrip().startswith("[")
-    if "input" in format.slots and all(
-        is_missing(record[format.slots[slot]]) for slot in ("question", "input")
-    ):
+    asking = [format.slots[slot] for slot in ("question", "input", "query") if slot in format.slots]
+    if asking and all(is_missing(record[key]) for key in asking):
         return False
     return not any(is_missing(record[key]) for key in format.required)
 
@@ -127,6 +170,10 @@ def _no_format(layout: Layout, record: Record) -> UnusableExample:
             return UnusableExample(f"its {format.slots['question']} is empty")
     if layout.formats and is_missing(record[key := layout.formats[0].required[-1]]):
         return _empty(key)
+    if any(keys <= record.keys() for keys in _CHAT_EXPORTS):
+        return UnusableExample(
+            'it is the export of a chat service, which must be converted to lists of "messages"'
+        )
     is_incomplete = any(key in record for key in _INCOMPLETE_KEYS)
     return UnknownFormat(
         f"its format is not recognized: it has {describe_keys(record)}",
@@ -140,6 +187,11 @@ def _empty(key: str) -> UnusableExample:
 
 def _document(format: Format, layout: Layout, record: Record, findings: Findings) -> Document:
     values = {slot: record[key] for slot, key in format.slots.items() if not is_missing(record[key])}
+    for slot in ("question", "answer"):
+        if _is_structured(slot, values):
+            values[slot] = json_text(values[slot])
+            findings.corrections.append(Correction.LAYOUTS)
+            findings.notes.append(f"{slot}s that are objects or lists are written as JSON")
     if "text" in values:
         if not isinstance(text := values["text"], str):
             raise UnusableExample(f"its text is {describe_type(text)}, not a string")
@@ -161,6 +213,18 @@ def _document(format: Format, layout: Layout, record: Record, findings: Findings
     return conversation
 
 
+def _is_structured(slot: str, values: Record) -> bool:
+    """Return whether a question or answer is data to be written as JSON, and not one or more messages."""
+    value = values.get(slot)
+    if isinstance(value, dict):
+        return not is_message(value) and "messages" not in value
+    return (
+        isinstance(value, list)
+        and not isinstance(values.get("question"), list)
+        and not any(map(is_message, value))
+    )
+
+
 def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessage]:
     """Return the turns of a question and its answer, each of which may be text or a list of messages."""
     question, answer = values.get("question", ""), values["answer"]
@@ -173,9 +237,12 @@ def _pair(format: Format, values: Record, findings: Findings) -> list[ChatMessag
     if isinstance(question, list):
         turns = parse_messages(question, format.slots["question"], findings)
         messages += [turn._replace(train=turn.role != "assistant") for turn in turns]
-        findings.ignore(format.slots.get("input", ""), values.get("input"))
+        for slot in ("input", "query"):
+            findings.ignore(format.slots.get(slot, ""), values.get(slot))
     else:
         texts = [_text(question, format, findings), _optional_text("input", format, values, findings)]
+        if (query := _optional_text("query", format, values, findings)) not in texts:
+            texts.append(query)
         if not any(texts) and not format.is_completion:
             raise UnusableExample(f"its {format.slots['question']} is empty")
         messages.append(ChatMessage("user", "\n\n".join(filter(None, texts))))
@@ -224,6 +291,10 @@ def _optional_text(slot: str, format: Format, values: Record, findings: Findings
         return encodable(value)
     if slot == "input" and not is_blank(value):
         return json_text(value)
+    if slot == "system" and isinstance(value, dict) and value.get("parts"):  # Gemini's format.
+        messages = parse_messages([value | {"role": "system"}], format.slots[slot], findings)
+        findings.corrections.append(Correction.LAYOUTS)
+        return "".join(message.content or "" for message in messages)
     findings.ignore(format.slots[slot], value)
     return ""
 
@@ -233,7 +304,8 @@ def _conversation(
 ) -> Conversation:
     answers = [m for m in messages if m.role == "assistant" and (m.content or m.tool_calls or m.reasoning)]
     if not answers:
-        raise UnusableExample("it has no assistant message")
+        roles = printable_name(", ".join(dict.fromkeys(message.role for message in messages)))
+        raise UnusableExample(f"it has no assistant message with content; its roles are {roles}")
     if not any(answer.train for answer in answers):
         raise UnusableExample("all its answers are marked as not to be learned", SkipReason.NOT_TRAINED)
     if system := _optional_text("system", format, values, findings):

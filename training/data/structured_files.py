@@ -21,6 +21,7 @@ from typing import Any, BinaryIO, Literal, NamedTuple, TextIO, TypeAlias
 from gossamer.training.data.columns import EXAMPLE, NO_COLUMNS, Columns
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
+from gossamer.training.data.messages import is_message
 from gossamer.training.data.read_report import (
     Correction,
     ReadProgress,
@@ -49,6 +50,8 @@ ARROW_ROWS = 256
 EXTRA_SUFFIXES = (".gz", ".zst", ".txt")
 """Suffixes that compressors and some editors append after the format's own."""
 DELIMITERS = ",;\t|"
+WRAPPER_KEYS = ("data", "train", "examples", "records", "rows", "items", "instances", "samples")
+"""Keys under which one JSON object may hold all the records."""
 _BETWEEN = re.compile(r"[\s,]*")
 
 _Entries: TypeAlias = "Generator[_Entry]"
@@ -72,9 +75,8 @@ class StructuredFiles(FileSource):
     def __init__(
         self, root: Path, files: list[DataFile], columns: Columns = NO_COLUMNS, reader: int = CURRENT_READER
     ) -> None:
-        super().__init__(root, files)
+        super().__init__(root, files, reader)
         self._columns = columns
-        self._reader = reader
 
     def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]:
         """Yield every usable example as a document.
@@ -130,7 +132,9 @@ class StructuredFiles(FileSource):
         report = ReadReport()
         records = RecordReader(self._columns, self._reader, report)
         try:
-            with closing(StructuredFiles(self._root, [], self._columns)._entries(head, report)) as entries:
+            with closing(
+                StructuredFiles(self._root, [], self._columns, self._reader)._entries(head, report)
+            ) as entries:
                 return next(_documents(head, islice(entries, PROBE_RECORDS), records, report))
         except PreferenceData:
             raise
@@ -147,7 +151,7 @@ class StructuredFiles(FileSource):
             raise _NoExamples
         if kind in (".csv", ".tsv"):
             return _table(text, file.name, self._layout_of, self._reader, report)
-        return _json(text, report)
+        return _unwrapped(_json(text, report), self._layout_of, report)
 
     def _layout_of(self, names: Iterable[str]) -> Layout:
         return layout_of(tuple(names), self._columns, self._reader)
@@ -191,6 +195,8 @@ def _documents(
             report.skip(error.reason, f"{file.name} {where}")
             needs_mapping |= isinstance(error, UnknownFormat)
             first_skipped = first_skipped or f"{where}: {error}"
+            if error.reason is SkipReason.MISTYPED_ROLE:
+                report.correct(Correction.MISTYPED_ROLES.value)
             if error.reason is SkipReason.MALFORMED_EXAMPLE:
                 broken += 1
                 first = first or f"{where}: {error}"
@@ -218,10 +224,42 @@ def _documents(
         )
 
 
+def _unwrapped(entries: _Entries, layout: _LayoutOf, report: ReadReport) -> _Entries:
+    """Replace an object such as ``{"data": [...]}`` with the records in it."""
+    with closing(entries):
+        for entry in entries:
+            outer = entry.example
+            if (
+                isinstance(outer, UnusableExample)
+                or _is_usable(layout(outer))
+                or not (key := _wrapper_key(outer))
+            ):
+                yield entry
+                continue
+            report.ignore(name for name in outer if name != key)
+            report.correct(Correction.LAYOUTS.value)
+            for number, item in enumerate([outer[key]] if _is_chat(outer[key]) else outer[key], start=1):
+                yield _Entry(f"{entry.where}, item {number}", _as_example(item))
+
+
+def _wrapper_key(record: Record) -> str | None:
+    return next((key for key in WRAPPER_KEYS if isinstance(record.get(key), list) and record[key]), None)
+
+
+def _is_chat(value: object) -> bool:
+    return isinstance(value, list) and any(map(is_message, value[:2]))
+
+
+def _has_chat_lines(head: str) -> bool:
+    """Return whether ``head`` has several lines, of which the first is a bare list of messages."""
+    line, _, rest = head.partition("\n")
+    return bool(rest.strip()) and not isinstance(_parsed(line), UnusableExample)
+
+
 def _json(file: TextFile, report: ReadReport) -> _Entries:
     with file.open() as stream:
         head = stream.read(BLOCK).lstrip()
-        if head.startswith("[") or head.partition("\n")[0].rstrip() == "{":
+        if (head.startswith("[") and not _has_chat_lines(head)) or head.partition("\n")[0].rstrip() == "{":
             yield from _values(head, stream, file, report)
             return
     with file.open() as stream:
@@ -243,6 +281,8 @@ def _parsed(line: str) -> Record | UnusableExample:
 
 
 def _as_example(value: object) -> Record | UnusableExample:
+    if _is_chat(value):
+        return {"messages": value}
     return value if isinstance(value, dict) else UnusableExample(f"{describe_type(value)}, not an object")
 
 
@@ -449,7 +489,13 @@ def _open_columnar(file: DataFile, stack: ExitStack) -> tuple[list[str], Iterato
 
 
 def _cells(column: Any, is_used: bool) -> list[object]:
-    if not is_used:
+    import pyarrow.compute
+
+    if not is_used and (pyarrow.types.is_list(column.type) or pyarrow.types.is_large_list(column.type)):
+        return [length or None for length in pyarrow.compute.list_value_length(column).to_pylist()]
+    if not is_used and not (
+        pyarrow.types.is_string(column.type) or pyarrow.types.is_large_string(column.type)
+    ):
         return [is_valid or None for is_valid in column.is_valid().to_pylist()]
     return [_without_nulls(value) for value in column.to_pylist()]
 

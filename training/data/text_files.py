@@ -12,6 +12,7 @@ from typing import NamedTuple, TextIO
 from gossamer.training.data.documents import DataError, Document, Text
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_text, sniff_file
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
+from gossamer.training.data.record_formats import CURRENT_READER, SECOND_READER
 
 FILES_MAX = 1_000_000
 SECTION_CHARACTERS = 1 << 20
@@ -140,7 +141,7 @@ class TextFile:
     encoding: str
 
     @classmethod
-    def detect(cls, file: DataFile, report: ReadReport) -> TextFile | None:
+    def detect(cls, file: DataFile, report: ReadReport, reader: int) -> TextFile | None:
         """Detect the encoding of ``file``. If it is not text, add the reason to ``report`` and return None."""
         if file.size <= 0:
             report.skip(SkipReason.EMPTY if file.size == 0 else SkipReason.NO_TEXT, file.name)
@@ -154,8 +155,13 @@ class TextFile:
         if isinstance(detected, SkipReason):
             report.skip(detected, file.name)
             return None
+        if detected.suspected and reader > SECOND_READER:
+            report.skip(SkipReason.CODE_PAGE, f"{file.name}, probably {detected.suspected}")
+            return None
+        if detected.suspected:
+            report.note(f"garbled, because it is probably {detected.suspected}", file.name)
         if detected.encoding == "cp1252":
-            report.read_as_western(file.name)
+            report.read_as_western(f'{file.name} with "{detected.sample}"' if detected.sample else file.name)
         if detected.damaged:
             report.repaired(file.name)
         return cls(file.path, file.size, detected.encoding)
@@ -179,14 +185,15 @@ class TextFile:
 class FileSource:
     """Files as a re-readable source of documents. Each file's encoding is detected only once."""
 
-    def __init__(self, root: Path, files: list[DataFile]) -> None:
+    def __init__(self, root: Path, files: list[DataFile], reader: int = CURRENT_READER) -> None:
+        self._reader = reader
         self._root = root
         self._files = files
         self._opened: dict[Path, TextFile | None] = {}
 
     def _detect(self, file: DataFile, report: ReadReport) -> TextFile | None:
         if file.path not in self._opened:
-            self._opened[file.path] = TextFile.detect(file, report)
+            self._opened[file.path] = TextFile.detect(file, report, self._reader)
         return self._opened[file.path]
 
 

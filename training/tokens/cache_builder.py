@@ -27,7 +27,13 @@ from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipRea
 from gossamer.training.data.structured_files import BROKEN_SHARE
 from gossamer.training.models.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.cache import TokenStats, TokenWriter
-from gossamer.training.tokens.long_records import LongRecords, fit_record, nothing_fits, remedy
+from gossamer.training.tokens.long_records import (
+    LongRecords,
+    describe_cut_texts,
+    fit_record,
+    nothing_fits,
+    remedy,
+)
 
 DOCUMENTS_AT_ONCE = 1024
 BYTES_AT_ONCE = 2 << 20
@@ -58,6 +64,13 @@ def write_tokens(
         split = user_data.split(report)
         parts, count = _user_parts(user_data, split, held_out_bytes), len(split.keys)
         size, share = int(split.sizes[split.train].sum()), split.held_out_share
+        if (
+            split.validation_start < len(split.keys)
+            and (split.held_out > split.evaluated(held_out_bytes)).any()
+        ):
+            report.note(
+                f"only {held_out_bytes:,} bytes of the validation data are evaluated (data.held_out_bytes)"
+            )
     context = user_data.location.context if user_data else None
     tolerant = _TolerantEncoder(encoder, report, count, context)
     writer = TokenWriter(folder, encoder.vocabulary)
@@ -80,6 +93,8 @@ def write_tokens(
         text = b""
         report.note("no usable data is held out, so no held-out loss is measured")
     if user_data:
+        if tolerant.cut_texts and user_data.has_records:
+            report.note(describe_cut_texts(tolerant.cut_texts))
         report.evaluated = sorted(set(sources))
         if converted and report.corrections:  # The reader's warning is then the only one.
             report.correct(f"{CONVERTED} ({KEEP_PLAIN})")
@@ -112,7 +127,7 @@ class _TolerantEncoder:
         self._refused_max = count // BROKEN_SHARE
         self.refusal: RefusedDocument | None = None
         """The reason why the last skipped document was skipped."""
-        self.chats = self.converted = self.completions = 0
+        self.chats = self.converted = self.completions = self.cut_texts = 0
 
     def encode(self, parts: list[_Part]) -> Iterator[tuple[_Part, TokenizedDocument]]:
         """Yield the token sequences of each part. A conversation may have several."""
@@ -125,6 +140,8 @@ class _TolerantEncoder:
             fitted = fit_record(part.document, result, self._encoder, self._context)
             if not isinstance(part.document, Text):
                 self.long_records.add(result, fitted)
+            elif self._context:
+                self.cut_texts += result.length > self._context
             if not fitted.sequences:
                 self._report.skip(SkipReason.TOO_LONG)
                 continue

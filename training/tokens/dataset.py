@@ -297,7 +297,7 @@ def _is_current(source: str, encoder: Encoder, files: TokenFiles) -> bool:
 
 
 def _announce_correction(report: ReadReport, old: TokenStats, new: TokenStats) -> None:
-    if report.corrections:  # The reader has announced it.
+    if report.has_announced:
         return
     cause, fix = (
         "the earlier version formatted some of this data wrongly",

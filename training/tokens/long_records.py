@@ -64,6 +64,10 @@ class LongRecords(msgspec.Struct):
         )
 
 
+def describe_cut_texts(count: int) -> str:
+    return f"{counted(count, 'plain text')} longer than the context, cut into several sequences"
+
+
 def remedy(longest: int) -> str:
     return (
         "shorten the records, or start a run with a longer context if the model supports it:"

@@ -32,7 +32,7 @@ from gossamer.training.models.pretrained import Pretrained
 
 RULES = "2"
 """Part of the name of every token cache, so changing it discards them all."""
-REVISION = "2"
+REVISION = "3"
 """Bump it when some documents get other tokens. Existing caches are then checked, and replaced if they differ."""
 
 CHUNK_CHARS = 32 << 10

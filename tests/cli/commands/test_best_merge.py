@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossamer.cli.commands.node import prepare_home
 from gossamer.node.daemon.control.socket import NoDaemon, ask
@@ -87,3 +88,25 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         running = await check_exports()
         await ask(home.control_socket, "stop")
     assert await check_exports() == running
+
+
+@pytest.mark.heavy
+async def test_run_without_held_out_data_finishes_and_exports(gossamer, home, tmp_path):
+    def run(*arguments):
+        return trio.to_thread.run_sync(partial(gossamer, *arguments))
+
+    spec = replace(
+        SPEC, data=replace(SPEC.data, held_out_share=0.0), train=replace(SPEC.train, steps=40, patience=5)
+    )
+    prepare_home(home)
+    text = tmp_path / "text.txt"
+    text.write_text("".join(f"line {n}\n" for n in range(500)))
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), threads=1, data_path=text, dashboard_port=0)
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(daemon_main(home, config, spec))
+        status = await wait_finished(home)
+        assert (status.held_out_bytes, status.curve, status.last_merge.loss_merged) == (0, None, None)
+        assert "no held-out loss" in (await run("eval")).err
+        await run("export", "--out", "m.safetensors")
+        assert (tmp_path / "m.safetensors").exists()
+        await ask(home.control_socket, "stop")

@@ -93,6 +93,13 @@ def test_outlier_is_reported_with_a_remedy_that_works(run):
     assert run(f"{NEW} --context {records['longest']}")["long_records"]["left_out"] == 0
 
 
+def test_long_plain_texts_are_cut_and_counted(run):
+    Path("data/a.csv").write_text("text\n" + "".join(f"{n}{'x' * 600}\n" for n in range(50)))
+    result = run(NEW)
+    assert (result["context"], result["long_records"]["cut_texts"]) == (512, 50)
+    assert any(note.startswith("50 plain texts") for note in run(SHOW)["counts"]["notes"])
+
+
 def test_memory_limits_the_context(run, monkeypatch):
     write([10, 3000] * 10)
     monkeypatch.setattr(context, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 32 << 20, False))

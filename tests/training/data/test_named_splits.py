@@ -133,7 +133,7 @@ def test_records_in_a_text_run_are_read_as_records_or_pointed_out(tmp_path):
     assert "read as records: chats.json" in summary
     train, held, summary = divide(tmp_path, "text", reader=1)
     assert all(isinstance(document, Text) for document in train + held)
-    assert summary.endswith('(to avoid that, set data.source = "jsonl"): chats.json')
+    assert '(to avoid that, set data.source = "jsonl"): chats.json' in summary
 
 
 @pytest.mark.parametrize(("reader", "warnings"), [(1, 1), (2, 0)])

@@ -189,7 +189,7 @@ def test_a_few_malformed_examples_are_skipped_and_reported(tmp_path: Path) -> No
         ("a.jsonl", "[1, 2]\n", "example 1: a number"),
         ("a.jsonl", '{"messages": [{"content": "a"}]}\n', "message 1 has no role"),
         ("a.jsonl", '{"messages": [{"role": "user", "content": "a"}]}\n', "no assistant message"),
-        ("a.jsonl", '{"prompt": "a", "completion": {}}\n', "not an object"),
+        ("a.jsonl", '{"prompt": "a", "completion": {"messages": []}}\n', "not an object"),
         ("a.jsonl", "{" + '"a":{' * 100_000, "nested too deeply"),
         ("a.json", json.dumps(ROWS)[:-9], "a.json: example 40 is not JSON"),
         ("a.csv", "id,prompt,completion\n1,,b\n", "line 2: its prompt is empty"),
