@@ -17,8 +17,8 @@ from typing import Any, NamedTuple
 
 import pytest
 
-from gossamer.cli.main import main
 from gossamer.node.home.folder import Home
+from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
 
@@ -62,20 +62,6 @@ MERGE = (14, "d7061e65a53b64be883fdddce4c0770d34f395c1947c3b22e9fe04eb463b5f62")
 """The height and the weights hash of the last merge in the gossip home."""
 
 
-@pytest.fixture
-def ask(capfd: pytest.CaptureFixture[str], tmp_path: Path) -> Any:
-    """A function that runs a command on the home in ``tmp_path`` and returns its JSON output."""
-
-    def run(*arguments: str) -> Any:
-        capfd.readouterr()
-        code = main([*arguments, "--json", "--home", str(tmp_path / "home")])
-        captured = capfd.readouterr()
-        assert code == 0, captured.err
-        return json.loads(captured.out)
-
-    return run
-
-
 @contextlib.contextmanager
 def opened(stored: StoredHome, folder: Path) -> Iterator[subprocess.Popen[bytes]]:
     """Run the current version in a copy of the stored home."""
@@ -109,25 +95,6 @@ def wait_until_resumed(process: subprocess.Popen[bytes], folder: Path, ask: Any)
             return status
         time.sleep(0.1)
     raise AssertionError((folder / "log").read_text()[-1000:])
-
-
-def shape(value: Any) -> Any:
-    """Return the nested keys of ``value``. Keys that are peer ids become a placeholder."""
-    if isinstance(value, dict):
-        return {"PEER" if key.startswith("12D3KooW") else key: shape(inner) for key, inner in value.items()}
-    return [shape(value[0])] if isinstance(value, list) and value and isinstance(value[0], dict) else None
-
-
-def missing_keys(before: Any, now: Any, path: str = "") -> Iterator[str]:
-    """Yield the keys of ``before`` that ``now`` lacks. A null or an empty list in ``now`` matches anything."""
-    if isinstance(before, dict) and now is not None:
-        for key, inner in before.items():
-            if key not in now:
-                yield f"{path}.{key}"
-            else:
-                yield from missing_keys(inner, now[key], f"{path}.{key}")
-    elif isinstance(before, list) and now:
-        yield from missing_keys(before[0], now[0], f"{path}[]")
 
 
 @pytest.mark.parametrize("stored", STORED_HOMES, ids=[stored.kind for stored in STORED_HOMES])

@@ -1,0 +1,174 @@
+"""Homes written by the releases 5a3c07a and 5fce951 still export and resume. test_stored_homes.py covers f45b162.
+
+Each archive holds homes that were stopped midway, their data, and the output of ``status --json`` just before the stop:
+
+* ``lora-b`` is one of two members that train adapters for a tiny chat model. Alone it cannot merge. In 5fce951 it has
+  a held-out curve, a best merge, merges kept for a rollback and a blocked peer.
+* ``scratch-a`` (5a3c07a) is the only member of a run from scratch, with Muon and merges in NF2.
+* ``loop-a`` (5fce951) is the home of a ``gossamer.Swarm`` with ``Net``, at step 60. ``loop.safetensors`` is its export,
+  and ``loop-live.safetensors`` holds the weights of its last checkpoint.
+"""
+
+import contextlib
+import hashlib
+import io
+import json
+import re
+import shutil
+import socket
+import time
+from pathlib import Path
+
+import pytest
+import torch
+from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
+from safetensors.torch import load_file
+from torch import nn
+
+from gossamer import Swarm
+from gossamer.node.home.folder import Home
+from gossamer.node.model import chat_models
+from gossamer.node.model.trained_precision import remember_precision, trained_precision
+from tests.compatibility.answers import missing_keys, shape
+from tests.process.single_node import running
+from tests.process.swarm import WAIT_S_MAX
+
+pytestmark = pytest.mark.process
+
+HOMES = Path(__file__).with_name("homes")
+
+
+@pytest.fixture
+def unpack(tmp_path, monkeypatch):
+    """A function that makes a stored home the ``home`` in the current directory, with its data beside it."""
+
+    def run(release, name):
+        shutil.unpack_archive(HOMES / f"{release}.zip", tmp_path)
+        home = (tmp_path / name).rename(tmp_path / "home")
+        key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex((home / "identity.seed").read_text()))
+        (home / "identity.key").write_bytes(
+            key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
+        )
+        with (home / "config.toml").open("a") as settings:
+            settings.write('listen = ["/ip4/127.0.0.1/tcp/0"]\nlan = false\nupnp = false\ndevice = "cpu"\n')
+        (peers,) = home.glob("runs/*/peers.json")
+        peers.write_text(re.sub(r"/tcp/\d+", f"/tcp/{absent_peer.getsockname()[1]}", peers.read_text()))
+        for path in (home, *home.rglob("*")):
+            path.chmod(0o700 if path.is_dir() else 0o600)
+
+    monkeypatch.chdir(tmp_path)
+    with socket.socket() as absent_peer:
+        absent_peer.bind(("127.0.0.1", 0))
+        yield run
+
+
+@contextlib.contextmanager
+def resumed(ask, name, *options, step, merge):
+    """Run the home until it has trained beyond ``step`` and has ``merge``. Yield its stored and its current status."""
+    stored, log, end_s = (
+        json.loads(Path(f"{name}.status.json").read_text()),
+        Path("log"),
+        time.perf_counter() + WAIT_S_MAX,
+    )
+    with running(["-m", "gossamer", "run", "--home", "home", "--threads", "1", *options], log) as process:
+        while not (
+            Home.at(Path("home")).control_socket.exists()
+            and (status := ask("status"))["step"] > step
+            and (status["last_merge"] or {}).get("height", 0) >= merge
+        ):
+            assert process.poll() is None, log.read_text()[-1000:]
+            assert time.perf_counter() < end_s, log.read_text()[-1000:]
+            time.sleep(0.3)
+        entries = [json.loads(line) for line in log.read_text().splitlines() if '"resumed"' in line]
+        assert [entry["step"] for entry in entries] == [step]
+        for key in ("peer", "run_id", "private"):
+            assert status[key] == stored[key]
+        assert list(missing_keys(shape(stored), shape(status))) == []
+        yield stored, status
+
+
+def exported(ask, out, *options):
+    return ask("export", "--out", out, *options)["weights_hash"]
+
+
+def test_adapters_of_5a3c07a(unpack, ask):
+    unpack("5a3c07a", "lora-b")
+    weights = "684d78d474f9df1ddb12e9d4159387b6144c717b0f4396f99d667b5f73d11b0d"
+    assert exported(ask, "whole", "--merged") == weights
+    with resumed(ask, "lora-b", "--data", "more-chats.jsonl", step=443, merge=16) as (_, status):
+        assert status["last_merge"]["weights_hash"] == weights
+
+
+def test_a_run_from_scratch_of_5a3c07a(unpack, ask):
+    unpack("5a3c07a", "scratch-a")
+    weights = "c3564f8de571c7640474a58a56106d9d81ae9f66515888af67998ff5e61e8e5a"
+    assert exported(ask, "model.safetensors") == weights
+    with resumed(ask, "scratch-a", "--data", "texts", "--part", "1/2", step=649, merge=43) as (_, status):
+        assert status["last_merge"]["weights_hash"] != weights
+
+
+def test_adapters_of_5fce951(unpack, ask):
+    unpack("5fce951", "lora-b")
+    weights = "80dbf4e60d17021d99b58fa34f7b72d16acf17d606c1c745d587f3c051354f96"
+    best = "d222c511fba235d8b051e1f91e948ac939b09b114cccc77d2d301048fa3e36e5"
+    assert (exported(ask, "last"), exported(ask, "best", "--which", "best")) == (weights, best)
+    with resumed(ask, "lora-b", "--data", "more-chats.jsonl", step=286, merge=43) as (stored, status):
+        assert status["last_merge"]["weights_hash"] == weights
+        assert list(status["blocked"]) == ["12D3KooWCeJwggPof6WABPT2Z5QTxkKrQ2ugNAXqRg8RoG1yxvq1"]
+        assert status["rollback"]["merges"] == stored["rollback"]["merges"]
+        assert status["curve"]["points"][:2] == stored["curve"]["points"]
+        merges = {member["peer"]: member["merges"] for member in status["contributions"]["members"]}
+        assert all(
+            merges[member["peer"]] >= member["merges"] for member in stored["contributions"]["members"]
+        )
+    assert trained_precision(next(Path("home/runs").glob("*/")), "cpu") in ("fp32", "bf16")
+
+
+def test_a_home_chats_with_and_without_a_record_of_its_precision(unpack, ask, monkeypatch):
+    unpack("5fce951", "lora-b")
+    monkeypatch.setattr("sys.stdin", io.TextIOWrapper(io.BytesIO()))
+    requested, choose = [], chat_models.choose_frozen_base
+    monkeypatch.setattr(
+        chat_models, "choose_frozen_base", lambda *given: requested.append(given[3]) or choose(*given)
+    )
+    ask("chat", "Hello", "--max-tokens", "2")
+    remember_precision(next(Path("home/runs").glob("*/")), "cpu", "nf4")
+    ask("chat", "Hello", "--max-tokens", "2")
+    assert requested == [None, "nf4"]
+
+
+class Net(nn.Module):
+    """Has frozen, tied, bf16 and local parameters, and the buffers of a BatchNorm."""
+
+    def __init__(self):
+        super().__init__()
+        frozen = torch.tensor(list(hashlib.shake_128(b"(4, 8)").digest(32))).view(4, 8) / 128 - 1
+        self.frozen = nn.Parameter(frozen, requires_grad=False)
+        self.body = nn.Sequential(nn.Linear(8, 16), nn.BatchNorm1d(16))
+        self.first, self.second = nn.Linear(16, 16), nn.Linear(16, 16)
+        self.second.weight = self.first.weight
+        self.gain = nn.Parameter(torch.ones(16, dtype=torch.bfloat16))
+        self.head = nn.Linear(16, 4)
+        self.own = nn.ParameterDict({"offset": nn.Parameter(torch.zeros(4))})
+
+
+def test_an_own_loop_of_5fce951(unpack, ask):
+    unpack("5fce951", "loop-a")
+    weights = "d91c5a65535434d04848b98dbf574706638039a50edb252ca42adba7616025dc"
+    assert exported(ask, "model.safetensors") == weights
+    torch.testing.assert_close(load_file("model.safetensors"), load_file("loop.safetensors"), rtol=0, atol=0)
+    model = Net()
+    optimizer = torch.optim.SGD([each for each in model.parameters() if each.requires_grad], lr=0.1)
+    options = {"home": Path("home"), "local": ["own.*"], "private": True, "merge_every": 5}
+    with Swarm("stored-loop", model, optimizer, **options) as swarm:
+        assert swarm.step == 60
+        state = model.state_dict()
+        for name, value in load_file("loop-live.safetensors").items():
+            assert torch.equal(state[name], value.to(state[name].dtype)), name
+        model.head.bias.sum().backward()
+        optimizer.step()
+        swarm.merge()
+        status = ask("status")
+        assert status["run_id"] == "57647ee9973c0c357e87b8fd16ea2d5957ede803d9238d507a10df34a72170c4"
+        assert status["last_merge"]["weights_hash"] != weights
