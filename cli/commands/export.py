@@ -65,6 +65,14 @@ def export(
             " always holds the full model.",
         ),
     ] = False,
+    quantize: Annotated[
+        Literal["q8_0"] | None,
+        typer.Option(
+            "--quantize",
+            case_sensitive=False,
+            help="Quantize a GGUF file to 8 bits, about half its 16-bit size.",
+        ),
+    ] = None,
 ) -> None:
     """Export the model as a Hugging Face folder, a GGUF file or a safetensors file.
 
@@ -75,11 +83,15 @@ def export(
     from gossamer.node.model.export_request import Export
 
     out = out.resolve()
-    request = Export(path=str(out), dtype=dtype, which=which, merged=merged)
+    try:
+        request = Export(path=str(out), dtype=dtype, which=which, merged=merged, quantize=quantize)
+    except ValueError as error:
+        raise typer.BadParameter(str(error), param_hint="--out") from error
     if (spec := custom_spec(common.home)) is not None:
         _check_state_dict(request, spec)
     before = _modified_ns(out)
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
+    format_flags += ["--quantize", quantize] if quantize else []
     is_running = True
     with common.activity(WRITING), _showing_progress(out):
         try:

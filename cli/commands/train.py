@@ -145,6 +145,7 @@ def _write_new(
         result |= {"parameters": parameters, "parameters_trained": work.trained}
         lines.append(f"model    {model}: {parameters_text(parameters, work.trained)}")
         lines.append(_memory_line(spec, model_info.pretrained.config, directory))
+        lines += _gguf_lines(model_info.pretrained)
     if data_info is not None:
         result |= {"source": data_info.source, "data": data_info.description}
         lines.append(f'data     {data_info.description}: source = "{data_info.source}"')
@@ -289,6 +290,22 @@ def _warn_of_unused_gpu(common: CommandContext) -> None:
 
     if (unused := unused_gpu("auto")) and unused.fix:
         common.hint(f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}")
+
+
+def _gguf_lines(pretrained: Pretrained) -> list[str]:
+    """Say before training if the result cannot be exported as GGUF."""
+    try:
+        from gossamer.training.publish.gguf.export import check_convertible
+
+        check_convertible(pretrained)
+    except ImportError:  # The export says how to install the gguf package.
+        pass
+    except GossamerError as error:
+        return [
+            f"export   as a folder only, not as GGUF: {error.why}",
+            "         for llama.cpp or Ollama, you will need llama.cpp's convert_hf_to_gguf.py",
+        ]
+    return []
 
 
 def _memory_line(spec: RunSpec, config: str, directory: Path | None) -> str:

@@ -21,6 +21,12 @@ class Export(Params, frozen=True, omit_defaults=True):
     which: Literal["anchor", "live", "best"] = "anchor"
     merged: bool = False
     """If True, merge the adapters into the base model and write the full model."""
+    quantize: Literal["q8_0"] | None = None
+    """The format of the matrices in a GGUF file. None means ``dtype``."""
+
+    def __post_init__(self) -> None:
+        if self.quantize and not self.is_gguf:
+            raise ValueError("only a GGUF file can be quantized, so the path must end in .gguf")
 
     @property
     def is_gguf(self) -> bool:

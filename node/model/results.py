@@ -138,7 +138,9 @@ def _write_gguf(
             why=f"it is part of an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
-    written = write_gguf(out, model, tensors, name=spec.name, dtype=_DTYPES[request.dtype])
+    written = write_gguf(
+        out, model, tensors, name=spec.name, dtype=_DTYPES[request.dtype], quantize=bool(request.quantize)
+    )
     modelfile = None if written.modelfile is None else str(written.modelfile)
     return {"modelfile": modelfile, "chats": model.chats, "notes": list(written.notes)}
 

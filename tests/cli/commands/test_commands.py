@@ -107,7 +107,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
         "advertise": {"--about", "--expires"},
         "swarms": {"--from", "--public", "--no-public", "--bootstrap"},
         "doctor": {"--bootstrap", "--bundle"},
-        "export": {"--out", "--dtype", "--which", "--merged"},
+        "export": {"--out", "--dtype", "--which", "--merged", "--quantize"},
         "eval": {"--which", "--bytes"},
         "sample": {"--count", "--temperature", "--which", "--raw"},
     }
@@ -357,6 +357,7 @@ def test_unresponsive_node_is_reported_with_its_pid(gossamer: Gossamer, home: Ho
         (["sample", "--count", "0"], ExitCode.USAGE, "--count"),
         (["invite", "--expires", "soon"], ExitCode.USAGE, "7d"),
         (["eval", "--which", "other"], ExitCode.USAGE, "anchor"),
+        (["export", "--out", "x", "--quantize", "q8_0"], ExitCode.USAGE, ".gguf"),
         (["export", "--out", "x", "--dtype", "fp8"], ExitCode.USAGE, "bf16"),
         (["join", "gossamer:join/1/nonsense"], ExitCode.USAGE, "in quotes"),
         (["join", "https://example.org/"], ExitCode.USAGE, "not an invite"),

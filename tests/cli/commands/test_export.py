@@ -65,6 +65,8 @@ def test_stopped_node_exports_each_format(gossamer, tuned_home, tmp_path, monkey
     assert (tmp_path / "My Parrot.GGUF").read_bytes().startswith(b"GGUF")
     assert "llama-cli -m 'My Parrot.GGUF'" in done.out
     assert "ollama create my-parrot -f 'My Parrot.Modelfile' && ollama run my-parrot" in done.out
+    gossamer("export", "--which", "live", "--out", "small.gguf", "--quantize", "Q8_0")
+    assert (tmp_path / "small.gguf").stat().st_size < (tmp_path / "My Parrot.GGUF").stat().st_size
 
     done = gossamer("export", "--which", "live", "--out", "model.onnx")
     assert "model.onnx is a folder in the Hugging Face format, despite its name" in done.err

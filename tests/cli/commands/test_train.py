@@ -22,6 +22,7 @@ from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.node.model.hub_mock import COMMIT, NAME, open_hub
+from tests.training.publish import gguf_models
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
 
@@ -279,3 +280,11 @@ def test_data_format_selects_the_source(
     (tmp_path / "story.txt").write_text("Once upon a time")
     assert new(capsys, tmp_path / "b.toml", "--data", tmp_path / "story.txt")[0] == ExitCode.OK
     assert isinstance(load_run_spec(tmp_path / "b.toml").data, TextDataSpec)
+
+
+@pytest.mark.parametrize(("activation", "is_convertible"), [("silu", True), ("relu", False)])
+def test_a_model_that_cannot_become_gguf_is_reported(gossamer, tmp_path, activation, is_convertible):
+    gguf_models.save_model(tmp_path / "base", "smollm2", hidden_act=activation)
+    done = gossamer("train", "new", "run.toml", "--model", "./base", "--lora")
+    assert done.code == ExitCode.OK, done.err
+    assert ("not as GGUF" not in done.out) == is_convertible
