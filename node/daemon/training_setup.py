@@ -122,7 +122,7 @@ async def _initial_weights(
     if (start := start_ref(context.spec, layout.total)) is None:
         return None
     try:
-        return await source.start(start, layout)
+        return await source.start(start, layout, context.spec)
     except BaseError as error:
         if not await _can_resume_without_start(context):
             raise

@@ -23,6 +23,8 @@ from gossamer.node.model.hub_headers import check_weights
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface, lora
+from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder, is_adapter
+from gossamer.training.models.adapter_start import AdapterStart
 from gossamer.training.models.attachments import attachment_names
 from gossamer.training.models.base_weights import base_to_bytes, load_base, shapes_of
 from gossamer.training.models.gpt import GPT
@@ -50,6 +52,24 @@ from gossamer.training.tokens.special_tokens import check_embedded, with_untrain
 _PLACEHOLDER_HASH = "0" * 64
 
 log = structlog.get_logger()
+
+
+class AdaptersOnHub(PretrainedError):
+    """A repository holds peft adapters instead of a whole model."""
+
+    def __init__(self, repository: hub.HubModel) -> None:
+        super().__init__(
+            f"{repository.name} holds adapters, not a whole model",
+            why="adapters need their base model, and a run spec with their rank and layers",
+            fix=f"write one: gossamer train new more.toml --model {repository.name}",
+        )
+        self.repository = repository
+
+    async def download(self) -> Path:
+        """Download the adapters and their tokenizer, and return their folder. Raises HubError."""
+        log.info("downloading the adapters", model=self.repository.name)
+        wanted = {ADAPTER_CONFIG, ADAPTER_WEIGHTS, TOKENIZER, PROCESSOR_TEMPLATE, TOOL_TEMPLATE, *EXTRA_FILES}
+        return await hub.download(self.repository, self.repository.files & wanted)
 
 
 def weights_ref(spec: RunSpec) -> BlobRef | None:
@@ -82,6 +102,14 @@ async def spec_based_on(
     """
     if isinstance(spec.model, HuggingFaceSpec):
         model, folder = spec.model, path
+        if folder is not None and is_adapter(folder):
+            return await _based_on_adapter(spec, model, folder)
+        if model.lora and model.lora.from_adapter:
+            raise PretrainedError(
+                "this run starts from adapters, but their folder was not given",
+                why="its spec sets model.lora.from_adapter",
+                fix="pass the folder that `train new` printed: --base DIRECTORY    or remove that key to start afresh",
+            )
         if folder is None:
             model, folder = await _from_hub(spec, spec.model)
         return await _based_on_model(spec, model, folder, has_run)
@@ -109,6 +137,23 @@ def pack_start(path: Path, layout: ParameterLayout) -> bytes:
     """Encode the weights in a safetensors file as a run's start blob. Raises BaseError."""
     weights = load_base(path, {span.name: span.shape for span in layout.spans})
     return FP32.encode(torch.cat([weights[span.name].flatten() for span in layout.spans]))
+
+
+def pack_adapter(folder: Path, spec: RunSpec) -> bytes:
+    """Encode the adapters in ``folder`` as a run's start blob. Raises PretrainedError."""
+    return FP32.encode(AdapterStart(folder).values(spec))
+
+
+async def _based_on_adapter(spec: RunSpec, model: HuggingFaceSpec, folder: Path) -> RunSpec:
+    adapter = AdapterFolder.read(folder)
+    if adapter.has_hub_base:
+        # Asking the hub again could move the revision of a run that has begun.
+        cached = await trio.to_thread.run_sync(hub.downloaded, adapter.base, adapter.revision)
+        revision = cached.name if cached else adapter.revision or UNSET
+        model, _ = await _from_hub(spec, msgspec.structs.replace(model, name=adapter.base, revision=revision))
+    spec = await _based_on_model(spec, model, folder, lambda _: False)
+    ref, _ = await manifest_of(await trio.to_thread.run_sync(pack_adapter, folder, spec))
+    return _validated(msgspec.structs.replace(spec, init="shared", start=ref.root.hex()), folder)
 
 
 async def _based_on_model(
@@ -231,6 +276,8 @@ async def download_metadata(
     ``check`` is called with the config text before anything else is downloaded. Raises GossamerError.
     """
     hub_model = await hub.find_model(name, revision)
+    if ADAPTER_CONFIG in hub_model.files and not hub_model.files & {WEIGHTS, INDEX}:
+        raise AdaptersOnHub(hub_model)
     if CONFIG not in hub_model.files:
         raise PretrainedError(
             f"{name} is not a transformers language model: it has no {CONFIG}",

@@ -24,12 +24,13 @@ from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.model import hub
-from gossamer.node.model.base import pack_model, pack_start
+from gossamer.node.model.base import pack_adapter, pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, ModelFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
 from gossamer.node.model.providers import BaseProviders
 from gossamer.training.codecs.codec import check_finite, tensor_in
 from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.adapter_folder import is_adapter, model_folder
 from gossamer.training.models.attachments import read_attachments
 from gossamer.training.models.base_weights import BaseError, Shapes, base_from_bytes, base_to_bytes, load_base
 from gossamer.training.models.pretrained import Pretrained
@@ -74,11 +75,13 @@ class BaseSource:
         own = None if self.path is None else partial(_packed_weights, self.path, shapes, pretrained)
         return base_from_bytes(bytes(await self._obtain(ref, own, strict=True)), shapes)
 
-    async def start(self, ref: BlobRef, layout: ParameterLayout) -> Tensor:
+    async def start(self, ref: BlobRef, layout: ParameterLayout, spec: RunSpec) -> Tensor:
         """Return the initial values of the trained parameters, flattened in ``layout`` order."""
         own = None
         if self.path is not None and self.path.is_file():
             own = partial(_packed_start, self.path, layout)
+        elif self.path is not None and is_adapter(self.path) and isinstance(spec.model, HuggingFaceSpec):
+            own = partial(_packed_adapter, self.path, spec)
         values = tensor_in(await self._obtain(ref, own, strict=True), torch.float32)
         try:
             await trio.to_thread.run_sync(check_finite, values)
@@ -95,7 +98,9 @@ class BaseSource:
         downloaded = await _cached_folder(spec)
         elsewhere = [] if downloaded is None else [downloaded]
         elsewhere += [other for other in run_folder.parent.glob(f"*/{FOLDER}") if other != folder.path]
-        await folder.fill_from_local(pretrained, own=self.path, elsewhere=elsewhere)
+        await folder.fill_from_local(
+            pretrained, own=self.path and model_folder(self.path), elsewhere=elsewhere
+        )
         with self.downloading():
             await ModelFetch(folder, self.providers, _hub_source(spec)).run()
         with contextlib.suppress(PretrainedError):  # Loading the model reports damaged files.
@@ -169,6 +174,10 @@ def _with_local_attachments(pretrained: Pretrained, folder: Path) -> Pretrained:
 
 async def _packed_start(path: Path, layout: ParameterLayout) -> list[bytes]:
     return [await trio.to_thread.run_sync(pack_start, path, layout)]
+
+
+async def _packed_adapter(folder: Path, spec: RunSpec) -> list[bytes]:
+    return [await trio.to_thread.run_sync(pack_adapter, folder, spec)]
 
 
 async def _packed_weights(path: Path, shapes: Shapes, pretrained: Pretrained | None) -> list[bytes]:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import shlex
 from collections.abc import Callable
 from functools import partial
@@ -24,7 +23,7 @@ from gossamer.node.model.answering import (
     choose_weights,
     reply_of,
 )
-from gossamer.node.model.base import download_metadata
+from gossamer.node.model.base import AdaptersOnHub, download_metadata
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.last_result import stored_pretrained, stored_weights
@@ -37,13 +36,13 @@ from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
-from gossamer.training.models.pretrained import EXTRA_FILES, TOKENIZER, Pretrained
-from gossamer.training.models.pretrained_config import CONFIG, PretrainedError, unusable
-from gossamer.training.models.streaming.loading import BaseDtype, load_frozen
+from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained_config import PretrainedError, unusable
+from gossamer.training.models.streaming.loading import load_frozen
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.sections import JsonlDataSpec
 
-ADAPTER_CONFIG, ADAPTER_WEIGHTS = "adapter_config.json", "adapter_model.safetensors"
 _DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
 """By the value of the setting ``base_precision``."""
 
@@ -101,9 +100,7 @@ def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
             f"{name} is a whole model", why="only adapters have a base model", fix="remove --base"
         )
     weights_folder = base or (_locate_base(folder) if has_adapters else folder)
-    pretrained = Pretrained.read(weights_folder)
-    if has_adapters:
-        pretrained = _with_files_of(folder, pretrained)
+    pretrained = Pretrained.read(folder, weights_folder)
     chat_format = ChatFormat(pretrained)
     check_template(chat_format, is_chat_run=False)
     frozen = choose_frozen_base(
@@ -133,6 +130,8 @@ def _locate(name: str) -> Path:
         )
     try:
         return trio.run(_from_hub, name, None)
+    except AdaptersOnHub as adapters:
+        return trio.run(adapters.download)
     except hub.HubError as error:
         error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
         raise
@@ -140,20 +139,14 @@ def _locate(name: str) -> Path:
 
 def _locate_base(adapters: Path) -> Path:
     """Return the folder of the base model that the adapters name, downloading it if it is on the hub."""
-    try:
-        fields = json.loads((adapters / ADAPTER_CONFIG).read_bytes())
-        name, revision = str(fields.get("base_model_name_or_path") or ""), fields.get("revision")
-    except (OSError, ValueError, AttributeError) as error:
-        raise unusable(str(adapters / ADAPTER_CONFIG), str(error), fix="export the adapters again") from error
-    if name and Path(name).is_dir():
-        return Path(name)
-    if not _is_hub_name(name):
-        raise PretrainedError(
-            f"the base model of the adapters in {adapters} was not found",
-            why=f"they name the folder {name!r}, which does not exist" if name else "they do not name one",
-            fix=f"pass its folder: gossamer chat --model {shlex.quote(str(adapters))} --base DIRECTORY",
+    adapter = AdapterFolder.read(adapters)
+    if adapter.has_hub_base:
+        return trio.run(_from_hub, adapter.base, adapter.revision)
+    if adapter.local_base is None:
+        raise adapter.base_not_found(
+            f"pass its folder: gossamer chat --model {shlex.quote(str(adapters))} --base DIRECTORY"
         )
-    return trio.run(_from_hub, name, revision if isinstance(revision, str) else None)
+    return adapter.local_base
 
 
 def _is_hub_name(name: str) -> bool:
@@ -177,18 +170,6 @@ def _is_complete(folder: Path) -> bool:
         return all(file.is_file() for file in Pretrained.read(folder).weights_in(folder))
     except PretrainedError:
         return False
-
-
-def _with_files_of(adapters: Path, base: Pretrained) -> Pretrained:
-    """Return ``base`` with the tokenizer, template and generation config that were exported with the adapters."""
-    try:
-        files = (adapters / name for name in (TOKENIZER, *EXTRA_FILES))
-        texts = {file.name: file.read_text("utf-8") for file in files if file.is_file()}
-    except (OSError, ValueError) as error:
-        raise unusable(str(adapters), str(error), fix="export the adapters again") from error
-    if TOKENIZER not in texts:
-        return base
-    return Pretrained.of({CONFIG: base.config, **texts}, origin=str(adapters))
 
 
 def _load_adapters(model: Any, folder: Path) -> None:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from pathlib import Path
 
 import structlog
@@ -10,8 +10,10 @@ import trio
 from msgspec import UNSET
 
 from gossamer.node.model import hub
-from gossamer.node.model.base import download_metadata
+from gossamer.node.model.base import AdaptersOnHub, download_metadata
 from gossamer.training.models import huggingface
+from gossamer.training.models.adapter_folder import AdapterFolder, is_adapter
+from gossamer.training.models.adapter_start import AdapterStart
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 
@@ -28,13 +30,16 @@ class ModelInfo:
     pretrained: Pretrained
     config_info: huggingface.ModelInfo
     has_attachments: bool
+    adapter_folder: Path | None = None
+    """The adapters that the run starts from. ``name`` and ``revision`` are then those of their base model."""
+    adapter_lora: LoraSpec | None = None
 
     def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
         """Return the ``[model]`` section of a new run."""
         return HuggingFaceSpec(
             name=self.name or UNSET,
             revision=self.revision or UNSET,
-            lora=LoraSpec() if lora else UNSET,
+            lora=self.adapter_lora or (LoraSpec() if lora else UNSET),
             context=context,
             towers="frozen" if self.config_info.trains_towers_by_default else UNSET,
             attachments=self.has_attachments or UNSET,
@@ -43,8 +48,31 @@ class ModelInfo:
 
 async def inspect_model(source: str | Path, revision: str | None = None) -> ModelInfo:
     """Inspect a local or hub model without downloading its weights. Raises GossamerError if it cannot be trained."""
-    if isinstance(source, Path):
-        return await _inspect_folder(source, name=None, revision=None)
+    if isinstance(source, str):
+        try:
+            return await _inspect_on_hub(source, revision)
+        except AdaptersOnHub as adapters:
+            source = await adapters.download()
+    if is_adapter(source):
+        return await _inspect_adapter(AdapterFolder.read(source))
+    return await _inspect_folder(source, name=None, revision=None)
+
+
+async def _inspect_adapter(adapter: AdapterFolder) -> ModelInfo:
+    name = revision = None
+    if adapter.has_hub_base:
+        try:
+            name, revision = adapter.base, (await _inspect_on_hub(adapter.base, adapter.revision)).revision
+        except hub.HubError as error:
+            error.why += "; the adapters name it as their base model"
+            error.fix += f"    or {adapter.base_not_found().fix}"
+            raise
+    section = await trio.to_thread.run_sync(lambda: AdapterStart(adapter.path).lora_spec())
+    info = await _inspect_folder(adapter.path, name=name, revision=revision)
+    return replace(info, adapter_folder=adapter.path, adapter_lora=section)
+
+
+async def _inspect_on_hub(source: str, revision: str | None) -> ModelInfo:
     try:
         hub_model, folder, _ = await download_metadata(source, revision, _inspect_config)
     except hub.HubSilent:

@@ -16,6 +16,7 @@ import json
 import math
 import re
 from dataclasses import dataclass, field
+from pathlib import Path
 from typing import Any
 
 import torch
@@ -27,6 +28,7 @@ from gossamer.training.models import four_bit, lora
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.hub_kernels import disable_hub_kernels
 from gossamer.training.models.pretrained_config import (
+    CONFIG,
     PretrainedError,
     canonical_config,
     is_four_bit,
@@ -218,6 +220,14 @@ def tokenizer_defaults(name: object, model_type: str) -> dict[str, Any]:
             if key.endswith("_token") and isinstance(parameter.default, str):
                 defaults[key] = parameter.default
     return defaults
+
+
+def cached_folder(name: str, revision: str | None) -> Path | None:
+    """Return the folder of a model in the Hugging Face cache, which may be incomplete, or None."""
+    with contextlib.suppress(ValueError):
+        config = libraries()[0].utils.hub.try_to_load_from_cache(name, CONFIG, revision=revision)
+        return Path(config).parent if isinstance(config, str) else None
+    return None
 
 
 def libraries() -> tuple[Any, Any]:

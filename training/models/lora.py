@@ -52,7 +52,7 @@ def add_adapters(model: Any, lora: LoraSpec, *, seed: int, freeze_towers: bool =
         a, b = layer.lora_A[ADAPTER], layer.lora_B[ADAPTER]
         initial = a.weight
         if device.type != "meta" or lora.freeze_a:  # Exports need the values of a frozen A, even on meta.
-            initial = _initial_a(f"gossamer/lora/{seed}/{name}", a.weight.shape)
+            initial = initial_a(seed, name, a.weight.shape)
         a.weight = nn.Parameter(initial if device.type == "meta" else initial.to(device), not lora.freeze_a)
         b.weight = nn.Parameter(torch.zeros(b.weight.shape, device=device))
 
@@ -188,9 +188,10 @@ def _adapted(model: nn.Module) -> Iterator[tuple[str, Any]]:
     return ((name, module) for name, module in model.named_modules() if hasattr(module, "lora_A"))
 
 
-def _initial_a(key: str, shape: torch.Size) -> Tensor:
+def initial_a(seed: int, path: str, shape: torch.Size) -> Tensor:
     """Return uniform values in +-1 / sqrt(inputs), like peft's. Each is rounded once, so it is identical everywhere."""
     outputs, inputs = shape
+    key = f"gossamer/lora/{seed}/{path}"
     words = np.frombuffer(blake3(key.encode()).digest(length=4 * outputs * inputs), "<u4")
     odd = (words >> 8).astype(np.int32) * 2 - ((1 << 24) - 1)
     scale = np.float32(1 / (math.sqrt(inputs) * (1 << 24)))

@@ -25,6 +25,7 @@ from torch import Tensor, nn
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
 from gossamer.training.models import huggingface, pretrained_weights
+from gossamer.training.models.adapter_folder import model_folder
 from gossamer.training.models.attachments import check_attachments, read_attachments
 from gossamer.training.models.base_weights import Shapes, shapes_of
 from gossamer.training.models.packed_inputs import take_packed_inputs
@@ -45,13 +46,14 @@ from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX
 
 TOKENIZER = "tokenizer.json"
 
+_GENERATION_CONFIG = "generation_config.json"
 _TEMPLATE = "chat_template.jinja"
 _TOKENIZER_CONFIG = "tokenizer_config.json"
 
 EXTRA_FILES = (
     "added_tokens.json",
     _TEMPLATE,
-    "generation_config.json",
+    _GENERATION_CONFIG,
     "special_tokens_map.json",
     _TOKENIZER_CONFIG,
 )
@@ -104,17 +106,22 @@ class Pretrained:
     attachments: Mapping[str, bytes] = field(default_factory=dict)
 
     @classmethod
-    def read(cls, directory: Path) -> Pretrained:
-        """Read a saved model's files, except the weights. Raises PretrainedError."""
+    def read(cls, directory: Path, base: Path | None = None) -> Pretrained:
+        """Read a saved model's files, except the weights. Raises PretrainedError.
+
+        Adapters get the config of ``base``, by default the model that they name, and its tokenizer if they have none.
+        """
         if not directory.is_dir():
             raise PretrainedError(
                 f"{directory} is not a directory",
                 why="a Hugging Face model is a directory with its config, its tokenizer and its weights",
                 fix="pass the directory that save_pretrained wrote: --base DIRECTORY",
             )
+        base = base or model_folder(directory)
+        directory = directory if (directory / TOKENIZER).is_file() else base
         texts = {
             CONFIG: _read_text(
-                directory / CONFIG,
+                base / CONFIG,
                 why="it describes the model's architecture",
                 fix="pass the directory that save_pretrained wrote",
             ),
@@ -124,6 +131,8 @@ class Pretrained:
                 fix="write it: AutoTokenizer.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
             ),
         }
+        if (base / _GENERATION_CONFIG).is_file():
+            texts[_GENERATION_CONFIG] = _read_optional(base / _GENERATION_CONFIG)
         for name in (*EXTRA_FILES, PROCESSOR_TEMPLATE):
             if (directory / name).is_file():
                 texts[name] = _read_optional(directory / name)
@@ -133,10 +142,11 @@ class Pretrained:
 
     def with_attachments(self, directory: Path) -> Pretrained:
         """Return a copy with the attachments and the template for tools in ``directory``. Raises PretrainedError."""
-        extra = self.extra_files
+        extra, base = self.extra_files, model_folder(directory)
+        directory = directory if (directory / TOKENIZER).is_file() else base
         if (directory / TOOL_TEMPLATE).is_file() and _TEMPLATE in extra:
             extra = _with_tool_template(extra, _read_optional(directory / TOOL_TEMPLATE))
-        pretrained = replace(self, extra_files=extra, attachments=read_attachments(directory))
+        pretrained = replace(self, extra_files=extra, attachments=read_attachments(base))
         pretrained._check_size(directory, fix="remove model.attachments from the run spec")
         return pretrained
 
@@ -168,7 +178,7 @@ class Pretrained:
     def weights_in(self, directory: Path) -> list[Path]:
         """Return the paths of the weight files in ``directory``. Raises PretrainedError if there are none."""
         if self.weights:
-            return [directory / file.name for file in self.weights]
+            return [model_folder(directory) / file.name for file in self.weights]
         return pretrained_weights.checkpoint_files(directory)
 
     @classmethod

@@ -21,6 +21,7 @@ import torch
 from gossamer.common.out_of_memory import FREE_MEMORY, is_out_of_memory
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.models import huggingface
+from gossamer.training.models.adapter_folder import model_folder
 from gossamer.training.models.checkpoint import WEIGHT_DTYPES, LazyTensor, open_checkpoint
 from gossamer.training.models.pretrained_config import (
     CONFIG,
@@ -42,7 +43,8 @@ CPU = torch.device("cpu")
 
 
 def checkpoint_files(directory: Path) -> list[Path]:
-    """Return the weight files in ``directory``, sorted by name. Raises PretrainedError if there are none."""
+    """Return the sorted weight files of the model in ``directory``, or of its base. Raises PretrainedError."""
+    directory = model_folder(directory)
     if (directory / WEIGHTS).is_file():
         return [directory / WEIGHTS]
     if not (directory / INDEX).is_file():

@@ -20,6 +20,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models import lora, pretrained_weights, token_deltas
+from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS
 from gossamer.training.models.attachments import is_attachment
 from gossamer.training.models.pretrained import EXTRA_FILES
 from gossamer.training.models.pretrained_config import CONFIG
@@ -111,7 +112,7 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
         name = path + token_deltas.SUFFIX
         tensors[lora.peft_key(name)] = task.base_rows().read(path, ids) + weights[name].detach().cpu()
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
-    (folder / "adapter_model.safetensors").write_bytes(save(tensors, metadata={"format": "pt"}))
+    (folder / ADAPTER_WEIGHTS).write_bytes(save(tensors, metadata={"format": "pt"}))
 
 
 def _write_full_model(
@@ -168,6 +169,6 @@ _ALL_BUT_WEIGHTS = {
     CARD,
     CHART,
     "tokenizer.json",
-    "adapter_config.json",
+    ADAPTER_CONFIG,
     pretrained_weights.INDEX,
 }

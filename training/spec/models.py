@@ -108,6 +108,8 @@ class LoraSpec(Section, frozen=True):
     the start and end tokens and those of the chat template are added when the run starts, if the base model never
     learned them. An empty list turns that off.
     """
+    from_adapter: Literal[True] | UnsetType = UNSET
+    """The run starts from the peft adapters that its founder passes as `--base DIRECTORY`. `train new` sets it."""
 
     def __post_init__(self) -> None:
         if self.train_tokens and len(set(self.train_tokens)) < len(self.train_tokens):
