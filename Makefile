@@ -94,7 +94,7 @@ experiments: $(READY)  ## run the full experiments and write the tables and plot
 one-byte-learning: $(READY)  ## one byte per probe against fp32 MeZO on text, four nodes against one; resumable
 	$(BIN)/python -m benchmarks.one_byte.learning
 
-campaign: $(READY)  ## 500 simulated hours of small swarms with random faults; resumable
+campaign: $(READY)  ## 500 simulated swarms with random faults; resumable
 	$(BIN)/python -m benchmarks.endurance.campaign
 
 quality: $(READY)  ## compare each method with data-parallel training over home links; resumable

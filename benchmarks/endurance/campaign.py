@@ -1,10 +1,10 @@
-"""Simulate hundreds of hours of small swarms under random faults, and check that every swarm recovers.
+"""Simulate hundreds of small swarms under random faults, and check that every swarm recovers.
 
-    python -m benchmarks.endurance.campaign [--seeds A:B] [-j N] [--kept FILE]
+    python -m benchmarks.endurance.campaign [--scenario NAME] [--seeds A:B] [-j N] [--kept FILE]
 
-Each seed of the scenario ``swarm-test`` draws faults for eight nodes over one hour of virtual time. All
-checkers run, and at the end the healthy nodes must agree. A seed takes 0.5 to 2 minutes on one core, so all
-500 take hours.
+Each seed draws faults for a swarm. All checkers run, and at the end the healthy nodes must agree. The default scenario
+runs the recipe of new runs, and ``swarm-test`` covers the older methods. A seed takes 0.5 to 2 minutes on one core, so
+all 500 take hours.
 
 Outcomes are stored in docs/campaign/outcomes.jsonl, keyed by the scenario, the seed and the outcome of
 ``probe``. An interrupted campaign therefore resumes, and a protocol change restarts it. A seed that failed, or
@@ -48,11 +48,12 @@ from gossamer.netsim.scenario import (
     Throttle,
 )
 
-SCENARIO = "swarm-test"
+SCENARIO, OLDER_SCENARIO = "adaptive-swarm-test", "swarm-test"
 SEEDS = "0:500"
 OUTCOMES_FILE = Path("docs/campaign/outcomes.jsonl")
 
 PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
+PROBE_MERGES = 20
 PROBE_FAULTS = (
     Leave(at_s=70, for_s=80, machines=(0,)),
     Kill(at_s=170, for_s=40, machines=(1,)),
@@ -116,11 +117,11 @@ class OutcomeRecorder:
 
 
 def probe(scenario: Scenario) -> list[object]:
-    """Return the event history of a small swarm under PROBE_FAULTS, for each outer optimizer of ``scenario``."""
+    """Return the event history of a small swarm under PROBE_FAULTS, for each set of merge rules in ``scenario``."""
     from gossamer.netsim.run.runner import run_seed  # It imports torch, which the parent process never needs.
 
     small = replace(
-        scenario,
+        scenario if scenario.merge_every_s else _stretched(scenario),
         nodes=PROBE_NODES,
         duration_s=PROBE_S,
         fault=PROBE_FAULTS,
@@ -139,11 +140,23 @@ def probe(scenario: Scenario) -> list[object]:
             case SeedResult():
                 history.append((line.verdict, line.deliveries))
 
-    for number, outer in enumerate(scenario.outers):
-        init = scenario.inits[number % len(scenario.inits)]
-        merges = scenario.merges[number : number + 1]
-        run_seed(replace(small, outers=(outer,), inits=(init,), merges=merges), number, emit=record)
+    for number, merge in enumerate(scenario.merges):
+        outers, inits = (
+            (each[number % len(each)],) if each else () for each in (scenario.outers, scenario.inits)
+        )
+        run_seed(replace(small, outers=outers, inits=inits, merges=(merge,)), number, emit=record)
     return history
+
+
+def _stretched(scenario: Scenario) -> Scenario:
+    """Return ``scenario`` with a run of few merges that lasts as long as the probe's faults."""
+    run, steps = scenario.run, round((PROBE_S - PROBE_CALM_S) / scenario.machines.step_s)
+    exchange = replace(run.exchange, every_steps=steps // PROBE_MERGES)
+    return replace(
+        scenario,
+        run=replace(run, train=replace(run.train, steps=steps), exchange=exchange),
+        machines=replace(scenario.machines, slowness=(1.0, 1.0)),
+    )
 
 
 def keys_of(scenario: Scenario, seeds: Iterable[int]) -> dict[int, str]:
@@ -168,9 +181,10 @@ def main() -> int:
     parser.add_argument(
         "-j", "--jobs", type=int, default=os.cpu_count() or 1, help="seeds to run in parallel"
     )
+    parser.add_argument("--scenario", choices=(SCENARIO, OLDER_SCENARIO), default=SCENARIO)
     parser.add_argument("--kept", type=Path, default=OUTCOMES_FILE)
     arguments = parser.parse_args()
-    scenario = load_scenario(SCENARIO)
+    scenario = load_scenario(arguments.scenario)
     keys = keys_of(scenario, arguments.seeds)
     stored = ResultStore(arguments.kept, SeedOutcome)
     missing = {
@@ -192,7 +206,7 @@ def main() -> int:
         f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed: {scenario.nodes} nodes, {hours:,.0f} hours"
     )
     for outcome in failed:
-        print(f"gossamer sim replay {outcome.seed} {SCENARIO}    {'; '.join(outcome.failures)}")
+        print(f"gossamer sim replay {outcome.seed} {scenario.name}    {'; '.join(outcome.failures)}")
     if lost := len(keys) - len(outcomes):
         print(f"{lost} interrupted by a killed process: repeat the command to run them again")
     return 1 if failed or lost else 0

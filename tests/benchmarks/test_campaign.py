@@ -50,7 +50,7 @@ def test_only_missing_seeds_are_run_and_all_are_summarized(
     assert run == [2, 3, 4]
     output = capsys.readouterr().out
     assert "4 of 5 seeds passed" in output
-    assert "gossamer sim replay 3 swarm-test    agree: two heads" in output
+    assert "gossamer sim replay 3 adaptive-swarm-test    agree: two heads" in output
     campaign.main()
     assert run == [2, 3, 4, 3], "only the failed seed is run again"
 

@@ -13,9 +13,11 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from safetensors.torch import load_file
 from torch import nn
 
 import gossamer
+from gossamer.cli.main import main
 from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
@@ -134,6 +136,8 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     plain = Loop(0)
     plain.train(loop.steps)
     assert_same(loop, plain)
+    assert main(["export", "--home", str(home), "--out", str(out := home / "out.safetensors")]) == 0
+    torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
 
 
 def test_two_members_end_with_the_same_weights(homes):
