@@ -10,7 +10,12 @@ import structlog
 import trio
 
 from gossamer.node.model import hub
-from gossamer.training.models.checkpoint_headers import HEADER_BYTES_MAX, check_tensors, parse_header
+from gossamer.training.models.checkpoint_headers import (
+    HEADER_BYTES_MAX,
+    TensorHeader,
+    check_tensors,
+    parse_header,
+)
 
 PARALLEL_FILES = 8
 LENGTH_BYTES = 8
@@ -26,7 +31,7 @@ async def check_weights(model: hub.HubModel, files: Sequence[str], config: str) 
             "cannot read the headers of the weights, so they are checked after the download", model=model.name
         )
         return
-    tensors = {}
+    tensors: dict[str, TensorHeader] = {}
     for file in files:
         tensors |= await trio.to_thread.run_sync(parse_header, headers[file], f"{file} of {model.name}")
     await trio.to_thread.run_sync(check_tensors, config, tensors, model.name)

@@ -91,6 +91,7 @@ def _step(spec: RunSpec, plan: MemoryPlan, device: str, base: Path, data: DataLo
     trainer = Trainer(spec, data, run=b"", peer="", part=None, device=device, task=task, plan=plan)
     before = trainer.read().clone()
     loss = trainer.run_slice(1).loss
+    assert loss is not None
     change = float((trainer.read() - before).norm())
     if not (math.isfinite(loss) and 0 < change < math.inf):
         raise GossamerError(
