@@ -16,13 +16,14 @@ from rich.markup import escape
 from gossamer.cli.commands.control import Which
 from gossamer.cli.common import CommandContext, parse_path
 from gossamer.cli.custom_runs import custom_spec
+from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.advice import display_path
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 
 if TYPE_CHECKING:
-    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.export_request import Export
+    from gossamer.node.model.past_runs import PastRun
     from gossamer.training.spec.run_spec import RunSpec
 
 EXPORT_TIMEOUT_S = 3600.0
@@ -73,13 +74,20 @@ def export(
             help="Quantize a GGUF file to 8 bits, about half its 16-bit size.",
         ),
     ] = None,
+    run: Annotated[
+        str | None,
+        typer.Option(
+            "--run",
+            metavar="RUN_ID",
+            help="Run to export, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
+        ),
+    ] = None,
 ) -> None:
     """Export the model as a Hugging Face folder, a GGUF file or a safetensors file.
 
     If the node is stopped, exports from its last checkpoint. A run of `gossamer.Swarm` is exported as a state dict, in
     a safetensors file.
     """
-    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.export_request import Export
 
     out = out.resolve()
@@ -87,17 +95,15 @@ def export(
         request = Export(path=str(out), dtype=dtype, which=which, merged=merged, quantize=quantize)
     except ValueError as error:
         raise typer.BadParameter(str(error), param_hint="--out") from error
-    if (spec := custom_spec(common.home)) is not None:
+    chosen = None if run is None else find_run(common.home, run)
+    if (spec := custom_spec(common.home, chosen.id if chosen else None)) is not None:
         _check_state_dict(request, spec)
     before = _modified_ns(out)
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     format_flags += ["--quantize", quantize] if quantize else []
-    is_running = True
+    format_flags += ["--run", chosen.id.hex()[:16]] if chosen else []
     with common.activity(WRITING), _showing_progress(out):
-        try:
-            answer: dict[str, Any] = common.request("export", request, timeout_s=EXPORT_TIMEOUT_S)
-        except NoDaemon as error:
-            answer, is_running = _export_last(common, request, error), False
+        answer, is_running = _write(common, request, chosen)
     if _modified_ns(out) == before:
         visible_path = common.home.data_folder / (out.name or "model")
         raise GossamerError(
@@ -223,27 +229,38 @@ def written_so_far(out: Path) -> str:
     return ""
 
 
-def _export_last(common: CommandContext, request: Export, no_daemon: NoDaemon) -> dict[str, Any]:
-    """Export the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
-    import trio
-
+def _write(common: CommandContext, request: Export, chosen: PastRun | None) -> tuple[dict[str, Any], bool]:
+    """Export the ``chosen`` run, by default the last. Return the summary, and whether a running node wrote it."""
+    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.past_runs import past_run
 
     home = common.home
-    run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
-    if run is None or not (run.step or run.spec.is_custom) or run.spec.one_byte:
-        raise no_daemon
+    if chosen is not None and chosen.id != home.remembered_run():
+        # A running node touches only its own run's folder.
+        with home.lock() if home.lock_holder() is None else contextlib.nullcontext():
+            return _export_stored(common, request, chosen, "this is an earlier run"), False
+    try:
+        return common.request("export", request, timeout_s=EXPORT_TIMEOUT_S), True
+    except NoDaemon:
+        run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
+        if run is None or not (run.step or run.spec.is_custom) or run.spec.one_byte:
+            raise
+    with home.lock():
+        return _export_stored(common, request, run, "no node is running in this home"), False
+
+
+def _export_stored(common: CommandContext, request: Export, run: PastRun, reason: str) -> dict[str, Any]:
+    import trio
+
     from gossamer.cli.inputs.data_files import has_plain_completions
     from gossamer.node.model.last_result import export_last
 
-    text, total = (
-        f"no node is running in this home: exporting {run.spec.name} from disk",
-        run.spec.train.steps,
-    )
+    home, total = common.home, run.spec.train.steps
+    text = f"{reason}: exporting {run.spec.name} from disk"
     if not run.spec.is_custom:
         text += f", where this node reached step {min(run.step, total):,} of {total:,}"
     common.err().print(text, soft_wrap=True)
-    with home.lock(), home.translate_errors():
+    with home.translate_errors():
         return trio.run(export_last, home, run, request, has_plain_completions(home.config_file))
 
 

@@ -62,7 +62,8 @@ def new(
         typer.Option(
             "--model",
             metavar="NAME|DIR",
-            help="Hugging Face model to fine-tune: a Hub name or a local directory."
+            help="Hugging Face model to fine-tune: a Hub name or a local directory,"
+            " which may hold peft adapters to train further."
             " Without it, a small GPT is trained from scratch.",
         ),
     ] = None,
@@ -127,6 +128,7 @@ def _write_new(
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.training.inner.workload import workload_of
+    from gossamer.training.tokens.special_tokens import check_embedded
 
     common.show_log()
     data_info = None if data is None else inspect_data(data, columns, common.home.config_file)
@@ -138,6 +140,8 @@ def _write_new(
     lines = []
     directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
     if model_info is not None:
+        check_embedded(spec, model_info.pretrained)
+        directory = model_info.adapter_folder or directory
         work = workload_of(spec, model_info.pretrained.config)
         assert work is not None
         result |= {"model": model_info.name, "revision": model_info.revision}
@@ -161,7 +165,9 @@ def _write_new(
     write_run(file, length.spec, public=public)
     result |= length.facts()
     lines += length.lines()
-    flags = [] if model_info is None or model_info.name is not None else ["--base", str(model)]
+    flags = (
+        [] if model_info is None or directory is None else ["--base", str(model_info.adapter_folder or model)]
+    )
     if model_info is not None or data_info is not None:
         flags += ["--data", "PATH" if data is None else str(data)]
         flags += ["--columns", str(columns)] if columns else []

@@ -4,32 +4,37 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import shlex
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
+from msgspec.structs import asdict, replace
 from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, parse_path
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
+    detect_source,
     locate_data,
     resolve_data_path,
 )
-from gossamer.cli.inputs.invites import RUN_ID
+from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.data.columns import Columns
-from gossamer.training.spec.sections import StdlibDataSpec
+from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec
 
 if TYPE_CHECKING:
     from gossamer.cli.length.plan import Length
     from gossamer.node.model.past_runs import PastRun
+    from gossamer.training.data.corpus import DataLocation
+    from gossamer.training.spec.run_spec import RunSpec
+
+_ORIGINS = {"live": "", "anchor": "the last merge of ", "best": "the best merge of "}
 
 
 def continue_last(
@@ -41,7 +46,8 @@ def continue_last(
         typer.Option(
             "--data",
             metavar="PATH",
-            help="Data that the new run will train on, to measure an epoch. Defaults to the setting data_path.",
+            help="Data that the new run will train on, which may be of another kind than before. Defaults"
+            " to the setting data_path.",
             parser=parse_path,
         ),
     ] = None,
@@ -53,9 +59,19 @@ def continue_last(
     run: Annotated[
         str | None,
         typer.Option(
-            "--run", metavar="RUN_ID", help="Run to continue. Defaults to the last run of this home."
+            "--run",
+            metavar="RUN_ID",
+            help="Run to continue, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
         ),
     ] = None,
+    which: Annotated[
+        Literal["anchor", "live", "best"],
+        typer.Option(
+            "--which",
+            help="Weights to start from: this node's own (live), the last merge (anchor), or the merge with the"
+            " lowest held-out loss (best).",
+        ),
+    ] = "live",
 ) -> None:
     """Write a run spec that continues training from the result of an earlier run.
 
@@ -70,9 +86,7 @@ def continue_last(
 
     check_not_exists(file)
     home = common.home
-    if run is not None and not re.fullmatch(RUN_ID, run):
-        raise typer.BadParameter(f"{run!r} is not a run id; expected 64 hexadecimal digits")
-    past = past_run(home, home.last_run() if run is None else bytes.fromhex(run))
+    past = past_run(home, home.last_run()) if run is None else find_run(home, run)
     if past is not None and past.spec.is_custom:
         raise needs_program(
             past.spec, "has no end to continue from", fix="start your program again: it resumes the run"
@@ -92,7 +106,9 @@ def continue_last(
     with common.activity("measuring the data"):
         length = _continued_length(common, past, asked, data, columns)
     with home.lock(), home.translate_errors():
-        spec = trio.run(partial(continue_run, home, past, length.spec, learning_rate=learning_rate))
+        spec = trio.run(
+            partial(continue_run, home, past, length.spec, learning_rate=learning_rate, which=which)
+        )
     write_run(file, spec)
     taken = min(past.step, past.spec.train.steps)
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
@@ -106,7 +122,7 @@ def continue_last(
         **length.facts(),
     }
     lines = [
-        f"from     {before}",
+        f"from     {_ORIGINS[which]}{before}",
         *length.lines(),
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
@@ -130,6 +146,17 @@ def _continued_length(
         config = load_config(common.home.config_file, os.environ).config
         data, columns = data or config.data_path, columns or Columns.parse(config.columns)
     model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
-    return plan_length(
-        for_new_run(past.spec), asked, locate_data(data, columns, common.home.config_file), model
-    )
+    location = locate_data(data, columns, common.home.config_file)
+    return plan_length(for_new_run(_with_source_of(location, past.spec)), asked, location, model)
+
+
+def _with_source_of(location: DataLocation, spec: RunSpec) -> RunSpec:
+    """Return ``spec`` with the ``data.source`` that suits the new data: text or records."""
+    if (
+        location.path is None
+        or not location.path.exists()
+        or not isinstance(spec.data, TextDataSpec | JsonlDataSpec)
+    ):
+        return spec
+    kind = JsonlDataSpec if detect_source(location) == "jsonl" else TextDataSpec
+    return replace(spec, data=kind(**asdict(spec.data)))

@@ -146,6 +146,7 @@ def up(
         data_path = resolve_data_path(spec, data, os.environ)
     folder = folder.resolve()
     folder.mkdir(parents=True, exist_ok=True)
+    notice = "" if fresh else _finished_notice(folder, data_path)
     if detach:
         arguments = ["-n", str(nodes), "--dir", str(folder), "--alone", str(alone), "--keep"]
         arguments += [flag for flag, given in [("--kill-demo", kill_demo), ("--fresh", fresh)] if given]
@@ -160,13 +161,15 @@ def up(
             ("--columns", columns or None),
         ]:
             arguments += [] if value is None else [name, str(value)]
+        if notice:
+            common.warn(notice)
         _detach(common, folder, arguments)
         return
     import trio
 
     from gossamer.cli.testnet.folder import LaunchPlan, with_legacy_defaults
     from gossamer.cli.testnet.live_view import view_for
-    from gossamer.cli.testnet.report import check_weights, report_view
+    from gossamer.cli.testnet.report import FinalReport, check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
 
     with common.activity("measuring the data"):
@@ -198,10 +201,16 @@ def up(
         markup=False,
         soft_wrap=True,
     )
+
+    def show(report: FinalReport) -> None:
+        common.print(report, report_view(report))
+        if notice:
+            common.warn(notice)
+
     supervisor = Supervisor(
         plan,
         view_for(err, f"testnet {spec.name}"),
-        reported=lambda report: common.print(report, report_view(report)),
+        reported=show,
         prepared_s=time.monotonic() - began_s,  # noqa: TID251
     )
     report = trio.run(supervisor.run)
@@ -210,6 +219,18 @@ def up(
     check_weights(report)
     if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec) and not spec.one_byte:
         common.hint(f"\ntalk to it: gossamer chat --home {shlex.quote(display_path(folder / 'node-1'))}")
+
+
+def _finished_notice(folder: Path, data: Path | None) -> str:
+    """Return a warning if the testnet in ``folder`` has nothing left to train."""
+    if not (folder / "report.json").exists():
+        return ""
+    flags = ["--home", display_path(folder / "node-1"), *(["--data", display_path(data)] if data else [])]
+    return (
+        "warning  this testnet had already finished, so it takes no steps, and changes to the data are not trained\n"
+        "again    start over: repeat the command with --fresh\n"
+        f"more     or build on its result: {shlex.join(['gossamer', 'train', 'continue', 'more.toml', *flags])}"
+    )
 
 
 @command(testnet_app, "status")

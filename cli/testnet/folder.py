@@ -145,11 +145,11 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
 
 
 def prepare_export_path(plan: LaunchPlan) -> Path:
-    """Return the path for the merged model, and delete an earlier export directory at that path."""
+    """Return the path for the merged model, and delete a directory there that an export would not replace."""
     if not isinstance(plan.spec.model, HuggingFaceSpec):
         return plan.folder / "merged.safetensors"
     folder = plan.folder / "merged"
-    if folder.exists():
+    if folder.exists() and not (folder / "README.md").exists():
         shutil.rmtree(folder)
     return folder
 

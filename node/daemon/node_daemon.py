@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import gc
 import random
-from collections.abc import Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Literal
@@ -39,6 +39,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.mode import Mode
 from gossamer.node.model.past_runs import past_run
+from gossamer.node.model.trained_data import DataRecorder, TrainedData
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
@@ -206,10 +207,12 @@ async def _run(
     recorder = await _open_recorder(context, node)
     commands = NodeHandlers(node, training.model, lobby, recorder, config.name, gateway.attach)
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
-    background = [
+    data = _data_recorder(context, node, training)
+    background: list[Callable[[], Awaitable[None]]] = [
+        data.run,
         partial(_log_progress, node, commands),
         partial(_show_activity, commands, summary),
-        partial(_finish, node, commands, summary, linger=linger),
+        partial(_finish, node, commands, summary, data, linger=linger),
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
@@ -225,6 +228,7 @@ async def _run(
         status_text=lambda: node.current_problem() or progress_text(commands.snapshot()),
         background=background,
     )
+    await data.record()
     await recorder.finish(commands.snapshot())
     if not handed_over and (linger or not summary.announced):
         summary.stopped(commands.snapshot())
@@ -243,13 +247,21 @@ async def _open_recorder(context: DaemonContext, node: Node[Mode]) -> HistoryRec
     )
 
 
+def _data_recorder(context: DaemonContext, node: Node[Mode], training: Training) -> DataRecorder:
+    facts, past = training.model.facts, past_run(context.home, run_id(context.spec))
+    current = TrainedData(facts.data_digest, facts.is_chat_run)
+    return DataRecorder(context.disk, current, past.step if past else 0, lambda: node.step)
+
+
 def _wants_initial_weights(context: DaemonContext) -> bool:
     if context.spec.start and (past := past_run(context.home, run_id(context.spec))) and past.step:
         return False  # A node with a checkpoint may not have them.
     return "start" in context.config.measure
 
 
-async def _finish(node: Node[Mode], commands: NodeHandlers, summary: RunSummary, *, linger: bool) -> None:
+async def _finish(
+    node: Node[Mode], commands: NodeHandlers, summary: RunSummary, data: DataRecorder, *, linger: bool
+) -> None:
     """Announce the end of the run, after measuring the held-out losses that are still unknown."""
     await node.mode.wait_finished()
     status = commands.snapshot()
@@ -262,6 +274,8 @@ async def _finish(node: Node[Mode], commands: NodeHandlers, summary: RunSummary,
             ]
         except GossamerError as error:
             log.warning("cannot measure the final held-out loss", reason=error.what)
+    if data.has_only_resumed:
+        summary.already_finished(data_changed=await data.has_changed())
     summary.finished(commands.snapshot(), before=before, after=after, linger=linger)
     if not linger:
         node.stop()

@@ -12,6 +12,7 @@ import trio
 
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import WeightsKind
 from gossamer.node.model import hub
@@ -28,6 +29,7 @@ from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.last_result import stored_pretrained, stored_weights
 from gossamer.node.model.past_runs import PastRun
+from gossamer.node.model.trained_data import read_trained_data
 from gossamer.node.model.trained_precision import trained_precision
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.memory import choose_frozen_base
@@ -39,7 +41,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError, unusable
-from gossamer.training.models.streaming.loading import load_frozen
+from gossamer.training.models.streaming.loading import BaseDtype, load_frozen
 from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.sections import JsonlDataSpec
 
@@ -74,7 +76,10 @@ async def load_last_result(
     check_model_kind(run.spec)
     pretrained = await stored_pretrained(home, run)
     chat_format = ChatFormat(pretrained)
-    check_template(chat_format, is_chat_run=isinstance(run.spec.data, JsonlDataSpec))
+    data = await read_trained_data(LocalDisk(home.run_folder(run.id)))
+    check_template(
+        chat_format, is_chat_run=data.has_conversations or isinstance(run.spec.data, JsonlDataSpec)
+    )
     target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
     dtype = _DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     model = TunedModel(

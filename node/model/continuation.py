@@ -1,4 +1,4 @@
-"""Creates a run that continues from the final weights of a home's last run.
+"""Creates a run that continues from the weights of one of a home's runs.
 
 The weights are stored as a blob, which the new spec identifies by hash. ``node.model.past_runs`` copies the
 blob when the new run starts in the same home, and joining nodes fetch it from a member.
@@ -6,26 +6,63 @@ blob when the new run starts in the same home, and joining nodes fetch it from a
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import msgspec
+from torch import Tensor
 
 from gossamer.node.home.folder import Home
-from gossamer.node.model.last_result import last_checkpoint, open_store
+from gossamer.node.mode import WeightsKind
+from gossamer.node.model.last_result import open_store, stored_model, stored_weights
 from gossamer.node.model.past_runs import PastRun
 from gossamer.training.codecs.codec import memory_of
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.models.pretrained_config import PretrainedError
+from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
+from gossamer.training.tokens.special_tokens import with_untrained_tokens
 
 
-async def continue_run(home: Home, run: PastRun, spec: RunSpec, *, learning_rate: float | None) -> RunSpec:
+async def continue_run(
+    home: Home, run: PastRun, spec: RunSpec, *, learning_rate: float | None, which: WeightsKind = "live"
+) -> RunSpec:
     """Return ``spec``, changed to start from the weights of ``run`` in ``home``, and to ``learning_rate`` if given.
 
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
-    weights, _ = await last_checkpoint(home, run)
+    model, layout = await stored_model(home, run, run.spec)
+    weights, _ = await stored_weights(home, run, layout, which)
+    if model is not None and model.spec.lora:
+        spec = _with_continued_lora(spec, model)
+        _, extended = await stored_model(home, run, spec)
+        weights = _rearranged(weights, layout, extended)
     store = await open_store(home, run)
     start = await store.put(memory_of(weights), owner="start", sync=True)
     optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)
     return msgspec.structs.replace(spec, init="shared", start=start.root.hex(), optimizer=optimizer)
+
+
+def _with_continued_lora(spec: RunSpec, model: TunedModel) -> RunSpec:
+    """Also train the tokens that the new data needs, or that the earlier recipe left frozen."""
+    assert model.folder is not None
+    assert model.spec.lora
+    lora = msgspec.structs.replace(model.spec.lora, from_adapter=msgspec.UNSET)
+    spec = msgspec.structs.replace(spec, model=msgspec.structs.replace(spec.model, lora=lora))
+    with suppress(
+        PretrainedError
+    ):  # The base model has moved. The node finds it again, and warns of such tokens.
+        return with_untrained_tokens(spec, model.pretrained, model.folder)
+    return spec
+
+
+def _rearranged(weights: Tensor, old: ParameterLayout, new: ParameterLayout) -> Tensor:
+    """Return ``weights`` in the ``new`` layout, with zero deltas for the tokens that it appends."""
+    values = weights.new_zeros(new.total)
+    views = new.views(values)
+    for name, tensor in old.views(weights).items():
+        views[name][: len(tensor)] = tensor
+    return values
 
 
 def with_learning_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:

@@ -1,6 +1,6 @@
 """Reads a run's result from its last checkpoint and last merge while no node is running.
 
-It reads the same files as the node would and modifies none of them. The caller must hold the home's lock.
+It reads the same files as the node would and modifies none of them. No node may be running that run.
 """
 
 from __future__ import annotations
@@ -37,6 +37,7 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
+from gossamer.node.model.trained_data import read_trained_data
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.outer_stage import stage_after
 from gossamer.node.persistent_state import read_state
@@ -90,7 +91,7 @@ async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, s
 
 async def export_last(home: Home, run: PastRun, request: Export, plain_completions: bool) -> dict[str, Any]:
     """Export the model of a node that is not running, given the setting ``plain_completions``. Raises GossamerError."""
-    model, layout = await _load_model(home, run)
+    model, layout = await stored_model(home, run, run.spec)
     values, provenance = await stored_weights(home, run, layout, request.which)
     disk = LocalDisk(home.run_folder(run.id))
     history = await read_history(disk)
@@ -209,14 +210,24 @@ class MergeReplay:
         return None
 
 
-async def _load_model(home: Home, run: PastRun) -> tuple[TunedModel | None, ParameterLayout]:
-    """Return the run's Hugging Face model without its weights (None for a built-in one), and its parameter layout."""
-    spec: RunSpec = run.spec
+async def stored_model(home: Home, run: PastRun, spec: RunSpec) -> tuple[TunedModel | None, ParameterLayout]:
+    """Return the Hugging Face model without its weights (None for a built-in one), and its parameter layout.
+
+    ``spec`` is that of ``run``, or of a run that continues it.
+    """
     if isinstance(spec.model, HuggingFaceSpec):
         folder = home.run_folder(run.id) / FOLDER
         pretrained = await stored_pretrained(home, run)
+        data = await read_trained_data(LocalDisk(home.run_folder(run.id)))
         with closing(ModelEncoder(pretrained)) as encoder:
-            tuned = TunedModel(spec, pretrained, encoder.template, device=torch.device("meta"), folder=folder)
+            tuned = TunedModel(
+                spec,
+                pretrained,
+                encoder.template,
+                device=torch.device("meta"),
+                folder=folder,
+                has_conversations=data.has_conversations,
+            )
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)
     if isinstance(spec.model, CustomSpec):
         return None, ParameterLayout.of_table(unpack_table(spec.model.tensors))

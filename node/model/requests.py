@@ -22,6 +22,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     data: str = ""
     held_out_bytes: int | None = None
     held_out_digest: str | None = None
+    data_digest: str = ""
     is_chat_run: bool = False
     is_multimodal: bool = False
     has_frozen_experts: bool = False

@@ -38,7 +38,7 @@ from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.language_task import LanguageTask
-from gossamer.training.inner.tasks import Task
+from gossamer.training.inner.tasks import Task, data_digest
 from gossamer.training.models import lora, towers
 from gossamer.training.models.packed_inputs import packs_documents
 from gossamer.training.models.tuned_model import TunedModel
@@ -162,6 +162,7 @@ def facts_of(task: Task) -> ModelFacts:
         data=task.summary,
         held_out_bytes=task.held_out_bytes,
         held_out_digest=task.held_out_digest.hex(),
+        data_digest=data_digest(task).hex(),
         is_chat_run=isinstance(task, LanguageTask) and task.trains_conversations,
         is_multimodal=tuned is not None and towers.is_multimodal(task.model),
         has_frozen_experts=tuned is not None

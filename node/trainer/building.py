@@ -27,7 +27,7 @@ from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
-from gossamer.training.inner.tasks import build_task, load_data
+from gossamer.training.inner.tasks import build_task, data_digest, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -94,7 +94,7 @@ class TrainerBuilder:
         return trainer
 
     def _load_others(self, trainer: LeadingTrainer, load: Load) -> None:
-        others, digest = self._team.others, data_digest(trainer)
+        others, digest = self._team.others, data_digest(trainer.task)
         payload = [self._pretrained.to_bytes()] if self._pretrained else []
         for other in others:
             other.send(load, payload)
@@ -150,11 +150,6 @@ def build_trainer(
         return kind(
             spec, data, run=run, peer=peer, part=config.part, device=config.device, task=task, plan=plan
         )
-
-
-def data_digest(trainer: Trainer) -> bytes:
-    task = trainer.task
-    return task.held_out_digest if task.sequences is None else task.sequences.digest()
 
 
 def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] = str) -> None:

@@ -10,13 +10,14 @@ from typing import Any, NoReturn
 from msgspec.structs import replace
 
 from gossamer.node.heap import keep_freed_memory
-from gossamer.node.trainer.building import build_trainer, data_digest
+from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.channel import Channel, ChannelClosed
 from gossamer.node.trainer.other_ranks import Inspected, Joined, Loaded, Order, use_device
 from gossamer.node.trainer.process import exit_now, explained, forward_logs, freeze_heap
 from gossamer.node.trainer.protocol import Crash, Failure, Log
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.data_parallel import RankTrainer, cannot_communicate, join_group
+from gossamer.training.inner.tasks import data_digest
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.models.pretrained import Pretrained
 
@@ -65,7 +66,7 @@ class Follower:
         pretrained = Pretrained.from_bytes(bytes(payload)) if len(payload) else None
         trainer = build_trainer(RankTrainer, setup, pretrained, load.plan, load.folder)
         freeze_heap()
-        self._send(Loaded(data_digest(trainer), trainer.precision.dtype == "fp16"))
+        self._send(Loaded(data_digest(trainer.task), trainer.precision.dtype == "fp16"))
         return trainer
 
     def _receive(self) -> None:

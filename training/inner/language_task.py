@@ -62,7 +62,15 @@ class LanguageTask(TunedModel):
             data = TokenData.prepare(
                 source_of(spec.data), location, encoder, held_out_bytes=spec.data.held_out_bytes
             )
-        super().__init__(spec, pretrained, encoder.template, device=device, folder=folder, frozen=frozen)
+        super().__init__(
+            spec,
+            pretrained,
+            encoder.template,
+            device=device,
+            folder=folder,
+            frozen=frozen,
+            has_conversations=data.has_chats,
+        )
         self.encoder = encoder
         self.trains_conversations = data.has_chats
         """True if some of this node's training data is in the format of the chat template."""

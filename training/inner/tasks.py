@@ -78,6 +78,10 @@ class Task(Protocol):
         """
 
 
+def data_digest(task: Task) -> bytes:
+    return task.held_out_digest if task.sequences is None else task.sequences.digest()
+
+
 def load_data(spec: RunSpec, location: DataLocation | Path | None) -> TaskData:
     """Load this node's data. A Hugging Face task reads its own files, so it gets only the location. Raises
     DataError.

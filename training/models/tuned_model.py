@@ -32,17 +32,20 @@ class TunedModel:
         device: torch.device,
         folder: Path | None = None,
         frozen: FrozenBase = RESIDENT_FP32,
+        has_conversations: bool = False,
     ) -> None:
         """Load the weights from ``folder``; without one, the caller must write them. Raises PretrainedError.
 
         On the ``meta`` device no weights are read, which is enough for layouts and exports. ``frozen`` applies only
-        to LoRA.
+        to LoRA. ``has_conversations`` says that the data has some, which it can in a run on text too.
         """
         assert isinstance(spec.model, HuggingFaceSpec)
         self.spec = spec.model
         self.pretrained = pretrained
         self.folder = folder
-        self.has_plain_template = isinstance(spec.data, JsonlDataSpec) and not template.is_own
+        self.has_plain_template = (
+            has_conversations or isinstance(spec.data, JsonlDataSpec)
+        ) and not template.is_own
         self.chats = template.is_own or self.has_plain_template
         """True if the model has a chat template, its own or the fallback."""
         self.model = self._build(spec.seed, device, frozen)

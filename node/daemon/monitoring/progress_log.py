@@ -5,6 +5,8 @@ from __future__ import annotations
 import shlex
 from collections.abc import Callable
 
+import structlog
+
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
@@ -14,6 +16,8 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 
 MEMBERS_LISTED_MAX = 16
+
+log = structlog.get_logger()
 
 
 def progress_text(status: NodeStatus) -> str:
@@ -55,6 +59,23 @@ class RunSummary:
         self._config = config
         self._adapt_commands = adapt_commands
         self.announced = False
+
+    def already_finished(self, *, data_changed: bool) -> None:
+        """Say that the node took no step since it started, and how to train further."""
+        command = self._adapt_commands(
+            shlex.join(["gossamer", "train", "continue", "more.toml", *self._data_flags()])
+        )
+        fix = "to start over, change `name` in the run spec"
+        if not self._spec.one_byte:
+            fix = f"to train further, stop the node and create a new run: {command}    or, {fix}"
+        if data_changed:
+            log.warning(
+                "the data has changed, but it was not trained: this run was already finished",
+                why="the model and the losses below come from the earlier data",
+                fix=fix,
+            )
+        else:
+            log.info("no step was taken: this run was already finished", next=fix)
 
     def finished(
         self, status: NodeStatus, *, before: float | None, after: float | None, linger: bool
@@ -129,10 +150,12 @@ class RunSummary:
             flags += ["--which", "live"]
         return self._adapt_commands(shlex.join(["gossamer", "export", *flags]))
 
+    def _data_flags(self) -> list[str]:
+        flags = [] if self._config.data_path is None else ["--data", str(self._config.data_path)]
+        return flags + (["--columns", ",".join(self._config.columns)] if self._config.columns else [])
+
     def _resume_command(self) -> str:
-        data, part = self._config.data_path, self._config.part
-        flags = [] if data is None else ["--data", str(data)]
-        flags += ["--columns", ",".join(self._config.columns)] if self._config.columns else []
+        flags, part = self._data_flags(), self._config.part
         flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
         return self._adapt_commands(shlex.join(["gossamer", "run", *flags]))
 

@@ -5,6 +5,7 @@ import random
 from functools import partial
 
 import pytest
+import torch
 import trio
 from msgspec.structs import replace
 
@@ -14,6 +15,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.held_out_curve import TimeBudget
 from gossamer.node.weights.mode import WeightsMode
+from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
 
@@ -88,6 +90,9 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         running = await check_exports()
         await ask(home.control_socket, "stop")
     assert await check_exports() == running
+    start = (await answer("train", "continue", "more.toml", "--which", "best"))["start"]
+    (blob,) = home.runs_folder.glob(f"*/shards/{start}-*")
+    assert weights_hash(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32)).hex() == running
 
 
 @pytest.mark.heavy

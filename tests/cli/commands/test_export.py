@@ -33,8 +33,12 @@ from tests.training.tiny_models import CHATML, TUNED, save_model
 @pytest.fixture
 def tuned_home(home, tmp_path):
     """The home of a stopped node that has taken one step of a LoRA run."""
-    base, data = tmp_path / "base", tmp_path / "texts"
-    save_model(base, "llama", chat=CHATML)
+    save_model(tmp_path / "base", "llama", chat=CHATML)
+    store_text_run(home, tmp_path / "base")
+
+
+def store_text_run(home, base):
+    data = base.with_name("texts")
     data.mkdir()
     for number in range(20):
         (data / f"{number}.txt").write_text(f"file {number} line {number}\n" * 20)

@@ -23,7 +23,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.base import pack_model, spec_based_on
 from gossamer.node.model.files import ModelFolder
-from gossamer.node.model.last_result import _load_model, last_checkpoint
+from gossamer.node.model.last_result import last_checkpoint
 from gossamer.node.model.past_runs import PastRun, copy_base_from_past_runs
 from gossamer.node.persistent_state import NodeState, save_state
 from gossamer.training.data.corpus import Corpus
@@ -130,7 +130,7 @@ async def test_a_pretrained_model_may_be_in_several_files(
     packed = await pack_model(tmp_path / "model", Pretrained.read(tmp_path / "model"))
     await ModelFolder(folder, store).fill_from_local(packed, own=tmp_path / "model", elsewhere=[])
     await store.put(packed.to_bytes(), owner="base", sync=True)
-    model, layout = await _load_model(home, PastRun(run_id(spec), spec, step=1))
+    model, layout = await stored_model(home, PastRun(run_id(spec), spec, step=1), spec)
     assert model is not None
     assert len(model.pretrained.weights) == (1 if file_bytes == "1GB" else 2)
     assert layout.total == spec.model.parameters

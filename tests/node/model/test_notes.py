@@ -23,7 +23,7 @@ async def test_corrected_packing_is_announced_once(
 ) -> None:
     FAMILIES[family].save(tmp_path)
     (task, _), disk, counts = tuned(tmp_path, LORA), MemoryDisk(), []
-    vars(task).update(unit="token", summary="", held_out_bytes=0, held_out_digest=b"")
+    vars(task).update(unit="token", summary="", held_out_bytes=0, held_out_digest=b"", sequences=None)
     for start in range(2):
         if is_existing or start:
             await disk.write_atomic("checkpoints/first.safetensors", b"")

@@ -1,0 +1,40 @@
+"""Finds one of a home's runs by its id, which the user may abbreviate."""
+
+from __future__ import annotations
+
+import re
+from typing import TYPE_CHECKING
+
+import typer
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.folder import Home
+
+if TYPE_CHECKING:
+    from gossamer.node.model.past_runs import PastRun
+
+LISTED_MAX = 20
+
+
+def find_run(home: Home, text: str) -> PastRun:
+    """Return the run with the name ``text``, or whose id begins with it. Raises GossamerError or BadParameter."""
+    from gossamer.node.model.past_runs import past_runs
+
+    runs = past_runs(home)
+    is_id = re.fullmatch("[0-9a-fA-F]{8,64}", text)
+    found = [
+        run for run in runs if run.spec.name == text or (is_id and run.id.hex().startswith(text.lower()))
+    ]
+    if len(found) == 1:
+        return found[0]
+    listed = ", ".join(
+        f"{run.id.hex()[:16]} ({run.spec.name}, step {run.step:,})" for run in (found or runs)[:LISTED_MAX]
+    )
+    known = f"this home has {listed or 'no runs'}"
+    if not found and not is_id:
+        raise typer.BadParameter(f"{text!r} is not a run id or the name of a run; {known}")
+    raise GossamerError(
+        f"several runs match {text}" if found else f"the run {text[:16]} is not in this home",
+        why=known,
+        fix="pass the id of one: --run RUN_ID    or name another home: --home PATH",
+    )

@@ -1,0 +1,58 @@
+"""Remembers what data a node has trained a run on, which the run spec does not say."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from contextlib import suppress
+from dataclasses import dataclass
+
+import msgspec
+import trio
+
+from gossamer.gossip.disk import Disk
+from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
+
+FILE = "trained-data.json"
+POLL_S = 1.0
+
+
+class TrainedData(msgspec.Struct, frozen=True):
+    digest: str = ""
+    """Empty if the node has taken no step, or only with a release that did not store it."""
+    has_conversations: bool = False
+
+
+async def read_trained_data(disk: Disk) -> TrainedData:
+    with suppress(OSError, ValueError):
+        return decode_with_hash(await disk.read(FILE), TrainedData)
+    return TrainedData()
+
+
+@dataclass(frozen=True, slots=True)
+class DataRecorder:
+    """Stores the ``current`` data once the node's ``step`` has passed the one at which it resumed."""
+
+    disk: Disk
+    current: TrainedData
+    resumed_step: int
+    step: Callable[[], int]
+
+    @property
+    def has_only_resumed(self) -> bool:
+        return self.resumed_step > 0 and self.step() <= self.resumed_step
+
+    async def has_changed(self) -> bool:
+        """Return whether the stored steps are known to have used other data."""
+        return (await read_trained_data(self.disk)).digest not in ("", self.current.digest)
+
+    async def run(self) -> None:
+        while not await self.record():  # noqa: ASYNC110 - the node has no event for its steps
+            await trio.sleep(POLL_S)
+
+    async def record(self) -> bool:
+        """Return False if there is no new step yet."""
+        if self.step() <= self.resumed_step:
+            return False
+        with suppress(OSError):  # The node reports a full disk by itself.
+            await self.disk.write_atomic(FILE, encode_with_hash(self.current))
+        return True

@@ -1,0 +1,119 @@
+"""Training again after a run has finished: on changed data, on another kind of data, or from an export."""
+
+import json
+from functools import partial
+from pathlib import Path
+
+import pytest
+import torch
+import trio
+from safetensors.torch import load_file
+
+from gossamer.cli.commands.node import prepare_home
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.daemon.lifecycle import start_daemon
+from gossamer.node.daemon.node_daemon import serve_node
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.model.base import spec_based_on
+from gossamer.node.model.last_result import stored_model
+from gossamer.node.model.past_runs import past_run
+from gossamer.node.model.trained_data import DataRecorder, TrainedData
+from gossamer.training.models.lora import peft_key
+from gossamer.training.spec.run_spec import load_run_spec, parse_run_spec
+from tests.cli.commands.test_export import store_text_run
+from tests.cli.commands.test_past_runs import OLD, store_run
+from tests.cli.commands.test_results import stored_weights as stored_weights
+from tests.cli.commands.test_results import trainer as trainer
+from tests.devices.runs import make_run
+from tests.training.inner.test_language_task import chats as chats
+from tests.training.models.test_token_deltas import forget_end
+from tests.training.tiny_models import save_model
+
+pytestmark = pytest.mark.heavy
+
+SHORT = """
+name = "short"
+model = { layers = 1, width = 8, heads = 1, context = 8 }
+data = { source = "text", held_out_bytes = 4096 }
+train = { steps = 3, batch = 2 }
+schedule.preset = "final-only"
+"""
+
+
+async def test_finished_run_says_that_changed_data_is_not_trained(home, tmp_path, log_entries):
+    async def notices(place):
+        data.write_text("".join(f"Box {number} is in the {place}.\n" for number in range(300)))
+        main = partial(serve_node, linger=False)
+        await start_daemon(home, config, main, spec=parse_run_spec(SHORT), run=None, bootstrap=())
+        return [entry for entry in log_entries if "already finished" in entry["event"]]
+
+    prepare_home(home)
+    data = tmp_path / "text.txt"
+    config = NodeConfig(
+        listen=("/ip4/127.0.0.1/tcp/0",), lan=False, threads=1, data_path=data, dashboard_port=0
+    )
+    assert await notices("attic") == []
+    (notice,) = await notices("cellar")
+    assert notice["event"].startswith("the data has changed, but it was not trained")
+    assert "train continue" in notice["fix"]
+    assert f"--data {data}" in notice["fix"]
+
+
+def test_finished_testnet_says_that_nothing_is_trained(gossamer, monkeypatch):
+    monkeypatch.setattr("gossamer.cli.testnet.commands._detach", lambda *_: None)
+    up = partial(gossamer, "testnet", "up", "--detach", "--dir", "swarm")
+    assert "already finished" not in up().err
+    Path("swarm/report.json").touch()
+    assert "gossamer train continue more.toml --home swarm/node-1" in up().err
+    assert "already finished" not in up("--fresh").err
+
+
+def continued(gossamer, home, data):
+    """Return the new run's spec, its model and its initial weights."""
+    done = gossamer("train", "continue", "more.toml", "--data", str(data))
+    assert done.code == ExitCode.OK, done.err
+    spec = load_run_spec(Path("more.toml"))
+    model, layout = trio.run(stored_model, home, past_run(home, home.last_run()), spec)
+    (blob,) = home.runs_folder.glob(f"*/shards/{spec.start}-*")
+    return spec, model, layout.views(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32))
+
+
+def test_conversations_after_text_bring_their_template(gossamer, home, tmp_path, chats):
+    save_model(tmp_path / "base")
+    store_text_run(home, tmp_path / "base")
+    assert continued(gossamer, home, chats)[1].has_plain_template
+
+    # A spec that still says "text" can train conversations too.
+    for has_conversations in (False, True):
+        disk = LocalDisk(home.run_folder(home.last_run()))
+        trio.run(DataRecorder(disk, TrainedData("ab", has_conversations), 0, lambda: 1).run)
+        assert gossamer("export", "--which", "live", "--out", "tuned").code == ExitCode.OK
+        assert Path("tuned/chat_template.jinja").exists() == has_conversations
+
+
+def test_old_run_and_its_export_continue_alike(gossamer, home, tmp_path):
+    run = make_run(tmp_path, change_model=forget_end)
+    store_text_run(home, run.base)
+    spec, _, weights = continued(gossamer, home, run.data)
+    assert (spec.recipe, spec.model.lora.train_tokens) == (2, ("<|im_end|>",))
+
+    gossamer("export", "--which", "live", "--out", "adapter")
+    exported = load_file("adapter/adapter_model.safetensors")
+    for name, tensor in weights.items():
+        assert not tensor.any() if "token_deltas" in name else torch.equal(tensor, exported[peft_key(name)])
+
+    done = gossamer("train", "new", "again.toml", "--model", "adapter", "--data", str(run.data))
+    assert "--base adapter" in done.out, done.err
+    assert trio.run(spec_based_on, load_run_spec(Path("again.toml")), Path("adapter")).start == spec.start
+
+
+def test_earlier_run_is_exported_while_another_trains(gossamer, home, stored_weights):
+    def exported(*flags):
+        return json.loads(gossamer("export", "--out", "m.safetensors", "--json", *flags).out)["weights_hash"]
+
+    earlier, expected = home.last_run().hex(), exported()
+    store_run(home, OLD)
+    with home.lock():
+        assert exported("--run", earlier[:8]) == expected
+    assert earlier[:16] in gossamer("export", "--out", "m.safetensors", "--run", "0" * 16).err
