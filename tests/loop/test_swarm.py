@@ -136,7 +136,8 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     plain = Loop(0)
     plain.train(loop.steps)
     assert_same(loop, plain)
-    assert main(["export", "--home", str(home), "--out", str(out := home / "out.safetensors")]) == 0
+    out = home / "out.safetensors"
+    assert main(["export", "--home", str(home), "--out", str(out)]) == 0
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
 
 

@@ -1,4 +1,4 @@
-"""Crash-recovery harness: three nodes exchange weights and merge twice in seven virtual seconds, while one
+"""Crash-recovery harness: three nodes merge a few times in seven virtual seconds, while one
 dies and restarts.
 
 Wherever the victim dies, none of its tasks survive, no peer keeps a stream to it, it can resume from its
@@ -10,17 +10,25 @@ import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
 
+import pytest
 import trio
 
 from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.sim.step_counter import StepCounter
 
 SPEC = parse_run_spec("""
+name = "deaths"
+recipe = 2
+train.steps = 50
+exchange.every_steps = 17
+merge = { wait_s_max = 2, period_s = 3 }
+""")
+EXCHANGING = parse_run_spec("""
 name = "deaths"
 [train]
 steps = 50
@@ -34,6 +42,7 @@ phases = [{ until = 1.0, merges = 2 }]
 wait_s_max = 2
 period_s = 3
 """)
+both_specs = pytest.mark.parametrize("spec", [SPEC, EXCHANGING], ids=["recipe 2", "exchanges"])
 MACHINES = 3
 AWAY_S = 0.5
 DONE_S = 60.0
@@ -99,7 +108,7 @@ def enclosing_timeout(task: trio.lowlevel.Task) -> trio.CancelScope | None:
     return status._scope if status is not None and status._scope.deadline > trio.current_time() else None
 
 
-def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1) -> RunResult:
+def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1, spec: RunSpec = SPEC) -> RunResult:
     """Run the swarm while the victim dies once for each of ``deaths`` and then runs to completion."""
     result = RunResult()
 
@@ -119,11 +128,13 @@ def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1) -> RunResult
         result.operations = machine.disk.operations - operations
         result.problems += problems or await merge_once_more(world)
 
-    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
+    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=spec))
     return result
 
 
-def run_with_early_timeout(step: float = math.inf, *, victim: int = 1, seed: int = 1) -> RunResult:
+def run_with_early_timeout(
+    step: float = math.inf, *, victim: int = 1, seed: int = 1, spec: RunSpec = SPEC
+) -> RunResult:
     """Run the swarm without crashes, but expire the timeout around the victim's task step ``step`` early."""
     result = RunResult()
 
@@ -146,7 +157,7 @@ def run_with_early_timeout(step: float = math.inf, *, victim: int = 1, seed: int
         trio.lowlevel.remove_instrument(counter)
         result.problems += problems or await merge_once_more(world)
 
-    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=SPEC))
+    result.problems += map(str, simulate(script, machines=MACHINES, seed=seed, spec=spec))
     return result
 
 

@@ -3,6 +3,7 @@
 Likewise, any timeout within a process can expire at any trio checkpoint.
 """
 
+import functools
 from collections.abc import Iterable
 from unittest.mock import patch
 
@@ -11,49 +12,59 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.node import Node
-from tests.sim.deaths import TERMINATORS, Death, RunResult, run_with_deaths, run_with_early_timeout
+from tests.sim.deaths import (
+    TERMINATORS,
+    Death,
+    RunResult,
+    both_specs,
+    run_with_deaths,
+    run_with_early_timeout,
+)
 
 SAMPLED = 6
 """Steps sampled for each way of ending a process. The slow tests try every step."""
 
 
-@pytest.fixture(scope="module")
-def undisturbed() -> RunResult:
-    return run_with_deaths()
+@functools.cache
+def undisturbed(spec) -> RunResult:
+    return run_with_deaths(spec=spec)
 
 
-def problems_after_deaths(how: str, steps: range) -> dict[int, list[str]]:
+def problems_after_deaths(spec, how: str, steps: range) -> dict[int, list[str]]:
     """Run once with a death before each of ``steps``, and return the problems by step."""
-    results = {step: run_with_deaths(Death(TERMINATORS[how], step=step)) for step in steps}
+    results = {step: run_with_deaths(Death(TERMINATORS[how], step=step), spec=spec) for step in steps}
     return {step: result.problems for step, result in results.items() if result.problems}
 
 
-def test_undisturbed_run_finishes(undisturbed: RunResult) -> None:
-    assert undisturbed.problems == []
-    assert undisturbed.steps > 500
+@both_specs
+def test_undisturbed_run_finishes(spec) -> None:
+    assert undisturbed(spec).problems == []
+    assert undisturbed(spec).steps > 500
 
 
 @pytest.mark.parametrize("how", TERMINATORS)
-def test_process_can_end_at_sampled_steps(how: str, undisturbed: RunResult) -> None:
-    stride = undisturbed.steps // SAMPLED
+@both_specs
+def test_process_can_end_at_sampled_steps(how: str, spec) -> None:
+    stride = undisturbed(spec).steps // SAMPLED
     first = list(TERMINATORS).index(how) * stride // len(TERMINATORS)
-    assert problems_after_deaths(how, range(first, undisturbed.steps, stride)) == {}
+    assert problems_after_deaths(spec, how, range(first, undisturbed(spec).steps, stride)) == {}
 
 
-def problems_after_timeouts(steps: Iterable[int]) -> dict[int, list[str]]:
+def problems_after_timeouts(spec, steps: Iterable[int]) -> dict[int, list[str]]:
     """Run once with an early timeout at each of ``steps``, and return the problems by step."""
-    results = {step: run_with_early_timeout(step) for step in steps}
+    results = {step: run_with_early_timeout(step, spec=spec) for step in steps}
     assert all(result.timeout_forced for result in results.values())
     return {step: result.problems for step, result in results.items() if result.problems}
 
 
-def test_timeout_can_expire_in_any_task() -> None:
+@both_specs
+def test_timeout_can_expire_in_any_task(spec) -> None:
     """Try the middle one of each task's steps that run under a timeout. The slow test tries every step."""
     steps: dict[str, list[int]] = {}
-    for step, task in run_with_early_timeout().timed_steps.items():
+    for step, task in run_with_early_timeout(spec=spec).timed_steps.items():
         steps.setdefault(task, []).append(step)
     assert len(steps) > 10
-    assert problems_after_timeouts(task_steps[len(task_steps) // 2] for task_steps in steps.values()) == {}
+    assert problems_after_timeouts(spec, [each[len(each) // 2] for each in steps.values()]) == {}
 
 
 def test_leaked_task_is_detected() -> None:
@@ -71,11 +82,13 @@ def test_leaked_task_is_detected() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("how", TERMINATORS)
-def test_process_can_end_at_every_step(how: str, undisturbed: RunResult) -> None:
-    assert problems_after_deaths(how, range(undisturbed.steps)) == {}
+@both_specs
+def test_process_can_end_at_every_step(how: str, spec) -> None:
+    assert problems_after_deaths(spec, how, range(undisturbed(spec).steps)) == {}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-def test_timeout_can_expire_at_every_step() -> None:
-    assert problems_after_timeouts(run_with_early_timeout().timed_steps) == {}
+@both_specs
+def test_timeout_can_expire_at_every_step(spec) -> None:
+    assert problems_after_timeouts(spec, run_with_early_timeout(spec=spec).timed_steps) == {}

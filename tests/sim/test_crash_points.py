@@ -12,7 +12,7 @@ import pytest
 from gossamer.netsim.world.crash_injection import Moment
 from gossamer.netsim.world.world import World
 from tests.sim import planted
-from tests.sim.deaths import MACHINES, Death, run_with_deaths
+from tests.sim.deaths import EXCHANGING, MACHINES, SPEC, Death, both_specs, run_with_deaths
 
 MOMENTS: tuple[Moment, ...] = get_args(Moment)
 RECOVERY_OPERATIONS = 10
@@ -23,19 +23,21 @@ def power_cut_at(operation: int, moment: Moment) -> Death:
     return Death(World.power_cut, operation=operation, moment=moment)
 
 
-def count_operations(victim: int, seed: int) -> int:
+def count_operations(victim: int, seed: int, spec=SPEC) -> int:
     """Return the number of disk operations that the victim performs in an undisturbed run."""
-    result = run_with_deaths(victim=victim, seed=seed)
+    result = run_with_deaths(victim=victim, seed=seed, spec=spec)
     assert result.problems == []
     assert result.operations > 20
     return result.operations
 
 
 def problems_after_cuts(
-    points: list[tuple[int, Moment]], *, victim: int, seed: int = 1
+    points: list[tuple[int, Moment]], *, victim: int, seed: int = 1, spec=SPEC
 ) -> dict[tuple[int, Moment], list[str]]:
     """Run once with a power cut at each of ``points``, and return the problems by point."""
-    results = {point: run_with_deaths(power_cut_at(*point), victim=victim, seed=seed) for point in points}
+    results = {
+        point: run_with_deaths(power_cut_at(*point), victim=victim, seed=seed, spec=spec) for point in points
+    }
     return {point: result.problems for point, result in results.items() if result.problems}
 
 
@@ -44,8 +46,9 @@ def all_points(operations: int) -> list[tuple[int, Moment]]:
     return list(itertools.product(range(1, operations + 1), MOMENTS))
 
 
-def test_node_recovers_from_power_cut_at_sampled_operations() -> None:
-    assert problems_after_cuts(all_points(count_operations(1, 1))[::7], victim=1) == {}
+@both_specs
+def test_node_recovers_from_power_cut_at_sampled_operations(spec) -> None:
+    assert problems_after_cuts(all_points(count_operations(1, 1, spec))[::7], victim=1, spec=spec) == {}
 
 
 def test_bootstrap_node_recovers_from_power_cut_at_sampled_operations() -> None:
@@ -66,8 +69,8 @@ def test_deleting_the_old_checkpoint_first_is_detected() -> None:
     """Only some seeds expose the bug, because an unsynced deletion survives a power cut at random."""
 
     def is_detected(seed: int) -> bool:
-        late = all_points(count_operations(1, seed))[-12:]
-        return "checkpoint" in str(problems_after_cuts(late, victim=1, seed=seed))
+        late = all_points(count_operations(1, seed, EXCHANGING))[-12:]
+        return "checkpoint" in str(problems_after_cuts(late, victim=1, seed=seed, spec=EXCHANGING))
 
     with planted.old_checkpoints_deleted_first():
         assert any(map(is_detected, range(4, 10)))
@@ -77,9 +80,15 @@ def test_deleting_the_old_checkpoint_first_is_detected() -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("victim", range(MACHINES))
 @pytest.mark.parametrize("seed", range(1, 5))
-def test_node_recovers_from_power_cut_at_every_operation(victim: int, seed: int) -> None:
+@both_specs
+def test_node_recovers_from_power_cut_at_every_operation(victim: int, seed: int, spec) -> None:
     """The seed determines which unsynced writes survive."""
-    assert problems_after_cuts(all_points(count_operations(victim, seed)), victim=victim, seed=seed) == {}
+    assert (
+        problems_after_cuts(
+            all_points(count_operations(victim, seed, spec)), victim=victim, seed=seed, spec=spec
+        )
+        == {}
+    )
 
 
 @pytest.mark.slow
