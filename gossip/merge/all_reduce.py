@@ -25,8 +25,8 @@ from gossamer.gossip.merge.messages import (
     Verdict,
 )
 from gossamer.gossip.merge.push import MergePush
-from gossamer.gossip.merge.record import MergeRound, RecordRefused, capped_weights, owners_in, restored_height
-from gossamer.gossip.merge.standings import Trust, trust_in
+from gossamer.gossip.merge.record import MergeRound, RecordRefused, owners_in, restored_height
+from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
@@ -215,24 +215,19 @@ class AllReduce:
         self, round_: MergeRound, partition: int, contributors: Sequence[SignedContribution]
     ) -> tuple[list[tuple[PeerId, BlobRef, int]], list[Trust]]:
         """Return the (author, blob, capped weight) inputs of a sum and, in a robust run, the trust in their authors."""
-        rules, shape = self._rules, self._rules.shape
-        established = round_.members if rules.downweight_newcomers else frozenset()
-        # Robust aggregation applies the share that a newcomer has earned, but only to pseudo-gradients.
-        is_earned = shape.earns_vote and shape.uses_updates(first=round_.is_genesis)
-        weights = capped_weights(
-            [contribution.weight for contribution in contributors],
-            [i for i, entry in enumerate(contributors) if established and entry.peer not in established],
-            ignore_idle=rules.ignore_idle,
-            light=not is_earned,
+        shape = self._rules.shape
+        weights, trust = self._rules.weighting.for_sum(
+            contributors,
+            round_.members,
+            round_.standings,
+            are_updates=shape.uses_updates(first=round_.is_genesis),
         )
         index = contributors[0].moved.index(partition)
         inputs = [
             (PeerId(contribution.peer), contribution.inputs[index], weight)
             for contribution, weight in zip(contributors, weights, strict=True)
         ]
-        if shape.robust is None:
-            return inputs, []
-        return inputs, trust_in(contributors, round_.standings, established if is_earned else ())
+        return inputs, [] if shape.robust is None else trust
 
     async def _obtain(
         self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float

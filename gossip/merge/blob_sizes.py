@@ -8,9 +8,10 @@ result, the next *state*. In a streaming run, most merges average only the parti
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from enum import IntEnum
 
+from gossamer.gossip.merge.weighting import Weighting
 from gossamer.gossip.messages import BlobRef
 
 
@@ -31,10 +32,7 @@ class MergeRules:
     """Number of members that sum each partition."""
     period_s: float
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
-    downweight_newcomers: bool = False
-    """True if members that contributed to no recent merge get a reduced weight."""
-    ignore_idle: bool = False
-    """True if members may skip steps. See ``gossip.merge.record.capped_weights``."""
+    weighting: Weighting = field(default_factory=Weighting)
 
 
 @dataclass(frozen=True, slots=True)

@@ -46,8 +46,6 @@ from gossamer.p2p.transport import PeerId
 
 ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
-NEWCOMER_WEIGHT_DIVISOR = 8
-"""Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
 FIXED_OWNERS_BYTES = 1 << 28
 FIXED_OWNERS_MAX = 8
 """With more contributors than a model has partitions, ownership has to rotate to spread the traffic."""
@@ -263,26 +261,6 @@ def inputs_to(partition: int, contributions: Sequence[Contribution]) -> list[Blo
         for at, ref in zip(each.moved, each.inputs, strict=False)
         if at == partition
     ]
-
-
-def capped_weights(
-    weights: Sequence[int], newcomers: Collection[int] = (), *, ignore_idle: bool = False, light: bool = True
-) -> list[int]:
-    """Cap self-declared averaging weights at twice their median, so that no member can dominate the average.
-
-    ``newcomers`` are indices into ``weights``. Unless every contributor is one, they do not count toward the median
-    and, with ``light``, are capped at an eighth of it. With ``ignore_idle``, members that have not trained,
-    whose weight is 1, do not count toward the median either: a majority of them would dilute everyone else.
-    """
-    ordered = sorted(weight for index, weight in enumerate(weights) if index not in newcomers)
-    if not ordered:
-        return capped_weights(weights, ignore_idle=ignore_idle)
-    if ignore_idle:
-        ordered = [weight for weight in ordered if weight > 1] or ordered
-    # The sum of the two middle elements (the same one for an odd count) is exactly twice the median.
-    cap = ordered[(len(ordered) - 1) // 2] + ordered[len(ordered) // 2]
-    newcomer_cap = max(1, cap // (2 * NEWCOMER_WEIGHT_DIVISOR)) if light else cap
-    return [min(weight, newcomer_cap if index in newcomers else cap) for index, weight in enumerate(weights)]
 
 
 def outranks(participants: int, head: bytes, over_participants: int, over_head: bytes) -> bool:

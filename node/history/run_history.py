@@ -13,6 +13,7 @@ from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.status import Contributions, MemberContribution, NodeStatus
+from gossamer.node.weighting import weighting_of
 from gossamer.training.spec.run_spec import RunSpec
 
 PATH = "history"
@@ -53,11 +54,7 @@ class RunHistory(msgspec.Struct):
             add_loss(self.curves, *loss)
 
     def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
-        self.counter.follow(
-            chain,
-            downweight_newcomers=bool(spec.merge.newcomers),
-            ignore_idle=spec.train.sampling == "disjoint" or spec.is_custom,
-        )
+        self.counter.follow(chain, weighting_of(spec))
 
     def contribution_of(self, peer: str) -> MemberContribution:
         tally, known = self.counter.current, self.members.get(peer, KnownMember())

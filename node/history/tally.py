@@ -15,7 +15,8 @@ import msgspec
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
-from gossamer.gossip.merge.record import MergeRound, capped_weights, has_majority, record_hash
+from gossamer.gossip.merge.record import MergeRound, has_majority, record_hash
+from gossamer.gossip.merge.weighting import Weighting
 
 MEMBERS_MAX = DEFAULT_LIMITS.members_max
 """Beyond this many members, those with the least weight are dropped. Their weight stays in the total."""
@@ -24,7 +25,7 @@ MEMBERS_MAX = DEFAULT_LIMITS.members_max
 class MemberTally(msgspec.Struct):
     merges: int = 0
     weight: float = 0.0
-    """The sum of the member's averaging weights, after capping."""
+    """The sum of the member's weights in the merges that accepted its contribution."""
 
 
 class Tally(msgspec.Struct):
@@ -36,19 +37,17 @@ class Tally(msgspec.Struct):
     weight: float = 0.0
     members: dict[str, MemberTally] = {}
 
-    def add(self, record: MergeRecord, established: frozenset[str], *, ignore_idle: bool) -> None:
-        """Count ``record``. Contributors outside ``established`` weigh as newcomers, unless it is empty."""
-        peers = [contribution.peer for contribution in record.contributors]
-        newcomers = {index for index, peer in enumerate(peers) if established and peer not in established}
-        declared = [contribution.weight for contribution in record.contributors]
-        weights = capped_weights(declared, newcomers, ignore_idle=ignore_idle)
-        for peer, weight in zip(peers, weights, strict=True):
+    def add(self, record: MergeRecord, round_: MergeRound | None, weighting: Weighting) -> None:
+        """Count ``record``. ``round_`` is None if its parent is not held, and nobody then counts as a newcomer."""
+        round_ = round_ or MergeRound.genesis(record.run)
+        weights = weighting.credited(record, round_.members, round_.standings)
+        for peer, weight in weights.items():
             member = self.members.setdefault(peer, MemberTally())
             member.merges += 1
             member.weight += weight
         self.head, self.height = record_hash(record), record.height
         self.merges += 1
-        self.weight += sum(weights)
+        self.weight += sum(weights.values())
         if len(self.members) > MEMBERS_MAX:
             self.members = dict(
                 heapq.nlargest(MEMBERS_MAX, self.members.items(), lambda item: item[1].weight)
@@ -68,7 +67,7 @@ class MergeCounter(msgspec.Struct):
     """Trails ``current`` by half of the retained records, so that it precedes any recent fork."""
     split: Split | None = None
 
-    def follow(self, chain: MergeChain, *, downweight_newcomers: bool, ignore_idle: bool = False) -> None:
+    def follow(self, chain: MergeChain, weighting: Weighting) -> None:
         """Bring ``current`` up to the head of ``chain``, which must be fully loaded."""
         if chain.head == self.current.head or not (records := _retained_records(chain)):
             return
@@ -76,17 +75,13 @@ class MergeCounter(msgspec.Struct):
         position[chain.head] = len(records)
         if self.current.head not in position:
             self._fall_back(position, oldest_height=records[0].record.height)
-
-        def established(round_: MergeRound | None) -> frozenset[str]:
-            return round_.members if round_ is not None and downweight_newcomers else frozenset()
-
         for committed in records[position.get(self.current.head, 0) :]:
             round_ = chain.round_after(committed.record.parent)
             self._track_split(committed, round_)
-            self.current.add(committed.record, established(round_), ignore_idle=ignore_idle)
+            self.current.add(committed.record, round_, weighting)
         for committed in records[position.get(self.settled.head, 0) : len(records) // 2]:
             round_ = chain.round_after(committed.record.parent)
-            self.settled.add(committed.record, established(round_), ignore_idle=ignore_idle)
+            self.settled.add(committed.record, round_, weighting)
 
     def _fall_back(self, position: dict[bytes, int], *, oldest_height: int) -> None:
         """Restart from the newest tally that is on the chain or, failing that, from one older than its records."""

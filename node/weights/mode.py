@@ -30,7 +30,6 @@ from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import STOP_TIMEOUT_S, Node, rate_limiter_for
-from gossamer.node.outer_stage import weights_of
 from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
     LogStatus,
@@ -42,6 +41,7 @@ from gossamer.node.status import (
     cannot_roll_back,
     duration,
 )
+from gossamer.node.weighting import weighting_of
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.closing import ClosingMerges
@@ -187,13 +187,7 @@ class WeightsMode:
             self._contact.swarm,
             host=self.merge_host,
             disk=self._node.runtime.disk,
-            rules=MergeRules(
-                values.shape,
-                spec.merge.replicas,
-                spec.merge.period_s,
-                downweight_newcomers=bool(spec.merge.newcomers),
-                ignore_idle=spec.train.sampling == "disjoint",
-            ),
+            rules=MergeRules(values.shape, spec.merge.replicas, spec.merge.period_s, weighting_of(spec)),
             is_near=self._is_near,
             announce=self._announce,
             participation=self.closing,
@@ -496,7 +490,7 @@ class WeightsMode:
         """
         self._problem = ""
         if scales_with_swarm(self._node.spec) and (head := self.merger.head_record) is not None:
-            self._swarm_gain.merged(weights_of(head.record, self._node.spec), self.trainer.step)
+            self._swarm_gain.merged(weighting_of(self._node.spec).for_scaling(head.record), self.trainer.step)
         self._node.publish_heartbeat()
         self._node.changed.notify()
         if (

@@ -26,8 +26,8 @@ from gossamer.gossip.membership.envelopes import OfferResult, register_key
 from gossamer.gossip.membership.members import MemberTable
 from gossamer.gossip.membership.messages import PACKED_REGISTER_BYTES_MAX, Heartbeat, SignedRegister
 from gossamer.gossip.membership.register_table import RegisterTable
-from gossamer.gossip.merge import all_reduce, proposer
 from gossamer.gossip.merge import member as merge_member
+from gossamer.gossip.merge import proposer, weighting
 from gossamer.gossip.merge import record as merge_record
 from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.departures import Departures
@@ -209,7 +209,7 @@ def duplicate_counted() -> contextlib.AbstractContextManager[object]:
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
     """A member's claimed weight in a merge is used without a cap."""
-    return patch.object(all_reduce, "capped_weights", lambda weights, newcomers, **_: list(weights))
+    return patch.object(weighting, "capped_weights", lambda weights, newcomers, **_: list(weights))
 
 
 def nothing_contributed() -> contextlib.AbstractContextManager[object]:

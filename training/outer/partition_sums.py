@@ -22,11 +22,12 @@ from gossamer.training.codecs.streaming import EncodedValues, block_slices, enco
 from gossamer.training.kernels import BLOCK, as_tensor, subtract
 from gossamer.training.moments import MomentAccumulator, Moments
 from gossamer.training.outer.averaging import average_with_agreement
+from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, rejection_of
 from gossamer.training.outer.outliers import DirectionCheck, light_contributions, norm_outliers
 from gossamer.training.outer.robust import RobustAverage
 from gossamer.training.outer.state import LazyOuterState, OuterOptimizer, OuterState
-from gossamer.training.outer.variance_correction import VarianceCorrection, leveled
+from gossamer.training.outer.variance_correction import VarianceCorrection
 from gossamer.training.pooled_tensors import pooled_empty
 
 

@@ -21,10 +21,10 @@ from numpy.typing import NDArray
 
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.variance_correction import (
     VarianceCorrection,
     correction_factor,
-    leveled,
     span_norms,
 )
 

@@ -25,19 +25,7 @@ from gossamer.training.codecs.streaming import EncodedValues, block_slices
 from gossamer.training.kernels import Values, as_tensor
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.averaging import average_with_agreement
-
-LEVELED_DIVISOR = 3
-"""Weights of at least a third of the largest count in full. Lighter ones come from newcomers, or are stale."""
-
-
-def leveled(weights: Sequence[int]) -> list[int]:
-    """Return the averaging weights for pseudo-gradients with these token counts.
-
-    A pseudo-gradient is a sum over steps, so it already grows with its tokens. Weighting it by them again would count
-    each step of a half-speed member half, and waste part of that member's work.
-    """
-    largest = max(weights)
-    return [largest if LEVELED_DIVISOR * weight >= largest else weight for weight in weights]
+from gossamer.training.outer.leveling import leveled
 
 
 @dataclass(frozen=True, slots=True)

@@ -27,7 +27,6 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.record import (
     MergeRound,
     RecordRefused,
-    capped_weights,
     check_committed,
     check_record,
     check_without_parent,
@@ -42,6 +41,7 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
     sign_contribution,
 )
+from gossamer.gossip.merge.weighting import capped_weights
 from gossamer.gossip.messages import BlobRef
 from gossamer.training.outer.partitions import PARTITIONS_STREAMED_MAX
 from tests.gossip.merge.world import CheapSigner, peer_named

@@ -11,6 +11,7 @@ from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, ADMISSION_ROUNDS
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.attackers import ROBUST_RUN_ATTACKERS
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.requests import ModelFacts
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -323,3 +324,16 @@ def test_an_honest_swarm_that_evaluates_its_merges_rejects_none():
         assert not any(node.problems() for node in nodes)
 
     run(script, spec=PUBLIC)
+
+
+def test_rejected_contributions_are_not_credited():
+    async def script(world):
+        nodes = await start(world, adversaries.sending_noise(5.0))
+        await merges(nodes, 10)
+        history = RunHistory()
+        history.count_merges(nodes[0].mode.merge_chain(), world.spec)
+        for standing in head(nodes[0]).review.standings:
+            assert history.contribution_of(standing.peer).merges == standing.accepted
+        assert history.contribution_of(world.machines[-1].peer).share < 0.15
+
+    run(script, machines=3)

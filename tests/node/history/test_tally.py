@@ -3,6 +3,7 @@
 import msgspec
 import pytest
 
+from gossamer.gossip.merge.weighting import Weighting
 from gossamer.node.history import tally
 from gossamer.node.history.tally import MergeCounter
 from tests.gossip.merge.test_record import PEERS
@@ -21,7 +22,7 @@ class Follower:
         """Add ``records`` at once. The counter is stored and loaded first, as in a restart."""
         await self.chain.add_branch(records)
         self.counter = msgspec.json.decode(msgspec.json.encode(self.counter), type=MergeCounter)
-        self.counter.follow(self.chain, downweight_newcomers=self.downweight_newcomers)
+        self.counter.follow(self.chain, Weighting(self.downweight_newcomers))
 
     async def walk(self, records):
         for record in records:

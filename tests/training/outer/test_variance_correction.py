@@ -5,13 +5,13 @@ from __future__ import annotations
 import pytest
 import torch
 
-from gossamer.gossip.merge.record import capped_weights
+from gossamer.gossip.merge.weighting import capped_weights
 from gossamer.training.codecs import streaming
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.mixing import MeasuredValues
 from gossamer.training.outer.partition_sums import ErrorFeedbackResidual, PartitionAverager, PartitionInput
-from gossamer.training.outer.variance_correction import leveled
 
 SIZE = 6000
 SPANS = tuple(TensorSpan(str(n), n * SIZE, (n + 1) * SIZE, (SIZE,), "weight") for n in range(4))

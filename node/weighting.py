@@ -1,0 +1,17 @@
+"""Derives the rules for averaging weights from a run spec."""
+
+from __future__ import annotations
+
+from gossamer.gossip.merge.weighting import Weighting
+from gossamer.training.outer.leveling import leveled
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import NesterovSpec
+
+
+def weighting_of(spec: RunSpec) -> Weighting:
+    return Weighting(
+        downweights_newcomers=bool(spec.merge.newcomers),
+        earned=spec.merge.newcomers == "earned",
+        ignores_idle=spec.train.sampling == "disjoint",
+        level=leveled if isinstance(spec.outer, NesterovSpec) and spec.outer.variance_correction else list,
+    )
