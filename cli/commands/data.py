@@ -109,6 +109,7 @@ def _show(
     from gossamer.cli.views.data import LEGEND, count_lines, example_lines
     from gossamer.training.inner.language_task import source_of
     from gossamer.training.tokens import preview
+    from gossamer.training.tokens.run_rules import with_run_rules
     from gossamer.training.tokens.tokenization import ModelEncoder
 
     if isinstance(spec.model, CustomSpec):
@@ -126,7 +127,7 @@ def _show(
             fix="see how the arrays are read: gossamer train new run.toml --data FILE.npz",
         )
     source, context, out = source_of(spec.data), spec.model.context, common.out()
-    location = replace(location, exclude=common.home.data_folder).for_run(spec)
+    location = with_run_rules(replace(location, exclude=common.home.data_folder), spec)
     with contextlib.ExitStack() as stack:
         encoder = (
             None

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 from bisect import bisect_left
-from collections.abc import Iterator
 from dataclasses import dataclass, field, replace
 from typing import NamedTuple
 
@@ -20,6 +19,7 @@ from gossamer.training.data.documents import (
     Text,
     TokenizedDocument,
 )
+from gossamer.training.data.read_report import counted
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
@@ -50,6 +50,8 @@ class ContextPlan:
     remedy: str = ""
     cut_texts: int = 0
     """The records of plain text that continue in another sequence."""
+    refused: int = 0
+    """The conversations that the chat template cannot express."""
     is_empty: bool = False
     """True if no record can be trained on."""
 
@@ -65,17 +67,22 @@ class ContextPlan:
             "remedy": self.remedy,
             "cut_texts": self.cut_texts,
         }
-        return {"context": self.context, "long_records": records}
+        return {"context": self.context, "long_records": records, "refused_by_template": self.refused}
 
     def lines(self) -> list[str]:
         basis = f" ({self.basis})" if self.basis else ""
-        texts = [f"         {describe_cut_texts(self.cut_texts)}{basis}"] if self.cut_texts else []
+        more = [f"         {describe_cut_texts(self.cut_texts)}{basis}"] if self.cut_texts else []
+        if self.refused:
+            refused = counted(self.refused, "conversation")
+            more.append(
+                f"left out {refused} that the chat template cannot express{basis}; data show says why"
+            )
         if what := self.records.describe(self.context):
-            return [f"context  {what}{basis}", f"         {self.remedy}", *texts]
+            return [f"context  {what}{basis}", f"         {self.remedy}", *more]
         longest = (
             f", and the longest record has {self.records.longest:,}{basis}" if self.records.longest else ""
         )
-        return [f"context  {self.context:,} tokens{longest}; set it with --context", *texts]
+        return [f"context  {self.context:,} tokens{longest}; set it with --context", *more]
 
 
 def plan_context(
@@ -101,7 +108,7 @@ def plan_context(
     if data is None:
         return ContextPlan(asked or spec.model.context)
     with contextlib.closing(ModelEncoder(pretrained, plain_completions=data.plain_completions)) as encoder:
-        sample = list(_tokenized(data, encoder))
+        sample, refused = _tokenized(data, encoder)
         records = [each for each in sample if not isinstance(each.document, Text)]
         context, cause = asked or spec.model.context, ""
         if not asked:
@@ -115,21 +122,30 @@ def plan_context(
     texts = sum(
         each.weight for each in sample if isinstance(each.document, Text) and each.whole.length > context
     )
-    remedy = _remedy(counts.longest, context, positions, cause)
+    remedy = _remedy([each.whole.length for each in records], context, positions, cause)
     return ContextPlan(
-        context, counts, _basis(data), remedy, texts, is_empty=counts.left_out == data.lengths.count
+        context,
+        counts,
+        _basis(data),
+        remedy,
+        texts,
+        refused,
+        is_empty=0 < counts.left_out == data.lengths.count - refused,
     )
 
 
-def _tokenized(data: DataSummary, encoder: Encoder) -> Iterator[_Sampled]:
-    """Tokenize the sample. Text files are cut anywhere, so their lengths do not matter."""
+def _tokenized(data: DataSummary, encoder: Encoder) -> tuple[list[_Sampled], int]:
+    """Tokenize the sample, and count the refused documents. The lengths of text files do not matter."""
     sample = [
         each for each in data.lengths.weighted() if data.source == "jsonl" or not isinstance(each[0], Text)
     ]
     results = encoder.try_encode([document for document, _ in sample])
-    for (document, weight), result in zip(sample, results, strict=True):
-        if not isinstance(result, RefusedDocument):
-            yield _Sampled(document, result, weight)
+    usable = [
+        _Sampled(document, result, weight)
+        for (document, weight), result in zip(sample, results, strict=True)
+        if not isinstance(result, RefusedDocument)
+    ]
+    return usable, sum(weight for _, weight in sample) - sum(each.weight for each in usable)
 
 
 def _choose(
@@ -172,7 +188,8 @@ def _longest_in_memory(spec: RunSpec, pretrained: Pretrained, least: int, most: 
 
     # If not even the shortest context fits, the run is meant for other machines, and nothing is harder.
     contexts = [*range(least, most, MULTIPLE), most]
-    return contexts[bisect_left(contexts, hardship(least) + 1, key=hardship) - 1]
+    count: int = bisect_left(contexts, hardship(least) + 1, key=hardship)
+    return contexts[count - 1]
 
 
 def _basis(data: DataSummary) -> str:
@@ -181,13 +198,14 @@ def _basis(data: DataSummary) -> str:
     return "estimated from a sample" if len(data.lengths.weighted()) < data.lengths.count else ""
 
 
-def _remedy(longest: int, context: int, positions: int | None, cause: str) -> str:
-    if longest <= context:
+def _remedy(lengths: list[int], context: int, positions: int | None, cause: str) -> str:
+    if (longest := max(lengths, default=0)) <= context:
         return ""
     if positions and longest > positions:
-        more = f"pass --context {positions}, " if context < positions else ""
+        possible = max((length for length in lengths if length <= positions), default=0)
+        more = f"; --context {possible} holds all that the model supports" if possible > context else ""
         return (
             f"the longest has {longest:,} tokens and the model supports {positions:,}:"
-            f" {more}shorten the records, or choose a model with a longer context"
+            f" shorten the records, or choose a model with a longer context{more}"
         )
     return f"to train all of them whole, pass --context {longest}" + (f", which {cause}" if cause else "")

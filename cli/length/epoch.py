@@ -29,6 +29,7 @@ from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, 
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.tokens.dataset import TokenData
+from gossamer.training.tokens.run_rules import with_run_rules
 from gossamer.training.tokens.tokenization import ModelEncoder
 
 READ_DOCUMENTS_MAX, READ_BYTES_MAX = 300_000, 256 << 20
@@ -65,7 +66,7 @@ def measure_epoch(
         for unit in train if isinstance(model, HuggingFaceSpec) else ():
             sample.offer(Text(unit.decode(errors="replace")))
     else:
-        user_data = UserData(source, data.for_run(spec), ReadReport())
+        user_data = UserData(source, with_run_rules(data, spec), ReadReport())
         split = user_data.split(ReadReport(), partial(sample.reading, read_all=read_all))
         train_bytes, held_out_bytes = (
             int(split.sizes[split.train].sum()),
@@ -83,7 +84,7 @@ def measure_epoch(
 
 
 def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
-    location = DataLocation(folder / "sample.jsonl", cache=folder / "tokens").for_run(spec)
+    location = with_run_rules(DataLocation(folder / "sample.jsonl", cache=folder / "tokens"), spec)
     return replace(location, reader=CURRENT_READER, held_out=HeldOutSize(share=0))
 
 

@@ -33,6 +33,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec
+from gossamer.training.tokens.run_rules import with_run_rules
 
 T = TypeVar("T", bound=Trainer)
 
@@ -169,10 +170,13 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
     """Return where this node's data is. ``data_folder`` is the home's."""
     if isinstance(spec.data, StdlibDataSpec):
         return DataLocation(config.data_path, cache=data_folder / "tokens")
-    return DataLocation(
-        config.data_path and local_data(config.data_path),
-        cache=data_folder / "tokens",
-        exclude=data_folder,
-        columns=Columns.parse(config.columns),
-        plain_completions=config.plain_completions,
-    ).for_run(spec)
+    return with_run_rules(
+        DataLocation(
+            config.data_path and local_data(config.data_path),
+            cache=data_folder / "tokens",
+            exclude=data_folder,
+            columns=Columns.parse(config.columns),
+            plain_completions=config.plain_completions,
+        ),
+        spec,
+    )

@@ -18,7 +18,6 @@ from typing import Any, Literal, TypeAlias
 
 import numpy as np
 from blake3 import blake3
-from msgspec import UNSET
 from numpy.typing import NDArray
 
 from gossamer.training.data.columns import NO_COLUMNS, Columns
@@ -38,9 +37,6 @@ from gossamer.training.data.reading_plan import ReadingPlan, plan_reading
 from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER
 from gossamer.training.data.structured_files import StructuredFiles, format_of
 from gossamer.training.data.text_files import DataFile, find_files
-from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10
@@ -72,23 +68,6 @@ class DataLocation:
     held_out: HeldOutSize = A_TENTH
     context: int | None = None
     """The tokens that records are fitted into. None in runs without a recipe, which cut them like plain text."""
-
-    def for_run(self, spec: RunSpec) -> DataLocation:
-        """Return this location with the rules by which ``spec`` reads data."""
-        data = spec.data
-        if not isinstance(data, TextDataSpec | JsonlDataSpec):
-            return self
-        share = A_TENTH.share if data.held_out_share is UNSET else data.held_out_share
-        if spec.recipe is UNSET:
-            return replace(
-                self, reader=data.reader or FIRST_READER, held_out=HeldOutSize(share), context=None
-            )
-        return replace(
-            self,
-            reader=CURRENT_READER,
-            held_out=HeldOutSize(share, data.held_out_bytes),
-            context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else None,
-        )
 
 
 @dataclass(frozen=True, slots=True, eq=False)

@@ -23,7 +23,13 @@ NAMES = {
     "tools": ("tools", "functions"),
     "template_kwargs": ("chat_template_kwargs", "template_kwargs"),
     "text": ("text",),
-    "rejected": ("rejected", "rejected_response", "response_rejected", "non_preferred_output"),
+    "rejected": (
+        "rejected",
+        "rejected_response",
+        "rejected_messages",
+        "response_rejected",
+        "non_preferred_output",
+    ),
     "label": ("label", "kto_tag"),
 }
 """The usual names for each slot of a record, in order of precedence."""

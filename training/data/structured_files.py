@@ -61,9 +61,10 @@ _LayoutOf: TypeAlias = Callable[[Iterable[str]], Layout]
 class _NoExamples(Exception):
     """A file has no usable examples. The message is empty if the reason is already in the report."""
 
-    def __init__(self, detail: str = "", *, needs_mapping: bool = False) -> None:
+    def __init__(self, detail: str = "", *, needs_mapping: bool = False, has_media: bool = False) -> None:
         super().__init__(detail)
         self.needs_mapping = needs_mapping
+        self.has_media = has_media
 
 
 class _Entry(NamedTuple):
@@ -161,6 +162,8 @@ class StructuredFiles(FileSource):
         advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
         if reason.needs_mapping:
             fix = f"name your columns: --columns {EXAMPLE}    or --columns text=COLUMN"
+        elif reason.has_media:
+            fix = "pass records that consist of text only: Gossamer does not train on images, audio or video"
         elif any(format_of(file.name) for file in self._files):
             fix = "repair the file, or export it again as JSON Lines or CSV in UTF-8"
         else:
@@ -184,7 +187,7 @@ def _documents(
     file: DataFile, entries: Iterable[_Entry], records: RecordReader, report: ReadReport
 ) -> Iterator[Document]:
     used, broken, first, first_skipped = 0, 0, "", ""
-    needs_mapping = has_unlabelled = False
+    needs_mapping = has_media = has_unlabelled = False
     is_original_file = format_of(file.name) != ".arrow"
     for where, example in entries:
         try:
@@ -194,6 +197,7 @@ def _documents(
         except UnusableExample as error:
             report.skip(error.reason, f"{file.name} {where}")
             needs_mapping |= isinstance(error, UnknownFormat)
+            has_media |= error.reason is SkipReason.MEDIA
             first_skipped = first_skipped or f"{where}: {error}"
             if error.reason is SkipReason.MISTYPED_ROLE:
                 report.correct(Correction.MISTYPED_ROLES.value)
@@ -215,7 +219,7 @@ def _documents(
         yield document
     if not used:
         detail = f"cannot be used, {first or first_skipped}" if first_skipped else "is empty"
-        raise _NoExamples(detail, needs_mapping=needs_mapping)
+        raise _NoExamples(detail, needs_mapping=needs_mapping, has_media=has_media)
     if broken * BROKEN_SHARE > used + broken:
         raise DataError(
             f"{counted(broken, 'example')} of {used + broken:,} in {printable_name(file.name)} cannot be used, {first}",

@@ -30,6 +30,7 @@ from gossamer.training.models.tuned_model import BaseDtype
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec
+from gossamer.training.tokens.run_rules import with_run_rules
 
 EVALUATION_TOKENS = 4096
 """Tokens per evaluation forward pass, to bound memory."""
@@ -88,7 +89,7 @@ def load_data(spec: RunSpec, location: DataLocation | Path | None) -> TaskData:
     """
     if not isinstance(location, DataLocation):
         location = DataLocation(location)
-    location = location.for_run(spec)
+    location = with_run_rules(location, spec)
     if isinstance(spec.model, HuggingFaceSpec):
         return location
     if isinstance(spec.model, MlpSpec):

@@ -71,7 +71,7 @@ def describe_cut_texts(count: int) -> str:
 def remedy(longest: int) -> str:
     return (
         "shorten the records, or start a run with a longer context if the model supports it:"
-        f" gossamer train new --context {longest}"
+        f" gossamer train new longer.toml --model MODEL --data PATH --context {longest}"
     )
 
 

@@ -100,6 +100,16 @@ def test_long_plain_texts_are_cut_and_counted(run):
     assert any(note.startswith("50 plain texts") for note in run(SHOW)["counts"]["notes"])
 
 
+def test_conversations_that_the_template_refuses_are_counted(run):
+    write([10] * 20)
+    messages = [
+        {"role": "user", "content": "Time?"},
+        {"role": "assistant", "tool_calls": [{"name": "clock"}]},
+    ]
+    Path("data/tools.jsonl").write_text(json.dumps({"messages": messages}))
+    assert run(NEW)["refused_by_template"] == 1
+
+
 def test_memory_limits_the_context(run, monkeypatch):
     write([10, 3000] * 10)
     monkeypatch.setattr(context, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 32 << 20, False))

@@ -18,6 +18,7 @@ from gossamer.training.data.labelled import LabelledData
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.tokens.dataset import TokenData
+from gossamer.training.tokens.run_rules import with_run_rules
 from gossamer.training.tokens.tokenization import ModelEncoder
 from tests.training.tiny_models import CHATML, save_model
 
@@ -132,7 +133,9 @@ def test_estimate_follows_the_setting_for_completions(new, fixed_speed, tmp_path
 def test_epochs_match_the_real_packing(new, fixed_speed, model, records):
     spec, out = new("--model", model, "--data", records, "--epochs", "2")
     with contextlib.closing(ModelEncoder(Pretrained.read(model))) as encoder:
-        tokens = TokenData.prepare("jsonl", DataLocation(records).for_run(spec), encoder, held_out_bytes=4096)
+        tokens = TokenData.prepare(
+            "jsonl", with_run_rules(DataLocation(records), spec), encoder, held_out_bytes=4096
+        )
     sequences = len(tokens.batches(part=None, context=spec.model.context, batch=1, seed=b""))
     assert spec.train.steps * spec.train.batch / sequences == pytest.approx(2, rel=0.04)
     assert "about 2 epochs of the data per member" in out
@@ -150,9 +153,9 @@ def test_epochs_need_the_data(new, fixed_speed, model):
 def test_epochs_of_bytes_and_of_examples(new, fixed_speed, records, tmp_path):
     spec, _ = new("--data", records, "--epochs", "3")
     read = spec.train.steps * spec.train.batch * spec.model.context
-    assert read / len(Corpus.load("jsonl", DataLocation(records).for_run(spec)).train) == pytest.approx(
-        3, rel=0.01
-    )
+    assert read / len(
+        Corpus.load("jsonl", with_run_rules(DataLocation(records), spec)).train
+    ) == pytest.approx(3, rel=0.01)
     data = tmp_path / "digits.npz"
     np.savez(data, x=np.random.default_rng(0).random((900, 4)), y=np.arange(900) % 3)
     spec, _ = new("--data", data, "--epochs", "10")
