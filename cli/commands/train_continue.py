@@ -17,18 +17,22 @@ from gossamer.cli.common import CommandContext, parse_path
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
     detect_source,
+    inspect_data,
     locate_data,
     resolve_data_path,
 )
+from gossamer.cli.inputs.data_options import DataOptions, with_context
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.data.columns import Columns
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec
 
 if TYPE_CHECKING:
+    from gossamer.cli.length.context import ContextPlan
     from gossamer.cli.length.plan import Length
     from gossamer.node.model.past_runs import PastRun
     from gossamer.training.data.corpus import DataLocation
@@ -41,6 +45,7 @@ def continue_last(
     common: CommandContext,
     file: NewFile,
     asked: LengthOptions,
+    usage: DataOptions,
     data: Annotated[
         Path | None,
         typer.Option(
@@ -104,7 +109,7 @@ def continue_last(
             fix="stop it: gossamer stop",
         )
     with common.activity("measuring the data"):
-        length = _continued_length(common, past, asked, data, columns)
+        length, context = _continued_length(common, past, asked, usage, data, columns)
     with home.lock(), home.translate_errors():
         spec = trio.run(
             partial(continue_run, home, past, length.spec, learning_rate=learning_rate, which=which)
@@ -119,10 +124,12 @@ def continue_last(
         "name": spec.name,
         "start": spec.start,
         "continues": past.id.hex(),
+        **(context.facts() if context else {}),
         **length.facts(),
     }
     lines = [
         f"from     {_ORIGINS[which]}{before}",
+        *(context.lines() if context else ()),
         *length.lines(),
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
@@ -132,13 +139,21 @@ def continue_last(
 
 
 def _continued_length(
-    common: CommandContext, past: PastRun, asked: LengthOptions, data: Path | None, columns: Columns | None
-) -> Length:
+    common: CommandContext,
+    past: PastRun,
+    asked: LengthOptions,
+    usage: DataOptions,
+    data: Path | None,
+    columns: Columns | None,
+) -> tuple[Length, ContextPlan | None]:
+    from gossamer.cli.length.context import plan_context
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.node.home.config_file import load_config
     from gossamer.node.model.files import FOLDER
     from gossamer.training.spec.defaults import for_new_run
 
+    if usage.context and not isinstance(past.spec.model, HuggingFaceSpec):
+        raise typer.BadParameter("--context cannot change for a built-in model, whose weights depend on it")
     common.show_log()
     if data is not None:
         resolve_data_path(past.spec, data, {})
@@ -147,7 +162,14 @@ def _continued_length(
         data, columns = data or config.data_path, columns or Columns.parse(config.columns)
     model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
     location = locate_data(data, columns, common.home.config_file)
-    return plan_length(for_new_run(_with_source_of(location, past.spec)), asked, location, model)
+    spec, context = for_new_run(_with_source_of(location, past.spec)), None
+    if model is not None:
+        has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
+        summary = inspect_data(data, columns, common.home.config_file) if data and has_data else None
+        context = plan_context(spec, model.pretrained, summary, asked=usage.context)
+        context.check()
+        spec = with_context(spec, context.context)
+    return plan_length(usage.apply(spec), asked, location, model), context
 
 
 def _with_source_of(location: DataLocation, spec: RunSpec) -> RunSpec:

@@ -3,6 +3,7 @@
 import json
 import random
 from pathlib import Path
+from types import SimpleNamespace
 
 import numpy as np
 import pytest
@@ -10,8 +11,12 @@ import torch
 import transformers
 from msgspec.structs import replace
 
+from gossamer.cli.commands.train_continue import _continued_length
+from gossamer.cli.common import CommandContext
+from gossamer.cli.inputs.data_options import DataOptions
 from gossamer.cli.inputs.length_sample import DOCUMENTS_MAX, LengthSample
 from gossamer.cli.length import context, plan, step_time
+from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.main import main
 from gossamer.training.data.documents import DataError, Text
 from gossamer.training.devices.capabilities import DeviceCapabilities
@@ -108,6 +113,18 @@ def test_conversations_that_the_template_refuses_are_counted(run):
     ]
     Path("data/tools.jsonl").write_text(json.dumps({"messages": messages}))
     assert run(NEW)["refused_by_template"] == 1
+
+
+def test_continued_run_gets_a_context_for_its_new_data(run, monkeypatch):
+    run("train new run.toml --model base --context 128")
+    write([900] * 20)
+    model = step_time.LocalModel(Pretrained.read(Path("base")), Path("base"))
+    monkeypatch.setattr(plan, "find_local_model", lambda *_: model)
+    past = SimpleNamespace(spec=load_run_spec(Path("run.toml")), id=bytes(32))
+    length, _ = _continued_length(
+        CommandContext(), past, LengthOptions(), DataOptions(held_out=0.0), Path("data"), None
+    )
+    assert (length.spec.model.context, length.spec.train.batch, length.held_out_bytes) == (960, 1, 0)
 
 
 def test_memory_limits_the_context(run, monkeypatch):
