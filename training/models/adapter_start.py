@@ -105,7 +105,7 @@ class AdapterStart:
                 path, ids = name.removesuffix(token_deltas.SUFFIX), self._ids_of(name)
                 base = EmbeddingRows(self._pretrained.config, self._pretrained.weights_in(self._folder))
                 rows = list(map(token_deltas.trained_rows(model)[path].index, ids))
-                view[rows] = stored[...].float() - base.read(path, ids)
+                view[rows] = (stored[...].float() - base.read(path, ids)) / token_deltas.SCALE
             else:
                 view.copy_(stored[...]).mul_(own.alpha / section.alpha if ".lora_B." in name else 1)
         return values

@@ -20,6 +20,9 @@ from gossamer.training.models.pretrained_config import PretrainedError
 SUFFIX = ".token_deltas.weight"
 """Follows a layer's path in the name of its deltas."""
 
+SCALE = 2.0
+"""Multiplies the deltas, as the default ``alpha`` / ``rank`` multiplies the adapters whose learning rate they share."""
+
 
 class TokenDeltas(nn.Embedding):
     """Row i of ``weight`` belongs to the token ``ids[i]``. Optimizers treat it as any other embedding."""
@@ -80,7 +83,7 @@ def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Ca
 
 def add_to_logits(logits: Tensor, hidden: Tensor, index: Tensor, deltas: Tensor) -> Tensor:
     """Add what ``deltas`` contribute to the frozen head's ``logits``, in place."""
-    return logits.index_add_(-1, index, F.linear(hidden.to(deltas.dtype), deltas).to(logits.dtype))
+    return logits.index_add_(-1, index, F.linear(hidden.to(deltas.dtype), SCALE * deltas).to(logits.dtype))
 
 
 def _is_tied(model: Any) -> bool:
@@ -98,7 +101,7 @@ def _subclass(base: Any, adjust: Callable[[Any, Tensor, Tensor], Tensor]) -> typ
 
 def _embed(layer: Any, tokens: Tensor, frozen: Tensor) -> Tensor:
     deltas = layer.token_deltas
-    added: Tensor = (tokens[..., None] == deltas.index).to(deltas.weight.dtype) @ deltas.weight
+    added: Tensor = (tokens[..., None] == deltas.index).to(deltas.weight.dtype) @ (SCALE * deltas.weight)
     return frozen + (added * getattr(layer, "embed_scale", 1.0)).to(frozen.dtype)
 
 
@@ -110,4 +113,4 @@ def _merged(ids: Sequence[int], deltas: Tensor, base: Tensor, rows: slice = slic
     """``base`` holds these ``rows`` of the weight."""
     index = torch.tensor(ids) - (rows.start or 0)
     inside = (index >= 0) & (index < len(base))
-    return base.index_add(0, index[inside], deltas.detach().cpu().float()[inside])
+    return base.index_add(0, index[inside], deltas.detach().cpu().float()[inside], alpha=SCALE)

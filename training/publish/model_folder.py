@@ -110,7 +110,9 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
     }
     for path, ids in token_deltas.trained_rows(task.model).items():
         name = path + token_deltas.SUFFIX
-        tensors[lora.peft_key(name)] = task.base_rows().read(path, ids) + weights[name].detach().cpu()
+        tensors[lora.peft_key(name)] = (
+            task.base_rows().read(path, ids) + token_deltas.SCALE * weights[name].detach().cpu()
+        )
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
     (folder / ADAPTER_WEIGHTS).write_bytes(save(tensors, metadata={"format": "pt"}))
 

@@ -120,8 +120,7 @@ def test_chunked_loss_has_the_same_gradient(run, monkeypatch):
 @pytest.mark.parametrize("plan", [{}, {"base_dtype": "nf4", "autocast": "bf16"}])
 def test_streamed_base_has_the_same_gradient(run, plan, log_entries):
     streamed = gradient_of(run.trainer("cpu", rows=1, stream_from="disk", **plan))[1]
-    tolerance = 1e-2 if plan else 1e-4  # Autocast may add the two gradients of tied rows in bf16.
-    assert relative_error(streamed, gradient_of(run.trainer("cpu", rows=1, **plan))[1]) < tolerance
+    assert relative_error(streamed, gradient_of(run.trainer("cpu", rows=1, **plan))[1]) < 1e-4
     assert not any("cannot share a pass" in entry["event"] for entry in log_entries)
 
 
