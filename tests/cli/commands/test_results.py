@@ -23,7 +23,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.model.base import pack_model, spec_based_on
 from gossamer.node.model.files import ModelFolder
-from gossamer.node.model.last_result import last_checkpoint
+from gossamer.node.model.last_result import last_checkpoint, stored_model
 from gossamer.node.model.past_runs import PastRun, copy_base_from_past_runs
 from gossamer.node.persistent_state import NodeState, save_state
 from gossamer.training.data.corpus import Corpus
