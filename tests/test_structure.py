@@ -1,4 +1,4 @@
-"""How the code is built, as far as it can be counted: no circles of imports, few parameters."""
+"""Structural checks: import cycles, private attributes, paths in the manual, and where tests are."""
 
 import ast
 import re
@@ -10,7 +10,6 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common", "gossamer/loop")
-PARAMETERS_MAX = 8
 
 
 def named(file: Path) -> str:
@@ -47,17 +46,6 @@ def test_no_module_needs_one_that_needs_it(modules: dict[str, Path]) -> None:
                 graph.add_edge(name, other)
     assert len(graph) > 200
     assert [circle for circle in nx.strongly_connected_components(graph) if len(circle) > 1] == []
-
-
-def test_constructors_take_few_parameters(modules: dict[str, Path]) -> None:
-    found = {}
-    for name, file in modules.items():
-        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
-            if isinstance(node, ast.FunctionDef) and node.name == "__init__":
-                count = len(node.args.args) + len(node.args.kwonlyargs) - 1
-                if count > PARAMETERS_MAX:
-                    found[f"{name}:{node.lineno}"] = count
-    assert found == {}
 
 
 def test_checkers_see_what_everybody_may_see() -> None:

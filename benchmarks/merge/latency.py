@@ -24,7 +24,7 @@ from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.merging.host import Adoption
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import (

@@ -17,7 +17,7 @@ from gossamer.cli.main import main
 from gossamer.gossip.merge.effects import ProposerEffect
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.node.daemon import trainer_process
-from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
+from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 
 
 def install_stubs() -> None:

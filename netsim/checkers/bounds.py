@@ -14,10 +14,10 @@ from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.membership.messages import REGISTER_BODIES
 from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
-from gossamer.node.weights.merge_judge import EVIDENCE_KEPT
+from gossamer.node.weights.defense.judge import EVIDENCE_KEPT
+from gossamer.node.weights.defense.rollback import KEPT_MAX
+from gossamer.node.weights.merging.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.weights.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
-from gossamer.node.weights.rollback import KEPT_MAX
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
 """The task budget of a process: a fixed part, a part per connected peer, and a part per member for merges."""

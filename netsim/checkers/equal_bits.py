@@ -9,7 +9,7 @@ from blake3 import blake3
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import RECORDS_TRACKED
-from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 
 

@@ -29,7 +29,7 @@ from gossamer.netsim.checkers.contributions import (
 )
 from gossamer.node.outer_stage import stage_after
 from gossamer.node.weights.merge_format import MergeFormat
-from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import ModelOuterState, OuterStage, outer_optimizer_of

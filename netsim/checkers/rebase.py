@@ -12,7 +12,7 @@ from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
-from gossamer.node.weights.merge_values import OriginReader, PendingContribution
+from gossamer.node.weights.merging.values import OriginReader, PendingContribution
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.outer.partitions import Partitions

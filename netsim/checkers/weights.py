@@ -10,7 +10,7 @@ from gossamer.gossip.blobs.manifests import FOLDER, Blob
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import blob_ref_of
-from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 

@@ -26,9 +26,9 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.forgery import Forge, contributing_forged_inputs, forged_bytes, override
+from gossamer.node.weights.exchanges.snapshots import SnapshotServer
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.weights.snapshots import SnapshotServer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 from gossamer.training.layout import TensorSpan

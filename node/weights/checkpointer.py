@@ -15,7 +15,7 @@ from gossamer.common.buffers import release_unused
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.recovery import LARGE_BYTES
+from gossamer.node.weights.merging.recovery import LARGE_BYTES
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.state import state_bytes

@@ -40,7 +40,7 @@ class MergeFormat:
     """True if members may skip steps or pause, so that a contribution can be a single noisy step."""
     robust: RobustRules | None = None
     closes: bool = False
-    """True if the run has closing merges (``node.weights.closing``)."""
+    """True if the run has closing merges (``node.weights.merging.closing``)."""
 
     @classmethod
     def of(cls, spec: RunSpec) -> MergeFormat:

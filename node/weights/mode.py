@@ -1,8 +1,8 @@
 """Weights mode (gossip mode): a node trains its replica, can mix with a few peers, and merges with all on schedule.
 
-This module connects the parts. To follow a blob, read ``node.weights.exchange``, ``gossip.blobs.fetcher`` and
-``gossip.blobs.store``. To follow a merge, read ``gossip.merge.merger``, ``node.weights.merge_host`` and
-``node.weights.merges``.
+This module connects the parts. To follow a blob, read ``node.weights.exchanges.exchange``, ``gossip.blobs.fetcher`` and
+``gossip.blobs.store``. To follow a merge, read ``gossip.merge.merger``, ``node.weights.merging.host`` and
+``node.weights.merging.tracker``.
 """
 
 from __future__ import annotations
@@ -44,31 +44,31 @@ from gossamer.node.status import (
 from gossamer.node.weighting import weighting_of
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
-from gossamer.node.weights.closing import ClosingMerges
 from gossamer.node.weights.data_sharing import DataSharing
-from gossamer.node.weights.early_stopping import EarlyStopping
-from gossamer.node.weights.exchange import Exchanger
-from gossamer.node.weights.held_out_curve import AdoptedMerge, CurveRecorder
+from gossamer.node.weights.defense.moderation import Moderation
+from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
+from gossamer.node.weights.evaluation.held_out_curve import AdoptedMerge, CurveRecorder
+from gossamer.node.weights.exchanges.exchange import Exchanger
+from gossamer.node.weights.exchanges.pairs import PairExchanger
+from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.exchanges.preview import preview_merge
+from gossamer.node.weights.exchanges.snapshots import SnapshotPuller, SnapshotServer
 from gossamer.node.weights.merge_format import MergeFormat
-from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import MergeValues
-from gossamer.node.weights.merges import MergeTracker
-from gossamer.node.weights.moderation import Moderation
+from gossamer.node.weights.merging.closing import ClosingMerges
+from gossamer.node.weights.merging.host import NodeMergeHost
+from gossamer.node.weights.merging.tracker import MergeTracker
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, Pace
-from gossamer.node.weights.pairs import PairExchanger
-from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.preview import preview_merge
-from gossamer.node.weights.schedule import (
+from gossamer.node.weights.pacing.schedule import (
     AwaitFinalMerge,
     Exchange,
     Finished,
     NodeSchedule,
     Train,
 )
-from gossamer.node.weights.snapshots import SnapshotPuller, SnapshotServer
-from gossamer.node.weights.swarm_progress import SwarmProgress
+from gossamer.node.weights.pacing.swarm_progress import SwarmProgress
 from gossamer.node.weights.time_remaining import remaining_s
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS

@@ -24,9 +24,9 @@ from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
-from gossamer.node.weights.closing import ClosingMerges
-from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merges import MergeTracker
+from gossamer.node.weights.merging.closing import ClosingMerges
+from gossamer.node.weights.merging.host import NodeMergeHost
+from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.p2p.transport import PeerId
 

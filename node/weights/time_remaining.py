@@ -9,9 +9,9 @@ import trio
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
-from gossamer.node.weights.held_out_curve import CurveRecorder
-from gossamer.node.weights.merges import MergeTracker
-from gossamer.node.weights.schedule import NodeSchedule
+from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
+from gossamer.node.weights.merging.tracker import MergeTracker
+from gossamer.node.weights.pacing.schedule import NodeSchedule
 
 
 def remaining_s(

@@ -41,9 +41,9 @@ from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.persistent_state import NodeState
-from gossamer.node.weights import merge_values
-from gossamer.node.weights.merge_host import NodeMergeHost
-from gossamer.node.weights.merge_values import OriginReader
+from gossamer.node.weights.merging import values as merge_values
+from gossamer.node.weights.merging.host import NodeMergeHost
+from gossamer.node.weights.merging.values import OriginReader
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain

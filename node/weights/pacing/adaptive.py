@@ -35,7 +35,7 @@ from gossamer.node.weights.pacing.intervals import (
     own_interval,
 )
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
-from gossamer.node.weights.schedule import Finished, MemberProgress, NodeSchedule
+from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 

@@ -9,8 +9,8 @@ from gossamer.gossip.merge.host import FullParticipation
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
-from gossamer.node.weights.schedule import MergeWatch, NodeSchedule, has_stragglers
-from gossamer.node.weights.swarm_progress import SwarmProgress
+from gossamer.node.weights.pacing.schedule import MergeWatch, NodeSchedule, has_stragglers
+from gossamer.node.weights.pacing.swarm_progress import SwarmProgress
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 

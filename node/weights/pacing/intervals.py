@@ -16,7 +16,7 @@ from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
 from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.node.contact import Allowance
 from gossamer.node.status import PaceLimit
-from gossamer.node.weights.schedule import MemberProgress
+from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
 
 OVERHEAD_BYTES_PER_PEER = 8 << 10

@@ -13,7 +13,7 @@ from gossamer.cli.commands.node import prepare_home
 from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
-from gossamer.node.weights.held_out_curve import TimeBudget
+from gossamer.node.weights.evaluation.held_out_curve import TimeBudget
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec

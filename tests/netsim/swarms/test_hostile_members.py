@@ -13,7 +13,7 @@ from trio.testing import MockClock
 
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import SimMachine, World, open_world
-from gossamer.node.weights.merge_values import MergeValues
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.outer.mixing import RejectedValues

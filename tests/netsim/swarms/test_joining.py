@@ -18,7 +18,7 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.status import WeightsDownload
-from gossamer.node.weights import retention
+from gossamer.node.weights.merging import retention
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run

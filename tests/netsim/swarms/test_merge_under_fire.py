@@ -18,8 +18,8 @@ import pytest
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.weights import recovery
-from gossamer.node.weights.merge_host import Adoption
+from gossamer.node.weights.merging import recovery
+from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import (

@@ -11,9 +11,9 @@ import trio
 
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.world import World
-from gossamer.node.weights.messages import PairReceipt
+from gossamer.node.weights.exchanges.messages import PairReceipt
+from gossamer.node.weights.exchanges.pairs import MEETING_S_MAX, RECEIPTS_MAX, PairExchanger
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.weights.pairs import MEETING_S_MAX, RECEIPTS_MAX, PairExchanger
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.sections import ExchangeSpec, PairsSpec

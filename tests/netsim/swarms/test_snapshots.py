@@ -20,9 +20,9 @@ from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.node.costs import Costs
+from gossamer.node.weights.exchanges.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
+from gossamer.node.weights.exchanges.snapshots import SHARED_S, SnapshotPuller, SnapshotServer
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
-from gossamer.node.weights.snapshots import SHARED_S, SnapshotPuller, SnapshotServer
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.codecs.plain import FP32

@@ -7,7 +7,7 @@ from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.membership import register_table
 from gossamer.gossip.membership.envelopes import RegisterEntry
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
-from gossamer.node.weights.messages import WantSnapshot
+from gossamer.node.weights.exchanges.messages import WantSnapshot
 from tests.gossip.world import IDENTITIES, register_bytes
 
 WANTED = WantSnapshot(fragment=0)

@@ -13,9 +13,9 @@ import trio
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.node.weights.exchange import Exchanger
-from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.schedule import Exchange
+from gossamer.node.weights.exchanges.exchange import Exchanger
+from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.run_spec import RunSpec

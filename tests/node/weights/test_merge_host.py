@@ -36,12 +36,12 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.costs import Costs
 from gossamer.node.model import last_result
-from gossamer.node.weights import recovery
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
-from gossamer.node.weights.merge_host import ADOPTIONS_WAITING_MAX, NodeMergeHost
-from gossamer.node.weights.merge_values import CACHED_SUMS_MAX, MergeValues, SumInputs
-from gossamer.node.weights.recovery import WRITTEN_EVERY
+from gossamer.node.weights.merging import recovery
+from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
+from gossamer.node.weights.merging.recovery import WRITTEN_EVERY
+from gossamer.node.weights.merging.values import CACHED_SUMS_MAX, MergeValues, SumInputs
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
@@ -380,7 +380,7 @@ async def test_large_merge_without_its_update_is_written_in_full(monkeypatch, au
 
 @pytest.mark.parametrize("has_space", [True, False])
 async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.weights.retention.WRITE_AHEAD_BYTES_MIN", 1)
+    monkeypatch.setattr("gossamer.node.weights.merging.retention.WRITE_AHEAD_BYTES_MIN", 1)
     disk = SimDisk(capacity_bytes=has_space << 30)
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(filled(0.5)), b"x")]
@@ -392,7 +392,7 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
 
 
 async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autojump_clock, monkeypatch):
-    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.learner.lazy_read = node.learner.read = node.learner.peek = None  # A call would fail.
     ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
@@ -411,7 +411,7 @@ async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autoj
 async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_out(
     autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.learner.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
@@ -428,7 +428,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
 async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
     autojump_clock, monkeypatch, updates, step
 ):
-    monkeypatch.setattr("gossamer.node.weights.merge_values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=updates)
     node.learner.step = step
     await node.host.contribute(GENESIS, [0], Precision.USUAL)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from gossamer.node.weights import merge_log
+from gossamer.node.weights.merging import merge_log
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import MERGE
 

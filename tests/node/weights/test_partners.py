@@ -8,7 +8,7 @@ from collections.abc import Collection
 
 import pytest
 
-from gossamer.node.weights.partners import PEERS_REMEMBERED, Partners, in_random_order
+from gossamer.node.weights.exchanges.partners import PEERS_REMEMBERED, Partners, in_random_order
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.sections import PartnerChoice
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.mode import RECOVERY_WAIT_S
 from tests.netsim.small_world import open_small_world
 from tests.node.weights.test_held_out_curve import SPEC, finish

@@ -4,7 +4,7 @@ import itertools
 
 import pytest
 
-from gossamer.node.weights.schedule import (
+from gossamer.node.weights.pacing.schedule import (
     AwaitFinalMerge,
     Exchange,
     Finished,

@@ -9,8 +9,8 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord, Verdict
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.backstop import Backstop
-from gossamer.node.weights.merge_values import MergeValues
+from gossamer.node.weights.defense.backstop import Backstop
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.state import ModelOuterState
 

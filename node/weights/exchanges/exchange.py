@@ -15,10 +15,10 @@ import trio
 
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import MixReport
+from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.exchanges.snapshots import SnapshotPuller
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.schedule import Exchange
-from gossamer.node.weights.snapshots import SnapshotPuller
+from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.mixing import MeasuredValues, MixResult, mix_measured
 from gossamer.training.outer.outliers import NO_OUTLIERS, DistanceCheck, PullOutliers

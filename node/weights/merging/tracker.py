@@ -24,10 +24,10 @@ from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_host import Adoption, NodeMergeHost
-from gossamer.node.weights.merge_log import MergeLog
+from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
+from gossamer.node.weights.merging.merge_log import MergeLog
 from gossamer.node.weights.pacing.pace import Pace
-from gossamer.node.weights.schedule import Finished, NodeSchedule, Train
+from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
 from gossamer.training.outer.averaging import weights_hash
 
 log = structlog.get_logger()

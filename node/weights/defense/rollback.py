@@ -25,7 +25,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
 from gossamer.node.status import KeptMerge, RollbackStatus
-from gossamer.node.weights.recovery import LARGE_BYTES
+from gossamer.node.weights.merging.recovery import LARGE_BYTES
 
 PATH = "merges/kept.json"
 KEPT_MAX, KEPT_BYTES_MAX = 6, 4 << 30

@@ -18,8 +18,8 @@ from gossamer.gossip.merge.record import quorum
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import pluralize
-from gossamer.node.weights.held_out_curve import CurveRecorder
-from gossamer.node.weights.schedule import Finished, NodeSchedule
+from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
+from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
 from gossamer.p2p.transport import PeerId
 
 log = structlog.get_logger()

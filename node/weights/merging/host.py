@@ -6,11 +6,11 @@ Adoption *rebases* the live weights, which preserves the steps taken during the 
 
 A node left out of the average rebases against the previous global weights, so its progress carries into the
 next round. Likewise, a lossily compressed contribution counts as its decoded value. The compression error
-stays in the live weights as error feedback, until a closing merge (``node.weights.closing``) delivers it.
+stays in the live weights as error feedback, until a closing merge (``node.weights.merging.closing``) delivers it.
 
 Inputs stay pinned until the commit, and results for two more merges. Before the node accepts a record, it
-makes the results recoverable from disk (``node.weights.retention``), because it may become their only holder.
-Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merge_values``.
+makes the results recoverable from disk (``node.weights.merging.retention``), because it may become their only holder.
+Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merging.values``.
 """
 
 from __future__ import annotations
@@ -36,17 +36,17 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.status import WeightsDownload
-from gossamer.node.weights.backstop import Backstop
+from gossamer.node.weights.defense.backstop import Backstop
+from gossamer.node.weights.defense.judge import NodeMergeJudge
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_judge import NodeMergeJudge
-from gossamer.node.weights.merge_values import (
+from gossamer.node.weights.merging.retention import ResultRetention
+from gossamer.node.weights.merging.values import (
     MergeValues,
     OriginReader,
     PendingContribution,
     ReferenceWeights,
     SumInputs,
 )
-from gossamer.node.weights.retention import ResultRetention
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.streaming import block_slices
 from gossamer.training.inner.learner import WeightsUnavailable

@@ -26,9 +26,9 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.outer_stage import stage_after
+from gossamer.node.weights.defense.outlier_streaks import OutlierStreaks
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merge_format import MergeFormat
-from gossamer.node.weights.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.closing import codec_for, codecs_by_precision, read_values
 from gossamer.training.codecs.codec import BlockCodec, memory_of

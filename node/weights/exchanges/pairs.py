@@ -29,8 +29,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.status import MixReport
-from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.messages import (
+from gossamer.node.weights.exchanges.messages import (
     PAIR_PROTOCOL,
     PairAccept,
     PairBusy,
@@ -40,8 +39,9 @@ from gossamer.node.weights.messages import (
     PairReply,
     PairRequest,
 )
-from gossamer.node.weights.partners import Partners
-from gossamer.node.weights.schedule import Exchange
+from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
 from gossamer.training.outer.mixing import RejectedValues, check_peer_values, decode_or_reject

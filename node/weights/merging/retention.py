@@ -2,7 +2,7 @@
 
 A result is twice the size of the model, but follows from the previous result and a small update. So a result
 may be lost in a power failure, as long as the update and the previous result can be recovered
-(``node.weights.recovery``). A restarted node recomputes what is missing.
+(``node.weights.merging.recovery``). A restarted node recomputes what is missing.
 """
 
 from __future__ import annotations
@@ -21,8 +21,8 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.adopter import UPDATES_RETAINED, updates_retained
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.merge_values import MergeValues
-from gossamer.node.weights.recovery import WRITTEN_EVERY_MAX, RecoveryState
+from gossamer.node.weights.merging.recovery import WRITTEN_EVERY_MAX, RecoveryState
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 

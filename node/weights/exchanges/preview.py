@@ -15,8 +15,8 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import MergePreview
+from gossamer.node.weights.exchanges.snapshots import SnapshotPuller
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.snapshots import SnapshotPuller
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import MeasuredValues

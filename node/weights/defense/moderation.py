@@ -13,7 +13,7 @@ from gossamer.gossip.merge.votes import VoteCount
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import MemberStanding, NodeStatus
-from gossamer.node.weights.rollback import Rollbacks
+from gossamer.node.weights.defense.rollback import Rollbacks
 from gossamer.p2p.transport import PeerId
 
 REJECTED_WARNING = 5

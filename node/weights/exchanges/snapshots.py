@@ -21,8 +21,8 @@ from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
 from gossamer.gossip.blobs.store import BlobStore, StoreFull
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.weights.exchanges.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.registry import WEIGHT_CODECS

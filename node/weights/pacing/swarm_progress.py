@@ -8,7 +8,7 @@ import trio
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.contact import Contact
-from gossamer.node.weights.schedule import MemberProgress, NodeSchedule
+from gossamer.node.weights.pacing.schedule import MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 

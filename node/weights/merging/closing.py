@@ -16,7 +16,7 @@ from gossamer.gossip.merge.member import ADOPTED_WAIT_S
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.weights.merge_host import NodeMergeHost
+from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.p2p.transport import PeerId

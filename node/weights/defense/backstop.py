@@ -22,7 +22,7 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_values import MergeValues
+from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.outer.mixing import RejectedValues

@@ -1,0 +1,1 @@
+"""The node's defenses against faulty members."""

@@ -1,0 +1,1 @@
+"""The held-out loss of merges, and early stopping."""

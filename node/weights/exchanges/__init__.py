@@ -1,0 +1,1 @@
+"""Averaging with a few peers between merges. ``node.factory`` plugs it in."""
