@@ -13,8 +13,9 @@ from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.weights.drivers import BuiltinDriver, ProgramDriver
+from gossamer.node.weights.exchanges.plugin import PeerExchanges
 from gossamer.node.weights.mode import WeightsMode
-from gossamer.node.weights.program_mode import ProgramMode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 from gossamer.training.one_byte.learner import ProbeLearner
@@ -36,10 +37,14 @@ def build_node(
     build_mode: Callable[[Node[Mode]], Mode]
     if isinstance(spec.one_byte, OneByteSpec):
         build_mode, pace = partial(OneByteMode, learner=cast(ProbeLearner, learner)), ONE_BYTE_PACE
-    elif isinstance(learner, ProgramLearner):
-        build_mode, pace = partial(ProgramMode, trainer=learner, state=state, eligible=eligible), 1.0
     else:
-        build_mode = partial(WeightsMode, trainer=cast(Learner, learner), state=state, eligible=eligible)
+        driver = (
+            partial(ProgramDriver, program=learner) if isinstance(learner, ProgramLearner) else BuiltinDriver
+        )
+        trainer, exchanges = cast(Learner, learner), partial(PeerExchanges, eligible=eligible)
+        build_mode = partial(
+            WeightsMode, trainer=trainer, state=state, build_driver=driver, build_exchanges=exchanges
+        )
         pace = 1.0
     return Node(
         runtime,

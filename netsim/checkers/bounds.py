@@ -16,6 +16,7 @@ from gossamer.gossip.reputation import PEERS_MAX
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, tasks_under
 from gossamer.node.weights.defense.judge import EVIDENCE_KEPT
 from gossamer.node.weights.defense.rollback import KEPT_MAX
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
 from gossamer.node.weights.mode import WeightsNode
 
@@ -101,9 +102,9 @@ class Bounded(BaseChecker):
         yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
         yield "earlier merges pinned", pins["kept"], KEPT_MAX + 2
         yield "evidence pinned", pins["evidence"], EVIDENCE_KEPT + 1
-        snapshots = node.mode.snapshots.retained_max * node.mode.trainer.layout.fragments
+        snapshots = exchanges_of(node).snapshots.retained_max * node.mode.trainer.layout.fragments
         yield "snapshots pinned", pins["snapshot"], snapshots + 1
-        yield "snapshots kept", node.mode.snapshots.retained, snapshots + 1
+        yield "snapshots kept", exchanges_of(node).snapshots.retained, snapshots + 1
 
 
 @dataclass(slots=True, eq=False)

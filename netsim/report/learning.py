@@ -14,6 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.schedules import Schedule
@@ -151,7 +152,7 @@ class LearningMetrics:
         up = self._up()
         if len(up) < 2:
             return
-        mixes = statistics.fmean(node.mode.exchanger.mixes for node in up)
+        mixes = statistics.fmean(exchanges_of(node).exchanger.mixes for node in up)
         mean, deviation = self._mean_model()
         if not mixes:
             self._first = mean, deviation

@@ -16,6 +16,7 @@ from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.netsim.report.learning import LearningMetrics
 from gossamer.netsim.results import Sample
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 
 MEMBER_AFTER_S = 10.0
@@ -101,8 +102,8 @@ class SimMetrics:
 
     def stopped(self, machine: SimMachine, how: str) -> None:
         assert machine.weights_node is not None
-        self._mixes += machine.weights_node.mode.exchanger.mixes
-        self._mixes_failed += machine.weights_node.mode.exchanger.mixes_failed
+        self._mixes += exchanges_of(machine.weights_node).exchanger.mixes
+        self._mixes_failed += exchanges_of(machine.weights_node).exchanger.mixes_failed
         self.record_event("stop", [machine.number], how, None)
 
     def _members(self) -> dict[int, int]:
@@ -191,8 +192,8 @@ class SimMetrics:
         up = self.world.up()
         nodes = [machine.weights_node for machine in up if machine.weights_node is not None]
         losses = [node.mode.trainer.evaluate() for node in nodes]
-        mixes = self._mixes + sum(node.mode.exchanger.mixes for node in nodes)
-        failed = self._mixes_failed + sum(node.mode.exchanger.mixes_failed for node in nodes)
+        mixes = self._mixes + sum(exchanges_of(node).exchanger.mixes for node in nodes)
+        failed = self._mixes_failed + sum(exchanges_of(node).exchanger.mixes_failed for node in nodes)
         merges = list(self._merges.values())
         counted = [merge for merge in merges if merge.share >= COMMIT_SHARE_OF_MEMBERS]
         took_s = [merge.committed_s - merge.due_s for merge in merges if merge.committed_s < math.inf]

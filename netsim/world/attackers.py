@@ -26,6 +26,7 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.forgery import Forge, contributing_forged_inputs, forged_bytes, override
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.exchanges.snapshots import SnapshotServer
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.mode import WeightsNode
@@ -91,7 +92,7 @@ class _ForgingLearner:
 def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
         forging = cast(Learner, _ForgingLearner(node.mode.trainer, forge))
-        node.mode.snapshots = SnapshotServer(
+        exchanges_of(node).snapshots = SnapshotServer(
             node.contact.swarm,
             LiveWeights(forging, node.runtime.compute, node.runtime.costs),
             store=node.store,

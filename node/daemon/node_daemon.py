@@ -43,8 +43,8 @@ from gossamer.node.model.trained_data import DataRecorder, TrainedData
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.weights.drivers import ProgramDriver
 from gossamer.node.weights.mode import WeightsMode
-from gossamer.node.weights.program_mode import ProgramMode
 from gossamer.node.weights.storage_needs import initial_quota, size_storage
 from gossamer.training.spec.run_spec import JOIN_WITH_PROGRAM, RunSpec, check_custom, needs_program, run_id
 
@@ -218,8 +218,8 @@ async def _run(
     ]
     if training.supervisor is not None and isinstance(node.mode, WeightsMode):
         background.append(partial(training.supervisor.run, node.mode))
-    if isinstance(node.mode, ProgramMode):
-        await gateway.open(node.mode.programs, commands.snapshot)
+    if isinstance(node.mode, WeightsMode) and isinstance(node.mode.driver, ProgramDriver):
+        await gateway.open(node.mode.driver.programs, commands.snapshot)
     handed_over = await serve_daemon(
         node,
         context,

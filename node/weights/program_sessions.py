@@ -17,16 +17,11 @@ import trio
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.merge.merger import Merger
-from gossamer.node.mode import Mode
-from gossamer.node.node import Node
 from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
-from gossamer.node.weights.merging.closing import ClosingMerges
-from gossamer.node.weights.merging.host import NodeMergeHost
-from gossamer.node.weights.merging.tracker import MergeTracker
+from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.p2p.transport import PeerId
 
@@ -65,24 +60,15 @@ class Program:
 
 
 class ProgramSessions:
-    def __init__(
-        self,
-        node: Node[Mode],
-        learner: ProgramLearner,
-        *,
-        merger: Merger,
-        merges: MergeTracker,
-        host: NodeMergeHost,
-        pace: OpenEndedPace,
-        closing: ClosingMerges,
-    ) -> None:
-        self._node = node
+    def __init__(self, mode: WeightsMode, learner: ProgramLearner) -> None:
+        assert isinstance(mode.pace, OpenEndedPace)
+        self._node = mode.node
         self._learner = learner
-        self._merger = merger
-        self._merges = merges
-        self._host = host
-        self._pace = pace
-        self._closing = closing
+        self._merger = mode.merger
+        self._merges = mode.merges
+        self._host = mode.merge_host
+        self._pace = mode.pace
+        self._closing = mode.closing
         self.arrivals, self._arrivals = trio.open_memory_channel[Program](1)
         self.current: Program | None = None
         self.is_training = False

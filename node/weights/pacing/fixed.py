@@ -7,10 +7,10 @@ import trio
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.host import FullParticipation
 from gossamer.gossip.merge.merger import Merger
-from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
-from gossamer.node.weights.pacing.schedule import MergeWatch, NodeSchedule, has_stragglers
-from gossamer.node.weights.pacing.swarm_progress import SwarmProgress
+from gossamer.node.weights.pacing.schedule import MemberProgress, MergeWatch, NodeSchedule, has_stragglers
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import Learner
 
@@ -23,13 +23,10 @@ class FixedPace(FullParticipation):
 
     pauses_between_steps = False
 
-    def __init__(
-        self, trainer: Learner, schedule: NodeSchedule, swarm: SwarmProgress, changed: ChangeNotifier
-    ) -> None:
+    def __init__(self, node: Node[Mode], trainer: Learner, schedule: NodeSchedule) -> None:
+        self._node = node
         self._trainer = trainer
         self._schedule = schedule
-        self._swarm = swarm
-        self._changed = changed
         self._watch = MergeWatch(schedule.merge_points, wait_s_max=trainer.spec.merge.wait_s_max)
 
     @property
@@ -40,8 +37,8 @@ class FixedPace(FullParticipation):
         started_s = trio.current_time()
         while True:
             point = self._schedule.points_passed
-            members = self._swarm.of_alive()
-            others_known = self._swarm.knows_peers() and not merger.others_have_left
+            members = self._progress()
+            others_known = len(self._node.contact.book) > 0 and not merger.others_have_left
             if self._watch.due(point, members, trio.current_time(), others_known=others_known):
                 merger.due(self._watch.passed(point, members))
             elif merges.is_settled():
@@ -51,16 +48,28 @@ class FixedPace(FullParticipation):
             pause_s = self._watch.pause_s(point, members) * max(1.0, len(members) / POLL_MEMBERS_MAX)
             with trio.move_on_after(pause_s):
                 # When a merge ends, the next may already be due.
-                await self._changed.wait()
+                await self._node.changed.wait()
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
-        return self._schedule.is_near(point, self._swarm.of_alive(without=proposer))
+        return self._schedule.is_near(point, self._progress(without=proposer))
+
+    def _progress(self, without: PeerId | None = None) -> list[MemberProgress]:
+        """Return the progress of this node, followed by that of every other live member except ``without``."""
+        own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._node.steps_per_s)
+        heartbeats = self._node.contact.members.latest_heartbeats(trio.current_time())
+        return [
+            own,
+            *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without),
+        ]
 
     def slowest_step_s(self) -> float:
-        return self._swarm.slowest_step_s()
+        """Return the step time of the slowest training member, or 0 if none is known."""
+        return max(
+            (1 / member.steps_per_s for member in self._progress() if member.steps_per_s > 0), default=0.0
+        )
 
     def keeps_training(self) -> bool:
-        return has_stragglers(self._swarm.of_alive(), longer_s=IDLE_WAIT_S)
+        return has_stragglers(self._progress(), longer_s=IDLE_WAIT_S)
 
     async def before_slice(self, merger: Merger) -> None:
         self._trainer.stage = self._schedule.stage
@@ -70,3 +79,9 @@ class FixedPace(FullParticipation):
 
     def status(self) -> None:
         return None
+
+
+def _progress_now(beat: Heartbeat, age_s: float) -> MemberProgress:
+    """Extrapolate a member's progress from its heartbeat. Only the member itself can report its last step."""
+    step = max(beat.step, min(beat.step + beat.steps_per_s * age_s, beat.steps_total - 1))
+    return MemberProgress(step, beat.steps_total, beat.steps_per_s)

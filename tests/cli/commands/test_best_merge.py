@@ -13,8 +13,8 @@ from gossamer.cli.commands.node import prepare_home
 from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
+from gossamer.node.weights import drivers
 from gossamer.node.weights.evaluation.held_out_curve import TimeBudget
-from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
@@ -44,14 +44,14 @@ async def wait_finished(home):
 
 def wait_for_an_early_merge(monkeypatch):
     """Pause training until a merge has been measured. A fast machine could otherwise overfit before the first."""
-    train_slice = WeightsMode._train_slice
+    train_slice = drivers.train_slice
 
     async def waiting(mode, steps, steps_max):
         while mode.trainer.step >= SPEC.exchange.every_steps and mode.recorder.curve.best is None:
             await trio.sleep(0.05)
         return await train_slice(mode, steps, steps_max)
 
-    monkeypatch.setattr(WeightsMode, "_train_slice", waiting)
+    monkeypatch.setattr(drivers, "train_slice", waiting)
 
 
 @pytest.mark.heavy

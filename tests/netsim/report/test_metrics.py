@@ -13,6 +13,7 @@ import trio
 from gossamer.netsim.report.metrics import MEMBER_AFTER_S, SimMetrics, dispersion
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import SimMachine
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
@@ -29,7 +30,7 @@ class StubNode:
             WeightsMode,
             merger=SimpleNamespace(due=lambda point, **_: self.due_points.append(point), head_height=0),
             merge_host=SimpleNamespace(adopt=self._adopt),
-            exchanger=SimpleNamespace(mixes=0, mixes_failed=0),
+            exchanges=SimpleNamespace(exchanger=SimpleNamespace(mixes=0, mixes_failed=0)),
             trainer=SimpleNamespace(
                 step=0, evaluate=lambda values=None: self.loss, read=lambda: torch.tensor(weights)
             ),
@@ -322,11 +323,15 @@ def test_mixes_are_scaled_by_uptime() -> None:
         first, second = world.on(0, 1)
         await trio.sleep(10)
         world.metrics.sample(0, "")
-        first.mode.exchanger.mixes, second.mode.exchanger.mixes, second.mode.exchanger.mixes_failed = 4, 2, 2
+        (
+            exchanges_of(first).exchanger.mixes,
+            exchanges_of(second).exchanger.mixes,
+            exchanges_of(second).exchanger.mixes_failed,
+        ) = 4, 2, 2
         world.off(1)
         await trio.sleep(10)
         world.metrics.sample(0, "")
-        first.mode.exchanger.mixes = 8
+        exchanges_of(first).exchanger.mixes = 8
         world.network.deliveries, world.network.messages = 240, 120
         summary = world.summary()
         assert summary["up_share"] == 0.75  # 30 of 40 s

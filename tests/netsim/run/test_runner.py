@@ -22,7 +22,8 @@ from gossamer.netsim.run import runner
 from gossamer.netsim.run.runner import fit_to_duration, plan, run_seed
 from gossamer.netsim.scenario import Scenario
 from gossamer.node.node import Node
-from gossamer.node.weights.mode import WeightsMode, WeightsNode
+from gossamer.node.weights.exchanges.plugin import PeerExchanges
+from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.streams import protocols
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
@@ -406,19 +407,19 @@ undiallable = 0.5
 def test_topology_restricts_mixing() -> None:
     def partners(topology: str) -> set[tuple[int, int]]:
         met: set[tuple[int, int]] = set()
-        original = WeightsMode._may_mix_with
+        original = PeerExchanges._may_mix_with
 
-        def seen(mode: WeightsMode, peer: PeerId) -> bool:
-            may = original(mode, peer)
+        def seen(exchanges: PeerExchanges, peer: PeerId) -> bool:
+            may = original(exchanges, peer)
             if may:
-                met.add((numbers[mode.merge_host.local], numbers[peer]))
+                met.add((numbers[exchanges._contact.local], numbers[peer]))
             return may
 
         numbers: dict[object, int] = {}
         stub = runner.stub_signer
         for number in range(6):
             numbers[stub(1, number).peer] = number
-        with patch.object(WeightsMode, "_may_mix_with", seen):
+        with patch.object(PeerExchanges, "_may_mix_with", seen):
             lines_of(scenario(nodes=5, topology=topology))
         return met
 

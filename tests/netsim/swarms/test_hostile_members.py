@@ -13,6 +13,7 @@ from trio.testing import MockClock
 
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import SimMachine, World, open_world
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.learner import SliceReport
@@ -58,7 +59,7 @@ async def test_oversized_weights_are_not_mixed_in(
         assert max(node.mode.trainer.step for node in nodes) < EARLY_MERGE_SPEC.train.steps
         await until(lambda: finished(nodes), seconds=180)
         for node in nodes:
-            assert node.mode.exchanger.mixes_failed <= node.contact.reputation.refusals[reason], (
+            assert exchanges_of(node).exchanger.mixes_failed <= node.contact.reputation.refusals[reason], (
                 "a banned peer must not be asked again"
             )
             assert bool(torch.isfinite(node.mode.trainer.read()).all())

@@ -7,6 +7,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.world.world import World
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.checked_world import SPEC, Script, simulate
@@ -42,7 +43,7 @@ def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
             node.mode.merge_host.global_weights is None and node.mode.merger.head_height == 0
             for node in nodes
         )
-        assert all(node.mode.exchanger.mixes == 0 for node in nodes)
+        assert all(exchanges_of(node).exchanger.mixes == 0 for node in nodes)
 
     run_checked(script)
 

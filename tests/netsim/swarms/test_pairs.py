@@ -13,6 +13,7 @@ from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.exchanges.messages import PairReceipt
 from gossamer.node.weights.exchanges.pairs import MEETING_S_MAX, RECEIPTS_MAX, PairExchanger
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
@@ -24,8 +25,8 @@ PAIRS = msgspec.structs.replace(SPEC, outer=PairsSpec(), exchange=ExchangeSpec(e
 
 
 def pairs_of(node: WeightsNode) -> PairExchanger:
-    assert isinstance(node.mode.exchanger, PairExchanger)
-    return node.mode.exchanger
+    assert isinstance(exchanges_of(node).exchanger, PairExchanger)
+    return exchanges_of(node).exchanger
 
 
 def start_variance(world: World) -> float:

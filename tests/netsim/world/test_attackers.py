@@ -21,6 +21,7 @@ from gossamer.netsim.world.attackers import ATTACKERS, ROBUST_RUN_ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from gossamer.training.spec.sections import NesterovSpec
@@ -140,7 +141,10 @@ async def besieged_by(
                 mallory.node is not None
                 and mallory.node.contact.reputation.score(node.contact.local) < SCORE_MAX
             )
-            assert blocked or node.mode.exchanger.mixes_failed <= node.contact.reputation.refusals.total()
+            assert (
+                blocked
+                or exchanges_of(node).exchanger.mixes_failed <= node.contact.reputation.refusals.total()
+            )
             # At the optimum, contributions are pure noise, so a negated one cannot be detected.
             if name != "turned-inputs":
                 assert not (name.endswith("-inputs") and mallory.peer in node.mode.merges.last.contributors)

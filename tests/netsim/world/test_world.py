@@ -15,6 +15,7 @@ from gossamer.netsim.world.world import World, open_world
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
@@ -86,7 +87,7 @@ async def test_four_nodes_train_mix_and_end_with_equal_global_weights(
         await until(lambda: finished(nodes), seconds=60)
         assert all(node.mode.merges.count == 2 for node in nodes)
         assert len(global_weights_by_node(nodes)) == 1
-        assert all(node.mode.exchanger.mixes > 5 for node in nodes)
+        assert all(exchanges_of(node).exchanger.mixes > 5 for node in nodes)
         assert all(
             node.mode.merges.last is not None and len(node.mode.merges.last.contributors) == 4
             for node in nodes
@@ -251,10 +252,10 @@ async def test_newcomer_mixes_one_way_while_it_is_warming_up(autojump_clock: Moc
         ahead = await world.start(0)
         await until(lambda: ahead.mode.trainer.step >= 1000, seconds=90)
         newcomer = await world.start(1, bootstrap=0)
-        await until(lambda: newcomer.mode.exchanger.mixes > 0, seconds=20)
+        await until(lambda: exchanges_of(newcomer).exchanger.mixes > 0, seconds=20)
         assert newcomer.mode.trainer.step < 0.1 * ahead.mode.trainer.step
-        assert ahead.mode.exchanger.mixes == 0
-        await until(lambda: ahead.mode.exchanger.mixes > 0, seconds=60)
+        assert exchanges_of(ahead).exchanger.mixes == 0
+        await until(lambda: exchanges_of(ahead).exchanger.mixes > 0, seconds=60)
         assert newcomer.mode.trainer.step >= 0.1 * ahead.mode.trainer.step
 
 

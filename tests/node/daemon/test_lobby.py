@@ -128,7 +128,7 @@ async def test_joiners_wait_too_and_the_last_arrival_starts_all(autojump_clock):
 
 async def test_founder_that_measures_the_initial_loss_is_not_ready_yet(autojump_clock, monkeypatch):
     async with open_friends() as friends:
-        monkeypatch.setattr(WeightsMode, "_is_pretrained", lambda mode: mode is founder.node.mode)
+        monkeypatch.setattr(WeightsMode, "is_pretrained", lambda mode: mode is founder.node.mode)
         monkeypatch.setattr(MergeTracker, "measure_start", lambda merges: trio.sleep(20))
         founder = friends.world.machines[0]
         nodes = [await friends.start(0, wait_for=2), await friends.start(1, bootstrap=0)]

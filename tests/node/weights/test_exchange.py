@@ -15,6 +15,7 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.exchange import Exchanger
 from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
@@ -68,7 +69,7 @@ def test_a_slower_node_that_has_just_started_accepts_weights_that_have_grown_fur
         world.machines[1].costs = Costs(step_s=0.012)
         nodes = await world.start_all()
         await trio.sleep(3.5)
-        assert nodes[1].mode.exchanger.mixes
+        assert exchanges_of(nodes[1]).exchanger.mixes
         assert not nodes[1].contact.reputation.refusals
 
     monkeypatch.setattr(Quadratic, "run_slice", grow)

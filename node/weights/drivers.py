@@ -1,0 +1,230 @@
+"""The two implementations of ``Driver``: the node decides when steps are taken, or a user's program does."""
+
+from __future__ import annotations
+
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
+from gossamer.node.node import STOP_TIMEOUT_S
+from gossamer.node.status import (
+    MergeReport,
+    NodeStatus,
+    duration,
+)
+from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.weights.mode import WeightsMode
+from gossamer.node.weights.pacing.pace import IDLE_WAIT_S
+from gossamer.node.weights.pacing.schedule import AwaitFinalMerge, Finished, Train
+from gossamer.node.weights.program_sessions import ProgramSessions
+from gossamer.node.weights.status import remaining_s
+
+SLICE_S = 0.1
+"""Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
+STALL_REPORTED_S, STALL_REPORTED_STEPS = 300.0, 20
+"""A shorter pause, as for validation, is normal."""
+
+
+class BuiltinDriver:
+    """Runs the built-in trainer until the final merge."""
+
+    left_out_advice = (
+        'If its data differs in kind from the other members\' data, set outliers = "keep" in the run spec and start a'
+        " new run: gossamer run --run SPEC.toml"
+    )
+
+    def __init__(self, mode: WeightsMode) -> None:
+        self._mode = mode
+        self._node = mode.node
+
+    async def restore(self) -> None:
+        """The checkpoint holds all of the trainer's state."""
+
+    def start(self, nursery: trio.Nursery) -> None:
+        nursery.start_soon(self._train)
+
+    async def _train(self) -> None:
+        if self._mode.is_pretrained():
+            await self._mode.merges.measure_start()
+        await self._mode.recorder.begin(
+            lambda: self._mode.trainer.step == 0 and self._mode.merger.head_record is None
+        )
+        await self._node.wait_for_release()
+        slice_steps = 1
+        # No step may follow the last checkpoint.
+        while not self._node.is_stopping:
+            is_over = self._mode.has_final_merge()
+            match self._mode.schedule.plan():
+                case Train(steps_max=steps_max) if not is_over:
+                    self._node.phase = "training"
+                    slice_steps = await train_slice(self._mode, slice_steps, steps_max)
+                case AwaitFinalMerge() if not is_over and self._mode.pace.keeps_training():
+                    # Merges without this node's progress would forget its data.
+                    self._node.phase = "training"
+                    slice_steps = await train_slice(self._mode, slice_steps, slice_steps)
+                case Train() | AwaitFinalMerge():
+                    self._node.phase = "merging"
+                    await self._mode.live.pause()
+                    with trio.move_on_after(IDLE_WAIT_S):
+                        await self._node.changed.wait()
+                case Finished():
+                    self._node.phase = "finished"
+                    await self._mode.live.pause()
+                    await self._node.changed.wait()
+
+    async def withdraw(self) -> None:
+        await self._mode.merge_last_steps(pause=True)
+
+    async def persist(self) -> None:
+        # The running step cannot be interrupted.
+        step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
+        with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
+            await self._mode.live.pause()
+            await self._mode.checkpointer.take()
+
+    async def merge_now(self, timeout_s: float) -> MergeReport:
+        return await self._mode.merges.merge_now(timeout_s)
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        return replace(status, remaining_s=remaining_s(self._mode, status.held_out_bytes))
+
+    def phase_of(self, beat: Heartbeat) -> str | None:
+        return "finished" if self._node.phase == "finished" and beat.head == self._mode.merger.head else None
+
+    def learning_problem(self) -> str:
+        if (last := self._mode.merges.last) is not None:
+            merged = merged_problem(self._node.spec, last.loss_merged, self._mode.merges.loss_at_start)
+            if merged:
+                return merged
+        return self._node.losses.problem(finished=self._node.phase == "finished")
+
+
+class ProgramDriver:
+    """Follows users' programs, which attach, take steps and stop when they choose."""
+
+    left_out_advice = ""
+
+    def __init__(self, mode: WeightsMode, program: ProgramLearner) -> None:
+        self._mode = mode
+        self._node = mode.node
+        self._program = program
+        self.programs = ProgramSessions(mode, program)
+
+    async def restore(self) -> None:
+        await self.programs.restore()
+
+    def start(self, nursery: trio.Nursery) -> None:
+        nursery.start_soon(self._train)
+        nursery.start_soon(self.programs.run)
+
+    async def _train(self) -> None:
+        """Follow the steps of the attached program."""
+        node = self._node
+        while not node.is_stopping:
+            if not self.programs.is_training or self._mode.has_final_merge():
+                await node.changed.wait()
+                continue
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._notice_stall)
+                await train_slice(self._mode, 1, node.spec.train.steps)
+                nursery.cancel_scope.cancel()
+            if node.steps_per_s:
+                # A moving average would lag behind a loop that slows down, and the others would overestimate its step.
+                node.steps_per_s = 1 / self._program.step_s
+            await self.programs.notice_end()
+
+    async def _notice_stall(self) -> None:
+        """Tell the other members not to wait for a program that takes no steps."""
+        await trio.sleep(self._program.stalled_after_s)
+        if self._node.steps_per_s:
+            self._node.steps_per_s = 0.0
+            self._node.publish_heartbeat()
+
+    async def withdraw(self) -> None:
+        if self.programs.has_steps_to_merge:
+            await self._mode.merge_last_steps(pause=False)
+        self.programs.say_goodbye()
+
+    async def persist(self) -> None:
+        with trio.move_on_after(self._program.stalled_after_s + STOP_TIMEOUT_S):
+            await self._mode.checkpointer.take()
+
+    async def merge_now(self, timeout_s: float) -> MergeReport:
+        if self._node.phase == "idle" and self.programs.training_members() == [self._node.contact.local]:
+            raise GossamerError(
+                "there is nothing to merge",
+                why="no member has a program that is training",
+                fix="start your program, which merges while it trains and when it ends",
+            )
+        return await self._mode.merges.merge_now(timeout_s)
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        return replace(status, steps_total=0, remaining_s=None, logged={**self._program.logged})
+
+    def phase_of(self, beat: Heartbeat) -> str | None:
+        return "idle" if beat.wants_stop else None
+
+    def learning_problem(self) -> str:
+        node = self._node
+        stalled_s = trio.current_time() - node.stepped_s
+        if node.phase == "training" and stalled_s > max(
+            STALL_REPORTED_S, STALL_REPORTED_STEPS * self._program.step_s
+        ):
+            return (
+                f"the program has taken no step for over {duration(STALL_REPORTED_S)}. Its earlier steps are kept, and"
+                " the other members merge without it until it continues"
+            )
+        if node.losses.non_finite_steps >= NON_FINITE_STEPS:
+            return "the loss that the program logs is not a number"
+        return ""
+
+
+async def train_slice(mode: WeightsMode, steps: int, steps_max: int) -> int:
+    """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
+    await mode.pace.before_slice(mode.merger)
+    if mode.has_final_merge():
+        return steps
+    if mode.pace.pauses_between_steps:
+        steps_max = 1
+    began_s, is_first = trio.current_time(), not mode.node.steps_per_s
+    is_extra = not isinstance(mode.schedule.plan(), Train)
+    mode.trainer.swarm_gain = mode.swarm_gain.at(mode.trainer.step)
+    taken = await _take_steps(mode, min(steps, steps_max), steps_max)
+    if not taken:
+        return steps  # The trainer's process was paused, or has ended.
+    elapsed_s = max(trio.current_time() - began_s, 1e-6)
+    due = mode.schedule.trained(mode.trainer.step)
+    if due is not None:
+        mode.exchanges.due.send_nowait(due)
+    if not is_extra and not isinstance(mode.schedule.plan(), Train):
+        mode.node.publish_heartbeat()
+        mode.node.changed.notify()
+    elif is_first:
+        # Until a heartbeat reports a speed, the others consider this node stalled and no merge becomes due.
+        mode.node.publish_heartbeat()
+    return max(1, round(SLICE_S * taken / elapsed_s))
+
+
+async def _take_steps(mode: WeightsMode, steps: int, steps_max: int) -> int:
+    """Take about ``steps`` steps and return their number. A node with little data skips most of them."""
+    began_s, node = trio.current_time(), mode.node
+    if mode.sharing:
+        mode.sharing.rebalance()
+        if node.steps_per_s and (skipped := mode.sharing.skip(steps)):
+            await mode.live.between_steps(partial(mode.trainer.skip_steps, skipped))
+            await trio.sleep_until(began_s + skipped / node.steps_per_s)
+            node.stepped_s = trio.current_time()
+            mode.recorder.trained(node.stepped_s - began_s)
+            return skipped
+        if mode.sharing.step_share < 1:
+            steps = steps_max = 1
+    report = await mode.live.train(steps, steps_max)
+    if report.steps:
+        elapsed_s = report.seconds or max(trio.current_time() - began_s, 1e-6)
+        node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)
+        mode.recorder.trained(elapsed_s)
+    return report.steps

@@ -1,0 +1,112 @@
+"""Plugs exchanges and merge previews into weights mode. Previews need snapshots, so every run serves them."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+from typing import cast
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.node import rate_limiter_for
+from gossamer.node.status import (
+    MergePreview,
+    NodeStatus,
+)
+from gossamer.node.weights.exchanges.exchange import Exchanger
+from gossamer.node.weights.exchanges.pairs import PairExchanger
+from gossamer.node.weights.exchanges.partners import Partners
+from gossamer.node.weights.exchanges.preview import preview_merge
+from gossamer.node.weights.exchanges.snapshots import SnapshotPuller, SnapshotServer
+from gossamer.node.weights.mode import WeightsMode, WeightsNode
+from gossamer.node.weights.pacing.schedule import Exchange
+from gossamer.p2p.transport import PeerId
+from gossamer.training.codecs.registry import WEIGHT_CODECS
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
+from gossamer.training.spec.run_spec import needs_program
+from gossamer.training.spec.schedules import Schedule
+from gossamer.training.spec.sections import PairsSpec
+
+log = structlog.get_logger()
+
+
+class PeerExchanges:
+    """Implements ``Exchanges``. ``eligible`` restricts the members that this node may mix with."""
+
+    def __init__(self, mode: WeightsMode, eligible: Callable[[PeerId], bool]) -> None:
+        node, live, spec, swarm = mode.node, mode.live, mode.node.spec, mode.node.contact.swarm
+        self._mode = mode
+        self._contact = node.contact
+        self._eligible = eligible
+        self.problem = ""
+        self.due, self._due = trio.open_memory_channel[Exchange](1)
+        wire, limiter = spec.exchange.wire, rate_limiter_for(node.options.download_bytes_per_s_max)
+        peers_max = Schedule.of(spec).peers_max
+        self.snapshots = SnapshotServer(swarm, live, store=node.store, peers_max=peers_max, wire=wire)
+        self._puller = SnapshotPuller(
+            swarm, live, fetcher=node.fetcher, codec=WEIGHT_CODECS[wire], limiter=limiter
+        )
+        partners = Partners(
+            spec.exchange.partners,
+            rng=swarm.rng,
+            members=swarm.members.peers,
+            may_mix_with=self._may_mix_with,
+        )
+        build = (
+            partial(PairExchanger, store=node.store, fetcher=node.fetcher, limiter=limiter)
+            if isinstance(spec.outer, PairsSpec)
+            else partial(Exchanger, puller=self._puller)
+        )
+        self.exchanger = build(swarm, live, spec=spec, partners=partners, is_far_ahead=mode.is_far_ahead)
+
+    def start(self, nursery: trio.Nursery) -> None:
+        self.snapshots.serve()
+        if isinstance(self.exchanger, PairExchanger):
+            self.exchanger.serve(nursery)
+        nursery.start_soon(self._exchange)
+
+    def cancel_mixes(self) -> None:
+        self.exchanger.cancel_mixes()
+
+    async def preview_merge(self, bytes_max: int) -> MergePreview:
+        if self._mode.node.spec.is_custom:
+            raise needs_program(self._mode.node.spec, "cannot be evaluated by the node")
+        return await preview_merge(self._contact.swarm, self._mode.live, self._puller, bytes_max=bytes_max)
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        return replace(
+            status,
+            mixes=self.exchanger.mixes,
+            mixes_failed=self.exchanger.mixes_failed,
+            mixes_one_sided=self.exchanger.one_sided,
+            last_mix=self.exchanger.last_mix,
+        )
+
+    async def _exchange(self) -> None:
+        async for due in self._due:
+            try:
+                await self.exchanger.exchange(due)
+                self.problem = ""
+            except (GossamerError, OSError) as error:
+                self.problem = f"exchange skipped: {error}"
+                log.warning("problem", text=self.problem)
+            finally:
+                self._mode.schedule.exchange_ended()
+
+    def _may_mix_with(self, peer: PeerId) -> bool:
+        """Return whether ``peer`` is alive, not blocked, and not so far behind that mixing would undo progress."""
+        member = self._contact.members.get(peer, trio.current_time())
+        if member is None or member.state != "alive":
+            return False
+        warmed_up = member.heartbeat.tokens >= WARMING_UP_TOKENS_SHARE * self._mode.trainer.tokens
+        reputation = self._contact.reputation
+        is_blocked = reputation.is_blocked(peer) or peer in reputation.block_list
+        return warmed_up and self._eligible(peer) and not is_blocked
+
+
+def exchanges_of(node: WeightsNode) -> PeerExchanges:
+    """Return the plug-in of a node that ``node.factory`` has built."""
+    return cast(PeerExchanges, node.mode.exchanges)

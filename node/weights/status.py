@@ -1,0 +1,112 @@
+"""Builds the status and the warnings of a node in weights mode."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import partial
+from typing import TYPE_CHECKING
+
+import trio
+from msgspec.structs import replace
+
+from gossamer.gossip.membership.members import Member
+from gossamer.node.status import (
+    NodeStatus,
+    PeerStatus,
+)
+from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
+
+if TYPE_CHECKING:
+    from gossamer.node.weights.mode import WeightsMode
+
+LEFT_OUT_WARNING = 3
+"""Warn after this many consecutive merges without this node's contribution. Missing one now and then is normal."""
+
+
+def build_status(mode: WeightsMode, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
+    merges = mode.merges
+    has_final_weights = _is_at_last_point(mode) and merges.arrival is None and not merges.problem
+    status = replace(
+        common,
+        measuring=mode.node.phase == "merging" and has_final_weights,
+        mixing=mode.schedule.exchanging,
+        loss_at_start=merges.loss_at_start,
+        curve=mode.recorder.curve.summary(),
+        stop_reason=mode.early_stopping.reason,
+        last_merge=merges.last,
+        last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
+        merges=merges.count,
+        pace=mode.pace.status(),
+        arrival=merges.arrival,
+        reading=mode.sharing.status() if mode.sharing else None,
+        tokens_per_s=common.tokens_per_s * (mode.sharing.step_share if mode.sharing else 1.0),
+        peers=list(map(partial(_peer_status, mode), members, common.peers)),
+    )
+    status = mode.driver.annotate(mode.exchanges.annotate(status))
+    return status if mode.moderation is None else mode.moderation.annotate(status)
+
+
+def _peer_status(mode: WeightsMode, member: Member, common: PeerStatus) -> PeerStatus:
+    phase = mode.driver.phase_of(member.heartbeat)
+    return replace(common, phase=phase) if phase and member.state == "alive" else common
+
+
+def _is_at_last_point(mode: WeightsMode) -> bool:
+    head = mode.merger.head_record
+    return head is not None and head.record.point >= len(mode.schedule.merge_points)
+
+
+def list_problems(mode: WeightsMode) -> list[str]:
+    if mode.node.contact.reputation.pause_reason:
+        return mode.node.contact.problems()
+    return [
+        *mode.node.contact.problems(),
+        mode.trainer_problem,
+        mode.merge_host.backstop.problem,
+        mode.moderation.problem() if mode.moderation else "",
+        mode.driver.learning_problem(),
+        mode.node.stall_problem(),
+        _left_out_problem(mode.merge_host.merges_missed, mode.driver.left_out_advice),
+        mode.merger.member.problem or mode.merges.waiting or mode.merger.problem,
+        mode.merges.problem,
+        mode.checkpointer.problem,
+        mode.recorder.curve.problem(),
+        mode.recorder.problem,
+        mode.exchanges.problem,
+    ]
+
+
+def _left_out_problem(count: int, advice: str) -> str:
+    if count < LEFT_OUT_WARNING:
+        return ""
+    what = f"the last {count} merges did not include this node's training"
+    return f"{what}: it was too late, or was rejected as an outlier" + (advice and f". {advice}")
+
+
+def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
+    """Estimate the seconds left for the steps, the final merge and its evaluation. Return None if that is unknown."""
+    node, schedule, merges, recorder = mode.node, mode.schedule, mode.merges, mode.recorder
+    if node.phase == "finished":
+        return 0.0
+    members, spec = node.forecasts(), node.spec
+    if not members or node.phase not in ("training", "merging"):
+        return None
+    evaluations = sum(loss in node.options.measures for loss in ("own", "merged"))
+    closing_s = recorder.closing_s(evaluations)
+    if closing_s is None:
+        closing_s = evaluations * evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
+    closing_s += 0.0 if merges.last is None else merges.last.duration_s
+    if node.phase == "merging":
+        # An overdue final merge may be waiting for a quorum, and nothing predicts how long.
+        left_s = closing_s - (trio.current_time() - node.stepped_s)
+        return left_s if left_s > 0 else None
+    if _is_at_last_point(mode):
+        return closing_s or None
+    if spec.schedule.preset == "adaptive":
+        own, *others = members
+        own = own._replace(step=own.step + steps_skipped(node.heartbeat_of(node.contact.local)))
+        return (until_half_reach([own, *others], spec.train.steps) + closing_s) or None
+    points_left = schedule.merge_points[schedule.points_passed :]
+    unmerged_s = math.inf if merges.last_s is None else trio.current_time() - merges.last_s
+    return (until_last_point(members, spec, points_left, unmerged_s) + closing_s) or None
