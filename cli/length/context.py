@@ -187,8 +187,8 @@ def _longest_in_memory(spec: RunSpec, pretrained: Pretrained, least: int, most: 
             return 2
 
     # If not even the shortest context fits, the run is meant for other machines, and nothing is harder.
-    contexts = [*range(least, most, MULTIPLE), most]
-    count: int = bisect_left(contexts, hardship(least) + 1, key=hardship)
+    contexts: list[int] = [*range(least, most, MULTIPLE), most]
+    count = bisect_left(contexts, hardship(least) + 1, key=hardship)
     return contexts[count - 1]
 
 

@@ -1,6 +1,7 @@
 """Real nodes divide the data that they have in common, and one with little data does not memorize it."""
 
 import random
+from functools import partial
 
 import numpy as np
 import pytest
@@ -11,6 +12,7 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
+from gossamer.node.runtime import NodeOptions
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.data.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
@@ -175,6 +177,18 @@ def test_a_member_with_little_data_neither_memorizes_it_nor_delays_the_others():
     for node in nodes:
         assert node.step >= STEPS
         assert node.mode.merges.last.contributed
+
+
+@pytest.mark.heavy
+def test_a_member_with_little_data_can_ask_to_have_it_learned(monkeypatch):
+    monkeypatch.setattr(
+        "gossamer.netsim.world.world.NodeOptions", partial(NodeOptions, small_data_epochs=STEPS)
+    )
+    small = data_of(20, seed=2)
+    swarm = Swarm([data_of(20_000), small])
+    _, weights, _, readings = swarm.run(finish)
+    assert readings[1].step_share == 1
+    assert loss_on(small.train, swarm.spec, weights) < 0.4
 
 
 def test_members_that_all_have_little_data_take_all_their_steps():
