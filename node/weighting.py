@@ -1,4 +1,4 @@
-"""Derives the rules for averaging weights from a run spec."""
+"""The part of ``node.recipe`` that a run's history needs. A rendezvous imports it, so it must not import torch."""
 
 from __future__ import annotations
 

@@ -14,7 +14,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import Limits
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.host import InputRefused, MergeHost, ResultRefused
 from gossamer.gossip.merge.messages import (
     MergePlan,
@@ -42,7 +42,7 @@ class AllReduce:
         *,
         local: PeerId,
         host: MergeHost,
-        rules: MergeRules,
+        shape: MergeShape,
         limits: Limits,
         round_after: Callable[[bytes], MergeRound | None],
         push: MergePush | None = None,
@@ -50,7 +50,7 @@ class AllReduce:
         self._push = push
         self._local = local
         self._host = host
-        self._rules = rules
+        self._shape = shape
         self._round_after = round_after
         self._fetches = trio.CapacityLimiter(limits.fetches_max)
         self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
@@ -209,14 +209,14 @@ class AllReduce:
         """
         round_ = self._round_after(parent) or MergeRound(b"", parent, 0, 0, (), 0)
         moved, names = contributors[0].moved, [contribution.peer for contribution in contributors]
-        return owners_in(round_, names, moved, self._rules.replicas, self._rules.shape)
+        return owners_in(round_, names, moved, self._shape)
 
     def _inputs(
         self, round_: MergeRound, partition: int, contributors: Sequence[SignedContribution]
     ) -> tuple[list[tuple[PeerId, BlobRef, int]], list[Trust]]:
         """Return the (author, blob, capped weight) inputs of a sum and, in a robust run, the trust in their authors."""
-        shape = self._rules.shape
-        weights, trust = self._rules.weighting.for_sum(
+        shape = self._shape
+        weights, trust = self._shape.rules.weighting.for_sum(
             contributors,
             round_.members,
             round_.standings,
@@ -227,7 +227,7 @@ class AllReduce:
             (PeerId(contribution.peer), contribution.inputs[index], weight)
             for contribution, weight in zip(contributors, weights, strict=True)
         ]
-        return inputs, [] if shape.robust is None else trust
+        return inputs, trust if shape.rules.robust else []
 
     async def _obtain(
         self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float

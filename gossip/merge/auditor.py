@@ -77,7 +77,9 @@ class SumAuditor:
 
     def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
         """Queue ``evidence`` for verification. Raises RecordRefused if it is malformed."""
-        require(self._shape.checks_sums, "malformed", "evidence in a run whose sums cannot be recomputed")
+        require(
+            self._shape.rules.checks_sums, "malformed", "evidence in a run whose sums cannot be recomputed"
+        )
         if (round_ := self._chain.round_after(evidence.parent)) is None:
             return
         signer, moved = self._swarm.signer, evidence.contributors[0].moved
@@ -98,7 +100,7 @@ class SumAuditor:
         """Perhaps audit one partition of a merge that was just committed, unless an audit is running."""
         rng, local, round_ = self._swarm.rng, self._swarm.local, self._chain.round_after(record.parent)
         contributed = any(contribution.peer == local for contribution in record.contributors)
-        if not (self._shape.checks_sums and record.updates and contributed) or round_ is None:
+        if not (self._shape.rules.checks_sums and record.updates and contributed) or round_ is None:
             return
         if rng.random() < AUDITED_SHARE and (
             claims := self._claims(record, round_, rng.choice(record.moved))
@@ -119,7 +121,11 @@ class SumAuditor:
         peers, review = [contribution.peer for contribution in record.contributors], record.review
         is_voter = any(entry.peer == self._swarm.local for entry in record.roster)
         if not (
-            self._shape.checks_sums and record.updates and review and is_voter and self._swarm.local in peers
+            self._shape.rules.checks_sums
+            and record.updates
+            and review
+            and is_voter
+            and self._swarm.local in peers
         ):
             return []
         own = record.contributors[index := peers.index(self._swarm.local)]

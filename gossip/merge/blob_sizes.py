@@ -1,4 +1,4 @@
-"""The blob sizes of a run's merges, and which partitions each merge averages.
+"""The rules and blob sizes of a run's merges, and which partitions each merge averages.
 
 Members contribute either their *weights*, whose average is the result, or compressed *pseudo-gradients*,
 whose average is the *update*. A node that holds the previous global weights applies the update to compute the
@@ -23,56 +23,51 @@ class Precision(IntEnum):
     EXACT = 2
 
 
-@dataclass(frozen=True, slots=True)
+@dataclass(frozen=True, slots=True, kw_only=True)
 class MergeRules:
-    """The merge parameters that all members of a run share."""
-
-    shape: MergeShape
-    replicas: int
-    """Number of members that sum each partition."""
-    period_s: float
-    """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
-    weighting: Weighting = field(default_factory=Weighting)
-
-
-@dataclass(frozen=True, slots=True)
-class RobustRules:
-    """What the records of a run with ``merge.robust`` are checked against."""
+    """The part of a run's recipe (``node.recipe``) that the merge protocol reads."""
 
     replicas: int = 1
-    """Number of members that must sign the sum of each partition."""
-    earns_vote: bool = False
-    """True if newcomers must earn their weight and their place on the roster."""
+    """Number of members that sum each partition. In a robust run, all of them must sign the sum."""
+    period_s: float = 60.0
+    """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
+    points: int = 0
+    """Number of scheduled merge points."""
+    shared_init: bool = False
+    """True if all members start from the same weights, so that even the first merge can use updates."""
+    adaptive: bool = False
+    robust: bool = False
+    weighting: Weighting = field(default_factory=Weighting)
+
+    @property
+    def earns_vote(self) -> bool:
+        """True if newcomers must earn their place on the roster along with their weight."""
+        return self.weighting.earned
+
+    @property
+    def checks_sums(self) -> bool:
+        return self.robust and self.replicas > 1
 
 
 @dataclass(frozen=True, slots=True)
 class MergeShape:
     """Blob sizes in bytes, per partition. ``updates`` and ``states`` are empty if merges always average weights.
 
-    ``shared_init`` is true if all members start from the same weights, so that even the first merge can use
-    updates. ``turns`` lists the partitions of each streaming turn in ascending order, and is empty
-    without streaming. ``points`` is the number of scheduled merge points. ``is_frequent`` is true if merges may
-    be less than a second apart, so that windows counted in merges must be longer.
+    ``turns`` lists the partitions of each streaming turn in ascending order, and is empty without streaming.
     """
 
     weights: tuple[int, ...]
     updates: tuple[int, ...] = ()
     states: tuple[int, ...] = ()
-    shared_init: bool = False
     turns: tuple[tuple[int, ...], ...] = ()
-    points: int = 0
-    is_frequent: bool = False
-    robust: RobustRules | None = None
     closing: tuple[tuple[int, ...], ...] = ()
     """Like ``updates``, for each precision above the usual one. Empty if the run has no closing merges."""
+    rules: MergeRules = field(default_factory=MergeRules)
 
     @property
-    def earns_vote(self) -> bool:
-        return self.robust is not None and self.robust.earns_vote
-
-    @property
-    def checks_sums(self) -> bool:
-        return self.robust is not None and self.robust.replicas > 1
+    def is_frequent(self) -> bool:
+        """True if updates may be less than a second apart, so that windows counted in merges must be longer."""
+        return self.rules.adaptive and bool(self.updates)
 
     @property
     def partitions(self) -> int:
@@ -84,13 +79,13 @@ class MergeShape:
         Turns rotate by height, not by point: late merges pass several points at once and could keep skipping
         the same turns.
         """
-        if height == 1 or not self.turns or point == before or point >= self.points:
+        if height == 1 or not self.turns or point == before or point >= self.rules.points:
             return tuple(range(self.partitions))
         return self.turns[height % len(self.turns)]
 
     def uses_updates(self, *, first: bool) -> bool:
         """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""
-        return bool(self.updates) and (self.shared_init or not first)
+        return bool(self.updates) and (self.rules.shared_init or not first)
 
     def updates_at(self, precision: Precision) -> tuple[int, ...]:
         return self.closing[precision - 1] if precision and self.closing else self.updates

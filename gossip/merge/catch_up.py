@@ -152,7 +152,7 @@ class MergeCatchUp:
         The voters at the ``fork`` count, because each side of a network partition has since removed the other.
         """
         voters = self._chain.current_round.members
-        if not self._shape.earns_vote or voters.isdisjoint(heads):
+        if not self._shape.rules.earns_vote or voters.isdisjoint(heads):
             return heads
         if (at_fork := self._chain.round_after(fork)) is not None:
             voters |= at_fork.members

@@ -51,7 +51,39 @@ log = structlog.get_logger()
 
 
 class Guard:
-    """Implements ``MergeGuard``. ``sitting_out()`` returns the members that are not expected to contribute."""
+    """The hooks of the protocol's defenses. In a plain run, they accept every valid record and expel nobody."""
+
+    def loaded(self) -> None: ...
+    def start(self, nursery: trio.Nursery) -> None: ...
+    def decided(self, branch: Sequence[CommittedRecord]) -> None: ...
+
+    def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
+        """Return the ``members`` that a majority blocks."""
+        return set()
+
+    def wanted_restore(self, round_: MergeRound) -> Restore | None:
+        return None
+
+    @contextlib.asynccontextmanager
+    async def check_proposal(
+        self, round_: MergeRound, request: MergeAccept, *, lists_present: bool
+    ) -> AsyncIterator[None]:
+        """Return a context in which to obtain the results. Raises CallRefused if this member objects to the record.
+
+        ``lists_present`` is true if the record lists a member as absent that is not.
+        """
+        yield
+
+    def on_invalid_request(self, peer: PeerId) -> None: ...
+    def accuse(self, evidence: WrongSum) -> None: ...
+
+    def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
+        """Queue ``evidence`` for verification, if the run has audits. Raises RecordRefused if it is malformed."""
+        raise CallRefused("unknown", "unsupported request: WrongSum")
+
+
+class RobustGuard(Guard):
+    """``sitting_out()`` returns the members that are not expected to contribute."""
 
     def __init__(
         self,
@@ -67,7 +99,6 @@ class Guard:
     ) -> None:
         self._swarm = swarm
         self._judge = judge
-        self._shape = shape
         self._ask = ask
         self._sitting_out = sitting_out
         self._objected = objected
@@ -81,6 +112,21 @@ class Guard:
         """For each voter, the proposers that have dropped its contribution since it was last in a merge."""
         self._rejects_merge_after = b""
         """The parent of the last round in which a record would have worsened this node's loss."""
+
+    def loaded(self) -> None:
+        self.votes.recount()
+
+    def start(self, nursery: trio.Nursery) -> None:
+        nursery.start_soon(self.auditor.run)
+
+    def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
+        return set(filter(self._swarm.reputation.is_expelled, members))
+
+    def on_invalid_request(self, peer: PeerId) -> None:
+        self._objected(peer)
+
+    def accuse(self, evidence: WrongSum) -> None:
+        self.auditor.accuse(evidence)
 
     def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
         self.auditor.on_evidence(peer, evidence)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Collection, Sequence
-from contextlib import AbstractAsyncContextManager
 from typing import Protocol
 
 from gossamer.common.errors import GossamerError
@@ -12,13 +11,10 @@ from gossamer.gossip.merge.messages import (
     Ballot,
     CommittedRecord,
     Contribution,
-    MergeAccept,
     MergeRecord,
     PartitionResult,
     Verdict,
-    WrongSum,
 )
-from gossamer.gossip.merge.record import MergeRound
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
@@ -175,21 +171,6 @@ class BlobPush(Protocol):
         """Store ``ref`` if one of ``holders`` has pushed it or is pushing it. Raises GossamerError or OSError."""
 
 
-class MergeGuard(Protocol):
-    """The checks that a robust run adds to a member's handling of requests."""
-
-    def check_proposal(
-        self, round_: MergeRound, request: MergeAccept, *, lists_present: bool
-    ) -> AbstractAsyncContextManager[None]:
-        """Return a context in which to obtain the results. Raises CallRefused if this member objects to the record.
-
-        ``lists_present`` is true if the record lists a member as absent that is not.
-        """
-
-    def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
-        """Queue ``evidence`` for verification. Raises RecordRefused if it is malformed."""
-
-
 class MemberCallbacks(Protocol):
     """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
 
@@ -203,15 +184,8 @@ class MemberCallbacks(Protocol):
     def heard(self, ballot: Ballot) -> None:
         """Note that the proposer of ``ballot`` is alive."""
 
-    @property
-    def guard(self) -> MergeGuard | None:
-        """None unless the run is robust."""
-
     def may_call(self, ballot: Ballot) -> bool:
         """Return whether the proposer of ``ballot`` may take its turn now."""
-
-    def objected(self, proposer: PeerId) -> None:
-        """End the turn of ``proposer``, if it has one."""
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
         """Return whether any member other than ``proposer`` is near the merge point ``point``."""

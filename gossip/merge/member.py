@@ -11,7 +11,6 @@ Every request is validated before it has any effect. The invariants are:
 
 from __future__ import annotations
 
-import contextlib
 import math
 from collections.abc import Collection
 
@@ -24,9 +23,10 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
 from gossamer.gossip.merge.all_reduce import AllReduce
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
 from gossamer.gossip.merge.departures import Departures
+from gossamer.gossip.merge.guard import Guard
 from gossamer.gossip.merge.host import MemberCallbacks, MergeHost
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
@@ -94,7 +94,8 @@ class MergeMember:
         host: MergeHost,
         disk: Disk,
         departures: Departures,
-        rules: MergeRules,
+        shape: MergeShape,
+        guard: Guard,
         merger: MemberCallbacks,
     ) -> None:
         self._swarm = swarm
@@ -105,9 +106,9 @@ class MergeMember:
         self._local = swarm.local
         self._disk = disk
         self._departures = departures
-        self._rules = rules
-        self._shape = rules.shape
+        self._shape = shape
         self._limits = swarm.limits
+        self._guard = guard
         self._merger = merger
 
         self._state = AcceptorState(parent=chain.head)
@@ -175,7 +176,9 @@ class MergeMember:
 
     def can_close(self) -> bool:
         """Return False if this node's contribution to the current round is too old and coarse for the final merge."""
-        return not (self._shape.closing and self.has_contributed and self._offered_at < self._shape.points)
+        return not (
+            self._shape.closing and self.has_contributed and self._offered_at < self._shape.rules.points
+        )
 
     @property
     def is_involved(self) -> bool:
@@ -193,17 +196,13 @@ class MergeMember:
 
     def silent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
         """Return the ``members`` that have sent no heartbeat for ``periods`` merge periods."""
-        silence_s = periods * self._rules.period_s
+        silence_s = periods * self._shape.rules.period_s
         return {peer for peer in members if peer != self._local and self.silent_s(peer) > silence_s}
 
     def absent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
         """Return the ``members`` that may be left out of the electorate: departed, expelled or silent ones."""
         departed = self._departures.departed(self._chain.current_round)
-        return self.silent(members, periods) | self.expelled(members) | departed.intersection(members)
-
-    def expelled(self, members: Collection[PeerId]) -> set[PeerId]:
-        """Return the ``members`` that a majority blocks."""
-        return set(filter(self._swarm.reputation.is_expelled, members)) if self._shape.robust else set()
+        return self.silent(members, periods) | self._guard.expelled(members) | departed.intersection(members)
 
     async def depart(self) -> None:
         """Stop voting, and write the departure to disk. Raises OSError."""
@@ -249,16 +248,15 @@ class MergeMember:
                     return Ack()
                 case WantRecord():
                     return self._chain.get(request.record) or RecordNotHeld()
-                case WantOffer() if self._shape.robust:
+                case WantOffer() if self._shape.rules.robust:
                     return self._on_want_offer(request.parent)
-                case WrongSum() if self._merger.guard:
-                    self._merger.guard.on_evidence(peer, request)
+                case WrongSum():
+                    self._guard.on_evidence(peer, request)
                     return Ack()
         except RecordRefused as refused:
             if peer != self._local:
                 self._swarm.report(peer, refused.code, refused.what)
-                if self._shape.robust is not None:
-                    self._merger.objected(peer)
+                self._guard.on_invalid_request(peer)
             raise CallRefused(refused.code, refused.what) from refused
         except CallRefused:
             raise
@@ -338,7 +336,7 @@ class MergeMember:
         self._merger.heard(request.ballot)
         self._note_plan(request.contributors)
         sums = await self._all_reduce.sum_owned(request)
-        if self._shape.robust is None:
+        if not self._shape.rules.robust:
             return sums
         return replace(sums, signature=sign_sums(self._signer, round_, request.contributors, sums.results))
 
@@ -372,7 +370,7 @@ class MergeMember:
         if promised is not None and request.ballot < promised:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
-        if self._shape.robust is not None:
+        if self._shape.rules.robust:
             # Validate before the turn check, so that all members penalize the proposer of a forged record.
             self._check_record(record, round_)
         self._check_turn(request.ballot)
@@ -386,7 +384,8 @@ class MergeMember:
             self._check_abandoned(round_, record)
         self._merger.heard(request.ballot)
         holders = [peer, *map(PeerId, request.holders)]
-        async with self._guarded(round_, request):
+        lists_present = bool(self._present(record.absent))
+        async with self._guard.check_proposal(round_, request, lists_present=lists_present):
             await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
@@ -397,15 +396,6 @@ class MergeMember:
             state, nack = accept(self._acceptor(round_), proposal)
             await self.write(round_, state)
         return nack or sign_acknowledgement(self._signer, record, request.ballot)
-
-    def _guarded(
-        self, round_: MergeRound, request: MergeAccept
-    ) -> contextlib.AbstractAsyncContextManager[None]:
-        if self._merger.guard is None:
-            return contextlib.nullcontext()
-        return self._merger.guard.check_proposal(
-            round_, request, lists_present=bool(self._present(request.record.absent))
-        )
 
     async def _on_commit(self, peer: PeerId, committed: CommittedRecord) -> None:
         round_, record = self._chain.current_round, committed.record
@@ -494,7 +484,7 @@ class MergeMember:
             raise CallRefused("departed", "this member has stopped, and has not rejoined yet")
         uptime_s = trio.current_time() - self._started_s
         # After this wait, any record that the lost vote helped to decide is either known here or abandoned.
-        if round_.parent in self._cannot_vote_on and uptime_s <= ABSENT_PERIODS * self._rules.period_s:
+        if round_.parent in self._cannot_vote_on and uptime_s <= ABSENT_PERIODS * self._shape.rules.period_s:
             self.problem = "this node cannot vote on this merge: its stored promise is damaged"
             raise CallRefused("voiceless", self.problem)
         if state != self._state:

@@ -19,7 +19,7 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.adopter import Adopter
 from gossamer.gossip.merge.all_reduce import AllReduce
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.departures import Departures
@@ -34,7 +34,7 @@ from gossamer.gossip.merge.effects import (
     SendRequest,
     StartTimer,
 )
-from gossamer.gossip.merge.guard import Guard
+from gossamer.gossip.merge.guard import Guard, RobustGuard
 from gossamer.gossip.merge.host import (
     BlobPush,
     ContributionPolicy,
@@ -100,23 +100,23 @@ class Merger:
         *,
         host: MergeHost,
         disk: Disk,
-        rules: MergeRules,
+        shape: MergeShape,
         is_near: Callable[[int, PeerId], bool],
         announce: Callable[[], VotingStatus],
         participation: ContributionPolicy | None = None,
         pusher: BlobPush | None = None,
     ) -> None:
-        limits = limits_for_model(swarm.limits, sum(rules.shape.weights))
+        limits = limits_for_model(swarm.limits, sum(shape.weights))
         self.participation = participation or FullParticipation()
         self.is_near = is_near
         self._swarm = swarm
         self._local = swarm.local
-        self._rules = rules
+        self._shape = shape
         self._limits = limits
         self._announce = announce
-        self._absent_after_s = ABSENT_PERIODS * rules.period_s
+        self._absent_after_s = ABSENT_PERIODS * shape.rules.period_s
 
-        usual_bytes = sum(rules.shape.updates) if rules.shape.closing else None
+        usual_bytes = sum(shape.updates) if shape.closing else None
         self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s, usual_bytes)
         self._rotation = ProposerRotation(
             local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng
@@ -134,22 +134,34 @@ class Merger:
         self._catch_up = MergeCatchUp(
             swarm,
             chain=self.chain,
-            shape=rules.shape,
+            shape=shape,
             ask=partial(self._request, timeout_s=limits.call_timeout_s),
             extend=self.extend,
             abstaining=self.departures.abstaining,
         )
         self._push: MergePush | None = None
         if pusher is not None:
-            self._push = MergePush(pusher, local=self._local, chain=self.chain, rules=rules)
+            self._push = MergePush(pusher, local=self._local, chain=self.chain, shape=shape)
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
-            rules=rules,
+            shape=shape,
             limits=limits,
             round_after=self.chain.round_after,
             push=self._push,
         )
+        self.guard = Guard()
+        if shape.rules.robust:
+            self.guard = RobustGuard(
+                swarm,
+                chain=self.chain,
+                all_reduce=self._all_reduce,
+                judge=host.judge,
+                shape=shape,
+                ask=self._request,
+                sitting_out=self.participation.slow_members,
+                objected=self.objected,
+            )
         self.member = MergeMember(
             swarm,
             chain=self.chain,
@@ -157,21 +169,10 @@ class Merger:
             host=host,
             disk=disk,
             departures=self.departures,
-            rules=rules,
+            shape=shape,
+            guard=self.guard,
             merger=self,
         )
-        self.guard: Guard | None = None
-        if rules.shape.robust is not None:
-            self.guard = Guard(
-                swarm,
-                chain=self.chain,
-                all_reduce=self._all_reduce,
-                judge=host.judge,
-                shape=rules.shape,
-                ask=self._request,
-                sitting_out=self.participation.slow_members,
-                objected=self.objected,
-            )
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
@@ -182,7 +183,7 @@ class Merger:
             all_reduce=self._all_reduce,
             member=self.member,
             rotation=self._rotation,
-            shape=rules.shape,
+            shape=shape,
             changed=self._changed,
         )
         self._attempts = 0
@@ -258,7 +259,7 @@ class Merger:
 
     def is_established(self, peer: str) -> bool:
         """Return False for a newcomer that has yet to earn its vote, unless no voter is alive to act in its place."""
-        if not self._rules.shape.earns_vote:
+        if not self._shape.rules.earns_vote:
             return True
         voters, now_s = self.chain.current_round.members, trio.current_time()
         if peer in voters or self._local in voters:
@@ -299,8 +300,7 @@ class Merger:
         """Load the chain, the acceptor state and the departures from disk. Call this before ``run``."""
         await self.chain.load()
         await self.member.load()
-        if self.guard is not None:
-            self.guard.votes.recount()
+        self.guard.loaded()
         await self.departures.load(self.chain.current_round)
         self._adopter.resume()
 
@@ -321,8 +321,7 @@ class Merger:
             self._nursery.start_soon(self._watch_proposer)
             if self._push is not None:
                 self._nursery.start_soon(self._push.run)
-            if self.guard is not None:
-                self._nursery.start_soon(self.guard.auditor.run)
+            self.guard.start(self._nursery)
 
     async def _answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         began_s = trio.current_time()
@@ -372,10 +371,14 @@ class Merger:
     def _last_to_propose(self) -> frozenset[PeerId]:
         """Return slow and banned members and, if a turn would cost several merges, those that may be catching up."""
         slow, roster = self.participation.slow_members(), self.chain.current_round.members
-        if self.guard is not None:
+        if self._shape.rules.robust:
             slow |= set(filter(self._swarm.reputation.is_banned, roster))
-        shape = self._rules.shape
-        return slow | (self._alive() - roster) if (shape.is_frequent or shape.earns_vote) and roster else slow
+        shape = self._shape
+        return (
+            slow | (self._alive() - roster)
+            if (shape.is_frequent or shape.rules.earns_vote) and roster
+            else slow
+        )
 
     async def _propose(self) -> None:
         """Run one attempt at the current round, with a ballot above every ballot seen."""
@@ -384,17 +387,17 @@ class Merger:
         ballot = self._rotation.next_ballot(self.member.promised)
         alive, absent = self._attendance()
         point = self._rotation.point(round_)
-        if point >= self._rules.shape.points and not self.member.can_close():
+        if point >= self._shape.rules.points and not self.member.can_close():
             point = round_.point  # The next round then takes new snapshots.
         proposal = Proposal(
             round_=round_,
             ballot=ballot,
             point=point,
             liveness=Liveness(alive, absent, self.member.absent, self.participation.slow_members()),
-            rules=self._rules,
+            shape=self._shape,
             timeouts=self._timeouts,
             signer=self._swarm.signer,
-            restore=self.guard.wanted_restore(round_) if self.guard else None,
+            restore=self.guard.wanted_restore(round_),
         )
         self._attempts += 1
         self._refusals.clear()
@@ -426,7 +429,7 @@ class Merger:
     def _alive(self) -> frozenset[PeerId]:
         """Return the members that are alive and may vote, including this node."""
         alive = frozenset(self._swarm.alive())
-        return alive - self.departures.abstaining() - self.member.expelled(alive)
+        return alive - self.departures.abstaining() - self.guard.expelled(alive)
 
     def _attendance(self) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
         """Return the members that are alive, and those that a proposal leaves out of the electorate.
@@ -437,8 +440,8 @@ class Merger:
         """
         round_, alive = self.chain.current_round, self._alive()
         missing = round_.members - alive
-        absent = self.member.silent(missing) | self.member.expelled(missing)
-        if self.guard is not None:
+        absent = self.member.silent(missing) | self.guard.expelled(missing)
+        if self._shape.rules.robust:
             idle = {
                 entry.peer for entry in round_.roster if round_.height - entry.last_height > ROSTER_ROUNDS
             }
@@ -466,8 +469,8 @@ class Merger:
                             nursery.start_soon(self._inspect, proposal, effect, events_in)
                         case ReportPeer():
                             self._swarm.report(effect.peer, effect.code, effect.what)
-                        case PublishEvidence() if self.guard is not None:
-                            self.guard.auditor.accuse(effect.evidence)
+                        case PublishEvidence():
+                            self.guard.accuse(effect.evidence)
                         case RoundDecided() | AttemptFailed():
                             nursery.cancel_scope.cancel()
                             return effect
@@ -563,8 +566,7 @@ class Merger:
         if not await self.chain.add_branch(branch):
             return
         self._all_reduce.clear_sums()
-        if self.guard is not None:
-            self.guard.decided(branch)
+        self.guard.decided(branch)
         self._failed_with = None
         self._rotation.decided(self.chain.current_round, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""

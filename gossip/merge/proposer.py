@@ -16,7 +16,7 @@ from typing import Literal
 
 from msgspec.structs import replace
 
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
     InspectResults,
@@ -150,7 +150,7 @@ class Proposal:
         ballot: Ballot,
         point: int,
         liveness: Liveness,
-        rules: MergeRules,
+        shape: MergeShape,
         timeouts: MergeTimeouts,
         signer: Signer,
         restore: Restore | None = None,
@@ -162,9 +162,8 @@ class Proposal:
         self._alive = frozenset(liveness.alive)
         self._slow = frozenset(liveness.slow)
         self._absent = sorted(liveness.absent)
-        self._shape = rules.shape
-        self._moved = rules.shape.partitions_to_merge(round_.point, point, height=round_.height)
-        self._replicas = rules.replicas
+        self._shape = shape
+        self._moved = shape.partitions_to_merge(round_.point, point, height=round_.height)
         self._timeouts = timeouts
         self._signer = signer
 
@@ -240,7 +239,7 @@ class Proposal:
             ReportPeer(owner, "equivocation", f"a wrong sum for partition {partition}")
             for owner, partition in sums.wrong_sums()
         ]
-        if self._shape.robust is None:
+        if not self._shape.rules.robust:
             return [*reports, *self._propose_sums(sums)]
         # A record needs the signatures of all its owners, so the plan is repeated without those that erred.
         honest = sums.without({owner for owner, _ in sums.wrong_sums()})
@@ -317,9 +316,7 @@ class Proposal:
             return self._fail("no member's weights were available")
         self._phase = "planning"
         self._stage += 1
-        self._sums = PlanSums(
-            contributors, round_=self.round, moved=self._moved, shape=self._shape, replicas=self._replicas
-        )
+        self._sums = PlanSums(contributors, round_=self.round, moved=self._moved, shape=self._shape)
         self._awaited = self._sums.owners()
         wait_s = self._timeouts.transfer_s(input_bytes(contributors))
         plan = MergePlan(
@@ -331,7 +328,7 @@ class Proposal:
         return [*self._ask(sorted(self._awaited), plan), StartTimer(self._stage, wait_s)]
 
     def _take_sums(self, sums: PlanSums, owner: PeerId, reply: MergeResults) -> None:
-        if self._shape.robust is not None:
+        if self._shape.rules.robust:
             signature = SumsSignature(peer=owner, signature=reply.signature or bytes(64))
             check_sums(self.round, sums.contributors, reply.results, signature, self._signer)
         sums.add_report(owner, reply)
@@ -358,7 +355,7 @@ class Proposal:
             results=list(results),
             moved=list(self._moved),
             updates=updates,
-            roster=next_roster(self.round, peers, self._alive, self._absent, self._shape.robust),
+            roster=next_roster(self.round, peers, self._alive, self._absent, self._shape.rules),
             absent=list(self._absent),
             participants_total=self.round.participants_total + len(peers),
         )
@@ -372,7 +369,7 @@ class Proposal:
             [results[partition] for partition in sorted(results)],
             updates=[result.update for result in new_results if result.update is not None],
         )
-        if self._shape.robust is not None:
+        if self._shape.rules.robust:
             verdicts = [result.verdict for result in new_results if result.verdict]
             review = next_review(
                 self.round, sums.contributors, record.roster, verdicts=verdicts, signatures=sums.signatures()

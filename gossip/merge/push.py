@@ -13,7 +13,7 @@ from collections.abc import Collection, Sequence
 
 import trio
 
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.host import BlobPush
 from gossamer.gossip.merge.messages import MergePlan, PartitionResult, SignedContribution
@@ -31,11 +31,11 @@ PUSHED_BLOBS_MAX = 256
 class MergePush:
     """Queues this node's pushes, and determines which pushes it can expect. Pushes are sent while ``run`` runs."""
 
-    def __init__(self, blobs: BlobPush, *, local: PeerId, chain: MergeChain, rules: MergeRules) -> None:
+    def __init__(self, blobs: BlobPush, *, local: PeerId, chain: MergeChain, shape: MergeShape) -> None:
         self._blobs = blobs
         self._local = local
         self._chain = chain
-        self._rules = rules
+        self._shape = shape
         self._queue_in, self._queue = trio.open_memory_channel[tuple[PeerId, Sequence[BlobRef]]](QUEUED_MAX)
         self._parent = b""
         self._pushed: set[tuple[PeerId, BlobRef]] = set()
@@ -91,10 +91,8 @@ class MergePush:
         regular &= {entry.peer for entry in before.record.contributors}
         if contribution.peer not in regular or len(regular) > MEMBERS_MAX:
             return []
-        round_, rules = MergeRound.after(last.record), self._rules
-        return list(
-            owners_in(round_, sorted(regular), contribution.moved, rules.replicas, rules.shape).values()
-        )
+        round_ = MergeRound.after(last.record)
+        return list(owners_in(round_, sorted(regular), contribution.moved, self._shape).values())
 
     def _others(self, peers: Collection[PeerId]) -> list[PeerId]:
         """Return ``peers`` in ring order after this node, so that members do not all send to the same one first."""

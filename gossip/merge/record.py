@@ -21,7 +21,7 @@ from msgspec.structs import asdict
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
+from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
     AcknowledgementClaim,
@@ -158,19 +158,19 @@ def next_roster(
     contributors: Collection[str],
     founders: Collection[str] = (),
     absent: Collection[str] = (),
-    robust: RobustRules | None = None,
+    rules: MergeRules | None = None,
 ) -> list[RosterEntry]:
     """Return the roster for the round after ``round_``: the members that contributed recently.
 
     Normally it depends only on the parent's roster and the contributors. If no voter is left, at genesis or because all
     are ``absent``, the ``founders`` (the live members) join it too, whether or not they contribute.
 
-    Under ``robust`` rules, a member must also be absent to leave the roster, so that a proposer cannot shrink the
+    Under robust ``rules``, a member must also be absent to leave the roster, so that a proposer cannot shrink the
     electorate by ignoring members.
     """
     last_height = {} if round_.voters(absent) else dict.fromkeys(founders, round_.height - 1)
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
-    if robust is not None and robust.earns_vote:
+    if rules and rules.earns_vote:
         newcomers = set(contributors).difference(last_height)
         entering = admitted(round_.standings, newcomers, height=round_.height)
         contributors = set(contributors) - newcomers.difference(entering)
@@ -178,7 +178,7 @@ def next_roster(
     return [
         RosterEntry(peer=peer, last_height=height)
         for peer, height in sorted(last_height.items())
-        if round_.height - height <= ROSTER_ROUNDS or (robust is not None and peer not in absent)
+        if round_.height - height <= ROSTER_ROUNDS or (rules and rules.robust and peer not in absent)
     ]
 
 
@@ -227,7 +227,7 @@ def owners(parent: bytes, contributors: Sequence[str], partitions: int, replicas
 
 
 def owners_in(
-    round_: MergeRound, contributors: Sequence[str], moved: Sequence[int], replicas: int, shape: MergeShape
+    round_: MergeRound, contributors: Sequence[str], moved: Sequence[int], shape: MergeShape
 ) -> dict[int, list[PeerId]]:
     """Map each of the ``moved`` partitions to the contributors that sum it in ``round_``.
 
@@ -236,13 +236,13 @@ def owners_in(
     unchecked sums keep their owners, so that each member holds the error feedback of its own partitions only.
     So do those of a run with closing merges, in which only a partition's owner can deliver that error.
     """
-    salt = round_.parent
+    salt, replicas = round_.parent, shape.rules.replicas
     if shape.closing and replicas == 1 and len(contributors) <= FIXED_OWNERS_MAX:
         salt = round_.run + bytes(8)
-    elif shape.robust is not None:
+    elif shape.rules.robust:
         is_fixed = replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
         salt = round_.run + (0 if is_fixed else round_.height).to_bytes(8, "big")
-    if shape.earns_vote:
+    if shape.rules.earns_vote:
         voters = round_.members
         contributors = [peer for peer in contributors if peer in voters] or contributors
     return dict(zip(moved, owners(salt, contributors, len(moved), replicas), strict=True))
@@ -318,11 +318,10 @@ def signed_sums(
     """Return each owner of a robust ``record`` with its sums. Raises RecordRefused if one is missing."""
     review, peers = record.review, [contribution.peer for contribution in record.contributors]
     assert review is not UNSET
-    assert shape.robust is not None
     require(
         len(review.verdicts) == len(record.moved), "malformed", "a record with too few or too many verdicts"
     )
-    owners_of = owners_in(round_, peers, record.moved, shape.robust.replicas, shape)
+    owners_of = owners_in(round_, peers, record.moved, shape)
     sums: defaultdict[str, list[PartitionResult]] = defaultdict(list)
     for partition, update, verdict in itertools.zip_longest(record.moved, record.updates, review.verdicts):
         blob = record.results[partition]
@@ -375,7 +374,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     require(roster.issuperset(record.absent), "malformed", "an absent member that is not in the roster")
     require(not set(contributors) & set(record.absent), "malformed", "an absent member that contributes")
     founders = [entry.peer for entry in record.roster]
-    expected_roster = next_roster(round_, contributors, founders, record.absent, shape.robust)
+    expected_roster = next_roster(round_, contributors, founders, record.absent, shape.rules)
     require(record.roster == expected_roster, "malformed", "a record with a wrong roster")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
     if record.review is not UNSET:
@@ -485,7 +484,7 @@ def _check_results(record: MergeRecord, shape: MergeShape) -> None:
     in_order = moved == sorted(set(moved)) and moved[-1] < shape.partitions == len(record.results)
     require(in_order, "malformed", "partitions that are unknown or out of order")
     has_review = record.review is not UNSET
-    require(has_review == (shape.robust is not None), "malformed", "a record under the rules of another run")
+    require(has_review == shape.rules.robust, "malformed", "a record under the rules of another run")
     if restored_height(record):
         fits = not record.updates and shape.are_results(record.results)
         return require(fits, "shape", "a record that does not fit the model's shape")

@@ -31,14 +31,13 @@ class PlanSums:
         round_: MergeRound,
         moved: Sequence[int],
         shape: MergeShape,
-        replicas: int,
     ) -> None:
         self.contributors = list(contributors)
         self._shape = shape
         self._first = round_.is_genesis
         self._parent = round_.parent
         peers = [PeerId(contribution.peer) for contribution in contributors]
-        self._owners = owners_in(round_, peers, moved, replicas, shape)
+        self._owners = owners_in(round_, peers, moved, shape)
         self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
@@ -53,7 +52,7 @@ class PlanSums:
         contributors = {contribution.peer for contribution in self.contributors}
         require(contributors.issuperset(results.missing), "malformed", "a non-contributor reported missing")
         partitions = [result.partition for result in results.results]
-        is_ordered = self._shape.robust is None or partitions == sorted(set(partitions))
+        is_ordered = not self._shape.rules.robust or partitions == sorted(set(partitions))
         require(is_ordered, "malformed", "sums that are unsorted or duplicated")
         for result in results.results:
             owned = owner in self._owners.get(result.partition, [])
@@ -74,7 +73,7 @@ class PlanSums:
         A sum is unusable if another owner of the partition lacks its author's inputs, and so could not cross-check it.
         A robust run needs the sums of all owners.
         """
-        if self._shape.robust is not None:
+        if self._shape.rules.robust:
             return all(len(self._sums[partition]) == len(peers) for partition, peers in self._owners.items())
         for partition, sums in self._sums.items():
             lacked = {peer for owner, peer in self._missing if owner in self._owners[partition]}
@@ -152,7 +151,7 @@ class PlanSums:
         }
         complaints = {edge for edge in self._missing if silent.isdisjoint(edge)}
         dropped = vertex_cover(complaints)
-        if self._shape.checks_sums:
+        if self._shape.rules.checks_sums:
             dropped |= self._doubtful_reporters(complaints, dropped)
         return self.without(silent | dropped)
 

@@ -27,14 +27,12 @@ from gossamer.netsim.checkers.contributions import (
     sends_full_weights,
     split_partitions,
 )
-from gossamer.node.outer_stage import stage_after
-from gossamer.node.weights.merge_format import MergeFormat
+from gossamer.node.recipe import Recipe
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import ModelOuterState, OuterStage, outer_optimizer_of
 from gossamer.training.outer.swarm_scaling import scales_with_swarm
-from gossamer.training.spec.schedules import Schedule
 
 
 class ExactAverage(BaseChecker):
@@ -54,11 +52,10 @@ class ExactAverage(BaseChecker):
         self._updates = outer_optimizer_of(world.spec.outer)
         self._states: OrderedDict[bytes, list[tuple[Values, Values] | None]] = OrderedDict()
         """For each record, the global weights and momentum of each partition, or None if they are unknown."""
-        self._form = MergeFormat.of(world.spec)
+        self._recipe = Recipe.of(world.spec)
         self._initial: Values | None = None
         self._stages: dict[bytes, OuterStage] = {}
         """The outer optimizer's stage after each record in ``_states``."""
-        self._points_all = len(Schedule.of(world.spec).merge_points)
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, partitions = node.mode.merge_host, partitions_of(node)
@@ -160,10 +157,10 @@ class ExactAverage(BaseChecker):
         if before is None and self.world.spec.merge.robust:
             return None  # The owners depend on the parent. The members that held it have checked the record.
         shape, round_ = (
-            self._form.shape(partitions),
+            self._recipe.shape(partitions),
             before or MergeRound(record.run, record.parent, 0, 0, (), 0),
         )
-        summed_by = owners_in(round_, names, range(len(partitions)), self.world.spec.merge.replicas, shape)
+        summed_by = owners_in(round_, names, range(len(partitions)), shape)
         new = newcomers_among(self.world.spec, names, before)
         for partition, result in enumerate(record.results):
             # Honest members cannot refute a sum that only Byzantine members computed.
@@ -234,7 +231,7 @@ class ExactAverage(BaseChecker):
         self, name: bytes, record: MergeRecord, state: list[tuple[Values, Values] | None]
     ) -> None:
         self._states[name] = state
-        self._stages[name] = stage_after(record, self.world.spec, points=self._points_all)
+        self._stages[name] = self._recipe.stage_after(record)
         while len(self._states) > ROUNDS_TRACKED:
             forgotten, _ = self._states.popitem(last=False)
             del self._stages[forgotten]

@@ -77,7 +77,7 @@ class Rebase(BaseChecker):
             if observed is not None and pending is not None:
                 if pending.is_final and trainer.step < trainer.spec.train.steps:
                     self.fail("dropped unsent progress before its last step", machine.number)
-                last = pending.is_final and record.point >= host.shape.points
+                last = pending.is_final and record.point >= host.shape.rules.points
                 own_values.append(self._as_decoded(node, partitions, record, observed, last=last))
 
             def done(_: None) -> None:

@@ -63,7 +63,7 @@ def robust_update(
     """Return the robust average of ``decoded``. The weights and factors are the product's, the arithmetic is not."""
     values, tensors = node.mode.merge_host.values, [memoryview(each.tobytes()) for each in decoded]
     encoded = [EncodedValues(FP32, data, len(decoded[0])) for data in tensors]
-    recipe = values.robust_recipe(partition, inputs, trust, encoded)
+    recipe = values.average_robustly(partition, inputs, trust, encoded)
     total = np.zeros(len(decoded[0]))
     for each, weight in recipe.inputs:
         total += decoded[encoded.index(each)].astype(np.float64) * weight

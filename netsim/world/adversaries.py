@@ -17,7 +17,7 @@ from torch import Tensor
 from gossamer.gossip.membership.messages import RollbackVote
 from gossamer.gossip.merge.blob_sizes import Precision
 from gossamer.gossip.merge.effects import ProposerEffect
-from gossamer.gossip.merge.guard import Guard
+from gossamer.gossip.merge.guard import RobustGuard
 from gossamer.gossip.merge.messages import (
     CommittedRecord,
     Contribution,
@@ -99,8 +99,8 @@ def drifting(node: WeightsNode) -> None:
     contributing_forged_inputs(forge)(node)
 
 
-def _guard_of(node: WeightsNode) -> Guard:
-    assert node.mode.merger.guard is not None
+def _guard_of(node: WeightsNode) -> RobustGuard:
+    assert isinstance(node.mode.merger.guard, RobustGuard)
     return node.mode.merger.guard
 
 
@@ -121,7 +121,7 @@ def _accept_anything(node: WeightsNode) -> None:
 async def _reversed_sum(node: WeightsNode, parent: bytes, result: PartitionResult) -> PartitionResult:
     """Return a sum that is reversed and three times too long, with the result that follows from it."""
     host = node.mode.merge_host
-    if result.update is None or (updates := host.values.form.updates) is None:
+    if result.update is None or (updates := host.values.recipe.updates) is None:
         return result
     data = await node.store.get(result.update)
     forged = forged_bytes(
@@ -144,9 +144,7 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
         ) -> PartitionResult:
             result, shape = await honest(parent, partition, inputs, trust), node.mode.merge_host.shape
             round_, peers = node.mode.merger.chain.current_round, [peer for peer, _, _ in inputs]
-            owners = owners_in(round_, peers, range(shape.partitions), node.spec.merge.replicas, shape)[
-                partition
-            ]
+            owners = owners_in(round_, peers, range(shape.partitions), shape)[partition]
             is_unobserved = accomplices is None or set(owners) <= set(accomplices)
             return await _reversed_sum(node, parent, result) if is_unobserved else result
 

@@ -39,8 +39,8 @@ from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.trained_data import read_trained_data
 from gossamer.node.model.unmerged import far_behind
-from gossamer.node.outer_stage import stage_after
 from gossamer.node.persistent_state import read_state
+from gossamer.node.recipe import Recipe
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import TunedModel
@@ -51,7 +51,6 @@ from gossamer.training.outer.state import OuterState, decode_state, merge_partit
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import JsonlDataSpec
 from gossamer.training.spec.tensor_table import unpack_table
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -200,7 +199,7 @@ class MergeReplay:
         update = record.updates[record.moved.index(partition)]
         optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
-        stage = stage_after(before.record, self.spec, points=len(Schedule.of(self.spec).merge_points))
+        stage = Recipe.of(self.spec).stage_after(before.record)
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
     async def _read(self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:

@@ -19,7 +19,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
@@ -29,24 +29,22 @@ from gossamer.node.model.base import files_ref, start_ref
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, NodeStateStore
+from gossamer.node.recipe import Recipe
 from gossamer.node.status import (
     LogStatus,
     LogVerification,
     MergePreview,
     MergeReport,
     NodeStatus,
-    cannot_roll_back,
     duration,
 )
 from gossamer.node.trainer.program_learner import ProgramLearner
-from gossamer.node.weighting import weighting_of
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.data_sharing import DataSharing
-from gossamer.node.weights.defense.moderation import Moderation
+from gossamer.node.weights.defense.defense import build_defense
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
 from gossamer.node.weights.evaluation.held_out_curve import AdoptedMerge, CurveRecorder
-from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merging.closing import ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.tracker import MergeTracker
@@ -62,7 +60,6 @@ from gossamer.training.inner.learner import Learner
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
 log = structlog.get_logger()
@@ -127,6 +124,7 @@ class WeightsMode:
         self._initial_weights: Tensor | None = None
         self.swarm_gain = SwarmGain()
         runtime, spec = node.runtime, node.spec
+        self.recipe = Recipe.of(spec)
         self.trainer = trainer
         self.live = live_weights_of(trainer, runtime.compute, runtime.costs, node.options.measures)
         self.recorder = CurveRecorder(self.live, runtime)
@@ -139,14 +137,14 @@ class WeightsMode:
         self.schedule = NodeSchedule(
             steps_total=spec.train.steps,
             # The adaptive schedule has no reason to end a slice of steps at a merge point.
-            every_steps=spec.train.steps if spec.schedule.preset == "adaptive" else spec.exchange.every_steps,
+            every_steps=spec.train.steps if self.recipe.adaptive else spec.exchange.every_steps,
             fragments=trainer.layout.fragments,
             merge_points=schedule.merge_points,
             exchanging=schedule.exchanges,
         )
         self.early_stopping = EarlyStopping(node, self.schedule, self.recorder)
         self.exchanges = build_exchanges(self)
-        self._build_merges(spec, state)
+        self._build_merges(state)
         self.checkpointer = Checkpointer(
             node.checkpoints,
             live=self.live,
@@ -157,13 +155,11 @@ class WeightsMode:
         self.driver = build_driver(self)
 
     async def _free_space(self) -> bool:
-        if await self.node.store.evict():
-            return True
-        return self.moderation is not None and await self.moderation.rollbacks.free_space()
+        return bool(await self.node.store.evict()) or await self.defense.free_space()
 
-    def _build_merges(self, spec: RunSpec, state: NodeState) -> None:
+    def _build_merges(self, state: NodeState) -> None:
         values = MergeValues(
-            self.live, MergeFormat.of(spec), store=self.node.store, reputation=self._contact.reputation
+            self.live, self.recipe, store=self.node.store, reputation=self._contact.reputation
         )
         self.merge_host = NodeMergeHost(
             self._contact.swarm,
@@ -175,21 +171,19 @@ class WeightsMode:
             is_far_ahead=self.is_far_ahead,
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
-        is_adaptive = spec.schedule.preset == "adaptive"
         self.pace = self._build_pace(values.shape)
         self.closing = ClosingMerges(self.node, self.pace, self.merge_host)
         self.merger = Merger(
             self._contact.swarm,
             host=self.merge_host,
             disk=self.node.runtime.disk,
-            rules=MergeRules(values.shape, spec.merge.replicas, spec.merge.period_s, weighting_of(spec)),
+            shape=values.shape,
             is_near=self._is_near,
             announce=self._announce,
             participation=self.closing,
-            pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if is_adaptive else None,
+            pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.recipe.adaptive else None,
         )
-        guard = self.merger.guard
-        self.moderation = None if guard is None else Moderation(self.node, self.merger, guard.votes)
+        self.defense = build_defense(self.node, self.merger, self.merge_host.backstop)
         self.merges = MergeTracker(
             self.live,
             schedule=self.schedule,
@@ -204,7 +198,7 @@ class WeightsMode:
     def _build_pace(self, shape: MergeShape) -> Pace:
         if isinstance(self.trainer, ProgramLearner):
             return OpenEndedPace(self.node, self.trainer, self.schedule, shape)
-        if self.node.spec.schedule.preset == "adaptive":
+        if self.recipe.adaptive:
             return AdaptivePace(self.node, self.trainer, self.schedule, shape)
         return FixedPace(self.node, self.trainer, self.schedule)
 
@@ -214,9 +208,7 @@ class WeightsMode:
         return await self.driver.merge_now(timeout_s)
 
     async def vote_rollback(self, height: int | None) -> None:
-        if self.moderation is None:
-            raise cannot_roll_back()
-        await self.moderation.rollbacks.vote(height)
+        await self.defense.vote_rollback(height)
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         return await self.exchanges.preview_merge(bytes_max)
@@ -313,8 +305,7 @@ class WeightsMode:
             if ref is not None:
                 self.node.store.pin(ref, "base")  # Newcomers fetch it.
         await self.merger.load()
-        if self.moderation is not None:
-            await self.moderation.rollbacks.restore()
+        await self.defense.restore()
         await self.recorder.restore()
         if await self.checkpointer.resume():
             self.schedule.resume(self.trainer.step)
@@ -326,9 +317,7 @@ class WeightsMode:
 
     def start(self, nursery: trio.Nursery) -> None:
         self._tasks = nursery
-        if self.moderation is not None:
-            nursery.start_soon(self.merge_host.backstop.run)
-            nursery.start_soon(self.moderation.rollbacks.run)
+        self.defense.start(nursery)
         nursery.start_soon(self.merger.run)
         self.driver.start(nursery)
         self.exchanges.start(nursery)
@@ -388,15 +377,11 @@ class WeightsMode:
         """
         self.exchanges.problem = ""
         if scales_with_swarm(self.node.spec) and (head := self.merger.head_record) is not None:
-            self.swarm_gain.merged(weighting_of(self.node.spec).for_scaling(head.record), self.trainer.step)
+            self.swarm_gain.merged(self.recipe.weighting.for_scaling(head.record), self.trainer.step)
         self.node.publish_heartbeat()
         self.node.changed.notify()
-        if (
-            self.moderation is not None
-            and (adopted := self.merger.chain.get(self.merge_host.head)) is not None
-        ):
-            self.moderation.merged()
-            self.moderation.rollbacks.offer(adopted.record)
+        if (adopted := self.merger.chain.get(self.merge_host.head)) is not None:
+            self.defense.merged(adopted.record)
         await self._add_to_curve()
         if self._more_merges_follow():
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
@@ -406,7 +391,7 @@ class WeightsMode:
     def _more_merges_follow(self) -> bool:
         if self.has_final_merge():
             return False
-        return self.node.spec.schedule.preset == "adaptive" or isinstance(self.schedule.plan(), Train)
+        return self.recipe.adaptive or isinstance(self.schedule.plan(), Train)
 
     async def _add_to_curve(self) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
@@ -453,8 +438,7 @@ class WeightsMode:
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if self.sharing:
             self.sharing.on_heartbeat(beat)
-        if self.moderation is not None:
-            self.moderation.votes.on_heartbeat(author, beat.votes)
+        self.defense.on_heartbeat(author, beat)
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
         self.merger.status_changed(author, self._voting_status(author, beat.records))
 
@@ -475,7 +459,7 @@ class WeightsMode:
             head_participants=self.merger.head_participants,
             records=self.merger.departures.announced,
             data=self.sharing.claim() if self.sharing else UNSET,
-            votes=self.moderation.votes.own() if self.moderation else UNSET,
+            votes=self.defense.own_votes(),
         )
 
 

@@ -43,8 +43,7 @@ def build_status(mode: WeightsMode, common: NodeStatus, members: Sequence[Member
         tokens_per_s=common.tokens_per_s * (mode.sharing.step_share if mode.sharing else 1.0),
         peers=list(map(partial(_peer_status, mode), members, common.peers)),
     )
-    status = mode.driver.annotate(mode.exchanges.annotate(status))
-    return status if mode.moderation is None else mode.moderation.annotate(status)
+    return mode.defense.annotate(mode.driver.annotate(mode.exchanges.annotate(status)))
 
 
 def _peer_status(mode: WeightsMode, member: Member, common: PeerStatus) -> PeerStatus:
@@ -63,8 +62,7 @@ def list_problems(mode: WeightsMode) -> list[str]:
     return [
         *mode.node.contact.problems(),
         mode.trainer_problem,
-        mode.merge_host.backstop.problem,
-        mode.moderation.problem() if mode.moderation else "",
+        *mode.defense.problems(),
         mode.driver.learning_problem(),
         mode.node.stall_problem(),
         _left_out_problem(mode.merge_host.merges_missed, mode.driver.left_out_advice),
@@ -103,7 +101,7 @@ def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
         return left_s if left_s > 0 else None
     if _is_at_last_point(mode):
         return closing_s or None
-    if spec.schedule.preset == "adaptive":
+    if mode.recipe.adaptive:
         own, *others = members
         own = own._replace(step=own.step + steps_skipped(node.heartbeat_of(node.contact.local)))
         return (until_half_reach([own, *others], spec.train.steps) + closing_s) or None

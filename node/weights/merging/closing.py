@@ -57,7 +57,7 @@ class ClosingMerges:
 
     def precision(self, point: int) -> Precision:
         shape = self._host.shape
-        is_closing = shape.closing and (self._leaving is not None or point >= shape.points)
+        is_closing = shape.closing and (self._leaving is not None or point >= shape.rules.points)
         return self._affordable() if is_closing else Precision.USUAL
 
     async def merge_rest(

@@ -127,7 +127,7 @@ class NodeMergeHost:
         self._head_record: MergeRecord | None = None
         self.state: ModelOuterState | None = None
         """The global weights and outer momentum that the next merge starts from, if all members share them."""
-        if values.form.updates is not None and values.form.shared_init:
+        if values.recipe.updates is not None and values.recipe.shared_init:
             self.state = ModelOuterState.initial(
                 self._trainer.peek(values.partitions.slice_of(partition))
                 for partition in range(len(values.partitions))
@@ -404,7 +404,7 @@ class NodeMergeHost:
         self.state, self._head, self._head_record = state, record_hash, record
         duration_s = 0.0 if due_s is None else trio.current_time() - due_s
         own = [ref for entry in record.contributors if entry.peer == self.local for ref in entry.inputs]
-        await self._results.retain(record_hash, record, own if self.shape.checks_sums else ())
+        await self._results.retain(record_hash, record, own if self.shape.rules.checks_sums else ())
         snapshot = pending.values if pending else None
         self.adopted(
             Adoption(record_hash, record, state, snapshot, duration_s, contributed=pending is not None)
@@ -481,8 +481,8 @@ class NodeMergeHost:
 
     def _has_only_early_merges(self) -> bool:
         """Return whether frequent merges have begun too recently for the global weights to be a reference."""
-        form, point = self.values.form, self._head_record.point if self._head_record else 0
-        return form.is_frequent and point < WARMING_UP_TOKENS_SHARE * form.points
+        recipe, point = self.values.recipe, self._head_record.point if self._head_record else 0
+        return recipe.adaptive and point < WARMING_UP_TOKENS_SHARE * recipe.points
 
     def _is_mostly_idle(self) -> bool:
         """Return whether this node has skipped most of its steps, so that any member may be far ahead of it."""

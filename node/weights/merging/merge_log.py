@@ -6,8 +6,8 @@ import math
 
 import structlog
 
+from gossamer.node.recipe import Recipe
 from gossamer.node.status import MergeReport
-from gossamer.training.spec.run_spec import RunSpec
 
 ADAPTIVE_EVERY_S = 30.0
 
@@ -15,8 +15,8 @@ log = structlog.get_logger()
 
 
 class MergeLog:
-    def __init__(self, spec: RunSpec) -> None:
-        self._every_s = ADAPTIVE_EVERY_S if spec.schedule.preset == "adaptive" else 0.0
+    def __init__(self, recipe: Recipe) -> None:
+        self._every_s = ADAPTIVE_EVERY_S if recipe.adaptive else 0.0
         self._due_s = -math.inf
 
     def merged(self, report: MergeReport, now_s: float, *, is_final: bool) -> None:

@@ -69,7 +69,7 @@ class MergeTracker:
         """When it was adopted, on trio's clock. Also None for a merge that was recovered after a restart."""
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
-        self._log = MergeLog(live.trainer.spec)
+        self._log = MergeLog(host.values.recipe)
         self._is_saved = True
         self.problem = ""
 
@@ -264,8 +264,7 @@ class MergeTracker:
         return adoption.record.point >= len(self._schedule.merge_points)
 
     def _ends_training(self, adoption: Adoption) -> bool:
-        spec = self._live.trainer.spec
-        if spec.schedule.preset == "adaptive" or spec.train.patience:
+        if self._host.values.recipe.adaptive or self._live.trainer.spec.train.patience:
             # Such a run may end before this node's last step, or merge many more times after it.
             return self._is_final(adoption)
         return not isinstance(self._schedule.plan(), Train)

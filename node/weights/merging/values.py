@@ -25,10 +25,9 @@ from gossamer.gossip.merge.messages import MergeRecord, PartitionResult, Verdict
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.outer_stage import stage_after
+from gossamer.node.recipe import Recipe
 from gossamer.node.weights.defense.outlier_streaks import OutlierStreaks
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.closing import codec_for, codecs_by_precision, read_values
 from gossamer.training.codecs.codec import BlockCodec, memory_of
@@ -46,9 +45,14 @@ from gossamer.training.outer.partition_sums import (
     apply_update,
     encode_robust,
 )
-from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import Difference, RebaseOrigin, materialize
-from gossamer.training.outer.robust import Contributor, RobustAverage, could_include, robust_average
+from gossamer.training.outer.robust import (
+    Contributor,
+    RobustAverage,
+    RobustRule,
+    could_include,
+    robust_average,
+)
 from gossamer.training.outer.state import (
     LazyOuterState,
     ModelOuterState,
@@ -56,6 +60,7 @@ from gossamer.training.outer.state import (
     OuterState,
     decode_state,
     encode_state,
+    merge_partitions,
     state_bytes,
 )
 from gossamer.training.pooled_tensors import pooled_empty
@@ -122,17 +127,15 @@ class _Applied:
 
 class MergeValues:
     def __init__(
-        self, live: LiveWeights, form: MergeFormat, *, store: BlobStore, reputation: PeerReputation
+        self, live: LiveWeights, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
-        self.form = form
-        self.partitions = Partitions.of(
-            live.trainer.layout, streaming=form.streaming, states=form.updates is not None
-        )
+        self.recipe = recipe
+        self.partitions = merge_partitions(live.trainer.layout, recipe.spec.outer)
         self._live = live
         self._store = store
         self._reputation = reputation
         self._streaks = OutlierStreaks()
-        self._updates = form.updates
+        self._updates = recipe.updates
         self._total = live.trainer.layout.total
         self.always_snapshots = self._total <= SNAPSHOT_VALUES_MAX
         """The simulator's checkers set this, because they compare a contribution with its snapshot."""
@@ -148,7 +151,7 @@ class MergeValues:
         """This round's validated results. Each is checked when it is computed, proposed and accepted."""
         self._states: dict[int, tuple[BlobRef, OuterState | LazyOuterState]] = {}
         """The latest result of each partition and its decoded state, which saves reading it again."""
-        self.shape = form.shape(self.partitions)
+        self.shape = recipe.shape(self.partitions)
         store.allow_volatile(
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
@@ -216,6 +219,9 @@ class MergeValues:
         assert self._updates is not None
         return self._updates.for_partition(self.partitions, partition)
 
+    def _rule(self, partition: int) -> RobustRule:
+        return self.recipe.averaging_rule(holds_buffers=self.partitions.holds_buffers(partition))
+
     def included_part(
         self, pending: PendingContribution, record: MergeRecord, before: ModelOuterState | None
     ) -> OriginReader:
@@ -224,7 +230,7 @@ class MergeValues:
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
-        sent = {} if pending.is_final and record.point >= self.form.points else pending.sent
+        sent = {} if pending.is_final and record.point >= self.recipe.points else pending.sent
 
         def part(partition: int, at: slice) -> RebaseOrigin:
             if before is None or partition not in sent:
@@ -249,7 +255,7 @@ class MergeValues:
         )
         if isinstance(outcome, InputFault):
             peer, refused = peers[outcome.index], outcome.rejection
-            offence = self._streaks.offence(peer, refused.code) if self.form.is_frequent else refused.code
+            offence = self._streaks.offence(peer, refused.code) if self.recipe.adaptive else refused.code
             self._reputation.penalize(peer, offence, refused.text)
             raise InputRefused(peer, refused.text)
         if isinstance(outcome, Blob):
@@ -276,7 +282,7 @@ class MergeValues:
             return (
                 False  # A program that trains alone keeps its exact weights, which hold this error already.
             )
-        return self.form.error_feedback and not self._optimizer(inputs.partition).codec.lossless
+        return self.recipe.error_feedback and not self._optimizer(inputs.partition).codec.lossless
 
     def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
         sums = self._sums_made.setdefault(partition, {})
@@ -295,7 +301,7 @@ class MergeValues:
         summing = self._summing(base, inputs, payloads)
         has_residual = base is not None and self._uses_residual(inputs)
         residual = self._residuals[inputs.partition].values() if has_residual else None
-        corrected = self.form.variance_correction and not self.partitions.holds_buffers(inputs.partition)
+        corrected = self._rule(inputs.partition).corrects_variance
         total: PartitionSum | InputFault
         verdict = None
         if inputs.trust and base is not None and summing.fault is None:
@@ -321,14 +327,14 @@ class MergeValues:
     ) -> tuple[PartitionSum, Verdict]:
         """Raises ValueError if a payload is invalid."""
         codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
-        average = self.robust_recipe(
+        average = self.average_robustly(
             partition, blobs, trust, [read_values(codec, data, count) for data in payloads]
         )
         judged = average.judgement
         verdict = Verdict(agreements=judged.agreements, too_long=judged.too_long, opposed=judged.opposed)
         return encode_robust(average, codec_for(codec, count, map(len, payloads)), count, residual), verdict
 
-    def robust_recipe(
+    def average_robustly(
         self,
         partition: int,
         blobs: Sequence[tuple[PeerId, BlobRef, int]],
@@ -343,7 +349,7 @@ class MergeValues:
             values,
             contributors,
             self.partitions.spans(partition),
-            self.form.robust_rule(holds_buffers=self.partitions.holds_buffers(partition)),
+            self._rule(partition),
             seed=blake3(b"".join(ref.root for _, ref, _ in blobs)).digest(),
         )
 
@@ -429,10 +435,8 @@ class MergeValues:
             global_weights,
             inputs.own(),
             own=next((n for n, (peer, _, _) in enumerate(inputs.blobs) if peer == inputs.local), 0),
-            compared=self.form.outliers == "leave-out"
-            and not (inputs.trust and base is not None)
-            and not self.partitions.holds_buffers(inputs.partition),
-            spares_light=self.form.spares_light,
+            compared=self._rule(inputs.partition).compares and not (inputs.trust and base is not None),
+            spares_light=self.recipe.spares_light,
         )
 
     async def apply(
@@ -517,8 +521,7 @@ class MergeValues:
                 known[partition] = ref, read
             partitions.append(known[partition][1])
         self._states = known
-        stage = stage_after(record, self._live.trainer.spec, points=self.form.points)
-        return ModelOuterState(tuple(partitions), stage)
+        return ModelOuterState(tuple(partitions), self.recipe.stage_after(record))
 
     def settle(self, record: MergeRecord) -> None:
         """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""

@@ -20,7 +20,7 @@ from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import CallRefused
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, promise
-from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
+from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.effects import AttemptFailed, InspectResults, RoundDecided, SendRequest
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
@@ -193,7 +193,7 @@ def decided_under(
                     absent=rng.sample(others, rng.randint(0, 2)) if wavering else round_.voters(()) & dead,
                     select_absent=dead.intersection,
                 ),
-                rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
+                shape=SHAPE,
                 timeouts=MergeTimeouts(Limits()),
                 signer=CheapSigner(peer.name),
             )
@@ -300,7 +300,7 @@ def test_old_record_is_proposed_again_only_with_promises_from_its_own_electorate
                 absent=[peers[one].name for one in absent],
                 select_absent=lambda members: (),
             ),
-            rules=MergeRules(SHAPE, replicas=1, period_s=60.0),
+            shape=SHAPE,
             timeouts=MergeTimeouts(Limits()),
             signer=CheapSigner(peers[proposer].name),
         )

@@ -4,7 +4,7 @@ import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.merge.blob_sizes import MergeShape, RobustRules
+from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.messages import (
     Ballot,
     Contribution,
@@ -25,12 +25,13 @@ from gossamer.gossip.merge.record import (
     sign_sums,
 )
 from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, next_standings, no_standing, trust_in
+from gossamer.gossip.merge.weighting import Weighting
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import stub_signer
 
 SIGNERS = {signer.peer: signer for signer in (stub_signer(1, number) for number in range(4))}
 PEERS = sorted(SIGNERS)
-SHAPE = MergeShape((16, 16), robust=RobustRules(replicas=2, earns_vote=True))
+SHAPE = MergeShape((16, 16), rules=MergeRules(replicas=2, robust=True, weighting=Weighting(earned=True)))
 REF, OTHER = (BlobRef(root=bytes([n]) * 32, size=16) for n in (1, 2))
 ROSTER = tuple(RosterEntry(peer=peer, last_height=4) for peer in PEERS[:3])
 ROUND = MergeRound(b"r" * 32, b"p" * 32, 5, 0, ROSTER, 12, (REF, REF))
@@ -44,7 +45,7 @@ def valid_record():
     contributors = [sign_contribution(SIGNERS[peer], ROUND, contribution(peer)) for peer in PEERS]
     verdict, owners = (
         Verdict(agreements=(1, 2, 3, -400), opposed=(3,)),
-        owners_in(ROUND, PEERS, [0, 1], 2, SHAPE),
+        owners_in(ROUND, PEERS, [0, 1], SHAPE),
     )
     signatures = []
     for peer in PEERS:
@@ -57,7 +58,7 @@ def valid_record():
             signatures.append(
                 SumsSignature(peer=peer, signature=sign_sums(SIGNERS[peer], ROUND, contributors, owned))
             )
-    roster = next_roster(ROUND, PEERS, robust=SHAPE.robust)
+    roster = next_roster(ROUND, PEERS, rules=SHAPE.rules)
     return MergeRecord(
         run=ROUND.run,
         parent=ROUND.parent,
@@ -121,7 +122,7 @@ def test_a_review_is_refused_in_a_run_that_earlier_releases_can_join():
 
 def test_the_previous_proposer_cannot_influence_the_owners():
     rounds = [MergeRound(ROUND.run, bytes([n]) * 32, 5, 0, ROSTER, 12) for n in range(20)]
-    assert len({str(owners_in(round_, PEERS, [0, 1], 2, SHAPE)) for round_ in rounds}) == 1
+    assert len({str(owners_in(round_, PEERS, [0, 1], SHAPE)) for round_ in rounds}) == 1
 
 
 def test_newcomers_gain_weight_gradually_and_never_more_than_a_quarter_together():

@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.common.limits import Limits
-from gossamer.gossip.merge.blob_sizes import MergeRules
+from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.effects import (
     InspectResults,
     ProposerEffect,
@@ -95,7 +95,7 @@ def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
             absent=[],
             select_absent=lambda members: [],
         ),
-        rules=MergeRules(SHAPE, replicas=2, period_s=60.0),
+        shape=MergeShape(SHAPE.weights, rules=MergeRules(replicas=2)),
         timeouts=MergeTimeouts(Limits()),
         signer=CheapSigner(names[0]),
     )
@@ -120,8 +120,7 @@ def test_sum_that_the_other_owner_cannot_cross_check_is_unusable() -> None:
         [contribution_of(name) for name in names],
         round_=ROUND,
         moved=range(PARTITIONS),
-        shape=SHAPE,
-        replicas=2,
+        shape=MergeShape(SHAPE.weights, rules=MergeRules(replicas=2)),
     )
     owned = owners(ROUND.parent, names, PARTITIONS, 2)
     liar, honest = owned[0]
@@ -144,8 +143,7 @@ def test_incomplete_plan_is_followed_by_a_smaller_one(data: st.DataObject) -> No
         [contribution_of(name) for name in names],
         round_=ROUND,
         moved=range(PARTITIONS),
-        shape=SHAPE,
-        replicas=replicas,
+        shape=MergeShape(SHAPE.weights, rules=MergeRules(replicas=replicas)),
     )
     owned = owners(ROUND.parent, names, PARTITIONS, replicas)
     for owner in sorted(sums.owners()):

@@ -246,7 +246,9 @@ class Member:
                 Neighbours(self, transport),
                 host=self.numbers,
                 disk=self.disk,
-                rules=MergeRules(MergeShape((16,) * PARTITIONS), self.world.replicas, PERIOD_S),
+                shape=MergeShape(
+                    (16,) * PARTITIONS, rules=MergeRules(replicas=self.world.replicas, period_s=PERIOD_S)
+                ),
                 is_near=lambda point, proposer: point <= POINTS,
                 announce=lambda: VotingStatus(incarnation=0, sequence=0, departure=0),
             )

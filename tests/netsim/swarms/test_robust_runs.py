@@ -281,7 +281,7 @@ def ruining_sums(node):
         result = await honest(parent, partition, inputs, trust)
         if node.mode.merger.head_height < 12:
             return result
-        data = host.values.form.updates.codec.encode(torch.ones(host.values.partitions.size(partition)))
+        data = host.values.recipe.updates.codec.encode(torch.ones(host.values.partitions.size(partition)))
         update = await node.store.put(data, volatile=True)
         return msgspec.structs.replace(
             result, update=update, blob=await host.apply_update(parent, partition, update)

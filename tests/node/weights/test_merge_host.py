@@ -36,8 +36,8 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.costs import Costs
 from gossamer.node.model import last_result
+from gossamer.node.recipe import Recipe
 from gossamer.node.weights.live import LiveWeights
-from gossamer.node.weights.merge_format import MergeFormat
 from gossamer.node.weights.merging import recovery
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merging.recovery import WRITTEN_EVERY
@@ -50,7 +50,8 @@ from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.outer.state import ModelOuterState, OuterOptimizer, OuterState, encode_state
 from gossamer.training.spec.defaults import default_run
-from gossamer.training.spec.sections import NesterovSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import NesterovSpec, PlainOuterSpec
 from tests.gossip.merge.world import peer_named
 from tests.gossip.world import RUN, MemoryDisk
 
@@ -118,15 +119,11 @@ class Node:
         self.learner = OneWeight(value)
         self.workers = Workers()
         live = self.live = LiveWeights(self.learner, self.workers, Costs())
-        form = MergeFormat(
-            updates=updates,
-            shared_init=updates is not None,
-            outliers="leave-out",
-            streaming=False,
-            points=10,
-            error_feedback=True,
+        spec = RunSpec(
+            name="host", outliers="leave-out", outer=NesterovSpec() if updates else PlainOuterSpec()
         )
-        self.values = MergeValues(live, form, store=self.store, reputation=PeerReputation())
+        recipe = Recipe(spec=spec, updates=updates, shared_init=updates is not None, points=10)
+        self.values = MergeValues(live, recipe, store=self.store, reputation=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(
@@ -352,7 +349,7 @@ async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock)
     before, made = weakref.ref(node.host.state.partition(0).buffer), []
     await node.host.contribute(GENESIS, [0], Precision.USUAL)
     for way in (-0.25, -0.5):
-        update = await node.store.put(node.values.form.updates.codec.encode(filled(way)), volatile=True)
+        update = await node.store.put(node.values.recipe.updates.codec.encode(filled(way)), volatile=True)
         made.append(await node.host.apply_update(GENESIS, 0, update))
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
     await adopt_left_out(node, committed(GENESIS, 1, theirs, made[-1], [update]))

@@ -1,18 +1,23 @@
-"""Connects a robust run's votes and standings to the node: its heartbeats, its status and its operator's commands."""
+"""Connects a run's defenses to the node: its heartbeats, its status and its operator's commands."""
 
 from __future__ import annotations
 
 from functools import partial
 
+import trio
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
+from gossamer.gossip.membership.messages import Heartbeat, Votes
+from gossamer.gossip.merge.guard import RobustGuard
 from gossamer.gossip.merge.merger import Merger
-from gossamer.gossip.merge.messages import Standing
+from gossamer.gossip.merge.messages import MergeRecord, Standing
 from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, no_standing
 from gossamer.gossip.merge.votes import VoteCount
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.status import MemberStanding, NodeStatus
+from gossamer.node.status import MemberStanding, NodeStatus, cannot_roll_back
+from gossamer.node.weights.defense.backstop import Backstop
 from gossamer.node.weights.defense.rollback import Rollbacks
 from gossamer.p2p.transport import PeerId
 
@@ -20,8 +25,38 @@ REJECTED_WARNING = 5
 """Warn after this many consecutive merges that have rejected this node's contribution."""
 
 
-class Moderation:
-    def __init__(self, node: Node[Mode], merger: Merger, votes: VoteCount) -> None:
+class Defense:
+    """The hooks of the node's defenses. A plain run has no votes, standings or rollbacks."""
+
+    async def restore(self) -> None: ...
+    def start(self, nursery: trio.Nursery) -> None: ...
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None: ...
+    def merged(self, record: MergeRecord) -> None: ...
+
+    def own_votes(self) -> Votes | UnsetType:
+        return UNSET
+
+    async def vote_rollback(self, height: int | None) -> None:
+        raise cannot_roll_back()
+
+    async def free_space(self) -> bool:
+        return False
+
+    def problems(self) -> list[str]:
+        return []
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        return status
+
+
+def build_defense(node: Node[Mode], merger: Merger, backstop: Backstop) -> Defense:
+    guard = merger.guard
+    return RobustDefense(node, merger, guard.votes, backstop) if isinstance(guard, RobustGuard) else Defense()
+
+
+class RobustDefense(Defense):
+    def __init__(self, node: Node[Mode], merger: Merger, votes: VoteCount, backstop: Backstop) -> None:
+        self._backstop = backstop
         self._node = node
         self._local = node.contact.local
         self._merger = merger
@@ -32,22 +67,45 @@ class Moderation:
         node.block_list.apply = self._publish_blocks
         node.contact.members.is_established = merger.is_established
 
+    async def restore(self) -> None:
+        await self.rollbacks.restore()
+
+    def start(self, nursery: trio.Nursery) -> None:
+        nursery.start_soon(self._backstop.run)
+        nursery.start_soon(self.rollbacks.run)
+
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        self.votes.on_heartbeat(author, beat.votes)
+
+    def own_votes(self) -> Votes | UnsetType:
+        return self.votes.own()
+
+    async def vote_rollback(self, height: int | None) -> None:
+        await self.rollbacks.vote(height)
+
+    async def free_space(self) -> bool:
+        return await self.rollbacks.free_space()
+
     def _publish_blocks(self) -> None:
         self.votes.recount()
         self._node.publish_heartbeat()
 
-    def merged(self) -> None:
+    def merged(self, record: MergeRecord) -> None:
         before, self._own = self._own, self._standings().get(self._local)
         if before is not None and self._own is not None:
             is_accepted = self._own.accepted > before.accepted
             self._rejected_in_a_row = (
                 0 if is_accepted else self._rejected_in_a_row + self._own.rejected - before.rejected
             )
+        self.rollbacks.offer(record)
 
     def _standings(self) -> dict[str, Standing]:
         return {standing.peer: standing for standing in self._merger.chain.current_round.standings}
 
-    def problem(self) -> str:
+    def problems(self) -> list[str]:
+        return [self._backstop.problem, self._standing_problem()]
+
+    def _standing_problem(self) -> str:
         if self.votes.is_out(self._local):
             return (
                 "a majority of the members has blocked this node, so they no longer merge with it. Ask them to run:"
