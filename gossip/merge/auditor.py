@@ -17,11 +17,7 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.all_reduce import AllReduce
-from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.chain import MergeChain
-from gossamer.gossip.merge.host import MergeJudge
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import MergeRecord, MergeReply, WrongSum
 from gossamer.gossip.merge.record import MergeRound, check_contributions, check_sums, require, signed_sums
 from gossamer.gossip.messages import BlobRef, GossipMessage
@@ -42,21 +38,12 @@ log = structlog.get_logger()
 
 
 class SumAuditor:
-    def __init__(
-        self,
-        swarm: Swarm,
-        *,
-        chain: MergeChain,
-        all_reduce: AllReduce,
-        judge: MergeJudge,
-        shape: MergeShape,
-        ask: Ask,
-    ) -> None:
-        self._swarm = swarm
-        self._chain = chain
-        self._all_reduce = all_reduce
-        self._judge = judge
-        self._shape = shape
+    def __init__(self, context: MergeContext, *, ask: Ask) -> None:
+        self._swarm = context.swarm
+        self._chain = context.chain
+        self._all_reduce = context.all_reduce
+        self._judge = context.host.judge
+        self._shape = context.shape
         self._ask = ask
         self._accusers: list[PeerId] = []
         """The sender of each piece of evidence that waits or is being verified."""

@@ -16,12 +16,8 @@ import structlog
 import trio
 
 from gossamer.common.errors import CallRefused, GossamerError
-from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.all_reduce import AllReduce
 from gossamer.gossip.merge.auditor import Ask, SumAuditor
-from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.chain import MergeChain
-from gossamer.gossip.merge.host import MergeJudge
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import (
     CommittedRecord,
     MergeAccept,
@@ -87,25 +83,19 @@ class RobustGuard(Guard):
 
     def __init__(
         self,
-        swarm: Swarm,
+        context: MergeContext,
         *,
-        chain: MergeChain,
-        all_reduce: AllReduce,
-        judge: MergeJudge,
-        shape: MergeShape,
         ask: Ask,
         sitting_out: Callable[[], Collection[PeerId]],
         objected: Callable[[PeerId], None],
     ) -> None:
-        self._swarm = swarm
-        self._judge = judge
+        self._swarm = context.swarm
+        self._judge = context.host.judge
         self._ask = ask
         self._sitting_out = sitting_out
         self._objected = objected
-        self.votes = VoteCount(swarm, chain, shape)
-        self.auditor = SumAuditor(
-            swarm, chain=chain, all_reduce=all_reduce, judge=judge, shape=shape, ask=ask
-        )
+        self.votes = VoteCount(context)
+        self.auditor = SumAuditor(context, ask=ask)
         self._proposers: dict[tuple[tuple[BlobRef, ...], tuple[str, ...]], set[PeerId]] = {}
         """For each record that this member objects to in the current round, those who have proposed it."""
         self._dropped_by: defaultdict[PeerId, set[PeerId]] = defaultdict(set)

@@ -172,14 +172,10 @@ class BlobPush(Protocol):
 
 
 class MemberCallbacks(Protocol):
-    """The operations that ``MergeMember`` needs from the ``Merger`` that contains it."""
+    """The operations that ``MergeMember`` and ``OuterStep`` need from the ``Merger`` that contains them."""
 
     @property
     def participation(self) -> ContributionPolicy: ...
-
-    @property
-    def is_behind(self) -> bool:
-        """True if this node has not adopted the head yet."""
 
     def heard(self, ballot: Ballot) -> None:
         """Note that the proposer of ``ballot`` is alive."""
@@ -189,12 +185,6 @@ class MemberCallbacks(Protocol):
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
         """Return whether any member other than ``proposer`` is near the merge point ``point``."""
-
-    def hint(self, peer: PeerId, head: bytes) -> None:
-        """Note that ``peer`` holds a record that is missing here."""
-
-    def stranded_s(self, peer: PeerId) -> float:
-        """Return how long ``peer`` has been on a branch that this node will not follow, or 0."""
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
         """Add verified records to the chain."""

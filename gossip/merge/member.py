@@ -1,4 +1,4 @@
-"""The member's side of a merge: it promises, contributes, sums and accepts, and serves committed records.
+"""The member's side of a merge: it promises and accepts, runs ``outer_step``, and serves committed records.
 
 Every request is validated before it has any effect. The invariants are:
 
@@ -15,19 +15,15 @@ import math
 from collections.abc import Collection
 
 import trio
-from msgspec.structs import replace
 
 from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
-from gossamer.gossip.merge.all_reduce import AllReduce
-from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
-from gossamer.gossip.merge.departures import Departures
+from gossamer.gossip.merge.chain import sealed, unsealed
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.guard import Guard
-from gossamer.gossip.merge.host import MemberCallbacks, MergeHost
+from gossamer.gossip.merge.host import MemberCallbacks
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Acknowledgement,
@@ -45,30 +41,24 @@ from gossamer.gossip.merge.messages import (
     PrefetchResults,
     RecordNotHeld,
     Rejoin,
-    SignedContribution,
     WantOffer,
     WantRecord,
     WrongParent,
     WrongSum,
 )
+from gossamer.gossip.merge.outer_step import OuterStep
 from gossamer.gossip.merge.record import (
     MergeRound,
     RecordRefused,
     can_decide,
     check_contributions,
-    check_decided,
     check_record,
     electorate,
-    has_majority,
-    input_bytes,
     record_hash,
     require,
     sign_acknowledgement,
-    sign_contribution,
-    sign_sums,
 )
 from gossamer.gossip.messages import Ack, GossipMessage
-from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"
@@ -76,8 +66,6 @@ ABSENT_PERIODS = 3.0
 """Merge periods without a heartbeat after which a proposer treats a member as absent."""
 ABSENT_PERIODS_CONFIRMED = 2.0
 """The same threshold for acceptors. It is lower because heartbeats reach members at different times."""
-ADOPTED_WAIT_S = 1.0
-"""How long a call waits for the previous merge to be adopted. Merges may follow each other closely."""
 COMMIT_WAIT_S = 0.5
 """How long a call for the next round waits for the commit that it has overtaken."""
 
@@ -86,48 +74,31 @@ class MergeMember:
     """Answers requests on MERGE_PROTOCOL, including this node's own. Refusal codes are part of the wire format."""
 
     def __init__(
-        self,
-        swarm: Swarm,
-        *,
-        chain: MergeChain,
-        all_reduce: AllReduce,
-        host: MergeHost,
-        disk: Disk,
-        departures: Departures,
-        shape: MergeShape,
-        guard: Guard,
-        merger: MemberCallbacks,
+        self, context: MergeContext, *, disk: Disk, guard: Guard, step: OuterStep, merger: MemberCallbacks
     ) -> None:
-        self._swarm = swarm
-        self._chain = chain
-        self._all_reduce = all_reduce
-        self._host = host
-        self._signer = swarm.signer
-        self._local = swarm.local
+        self._swarm = context.swarm
+        self._chain = context.chain
+        self._all_reduce = context.all_reduce
+        self._catch_up = context.catch_up
+        self._host = context.host
+        self._signer = context.swarm.signer
+        self._local = context.swarm.local
         self._disk = disk
-        self._departures = departures
-        self._shape = shape
-        self._limits = swarm.limits
+        self._departures = context.departures
+        self._shape = context.shape
+        self._limits = context.swarm.limits
         self._guard = guard
+        self._step = step
         self._merger = merger
 
-        self._state = AcceptorState(parent=chain.head)
+        self._state = AcceptorState(parent=context.chain.head)
         self._validated: tuple[MergeRound, MergeRecord] | None = None
         """The last record that passed validation, and its round."""
         self._acceptor_lock = trio.Lock()
         self._cannot_vote_on: set[bytes] = set()
         """Parents of the rounds in which this node may have voted but lost its vote to a damaged file."""
-        self._contribution_lock = trio.Lock()
-        self._contributions: dict[bytes, dict[tuple[int, ...], SignedContribution]] = {}
-        """This node's contributions since its last adoption, keyed by parent and by the partitions they cover."""
-        self.planned_bytes = 0
-        """The largest contribution in the current plan. In a closing merge, it may exceed this node's own."""
-        self._offered_at = 0
-        """The merge point for which this node took its latest snapshot."""
         self._called_after = b""
         """The parent of the last round in which this node has contributed, or has declined to."""
-        self._adopted = chain.head
-        self._adoption = ChangeNotifier()
         self._started_s = math.inf
         self.problem = ""
         """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
@@ -135,7 +106,6 @@ class MergeMember:
     async def load(self) -> None:
         """Load the acceptor state. Call this after loading the chain."""
         self._started_s = trio.current_time()
-        self._adopted = self._chain.head
         try:
             data = unsealed(await self._disk.read(PROMISE))
             self._state = decode(data, AcceptorState, bytes_max=self._limits.merge_frame_bytes_max)
@@ -156,35 +126,9 @@ class MergeMember:
         return self._acceptor(self._chain.current_round).promised
 
     @property
-    def rounds_offered(self) -> int:
-        return len(self._contributions)
-
-    def contributions(self, parent: bytes) -> list[SignedContribution]:
-        return list(self._contributions.get(parent, {}).values())
-
-    def adopted(self, head: bytes) -> None:
-        """Note that the live weights are now based on the global weights of ``head``."""
-        self._adopted = head
-        self._contributions.clear()
-        self.planned_bytes = 0
-        self._adoption.notify()
-
-    @property
-    def has_contributed(self) -> bool:
-        """True if this node has contributed to the current round."""
-        return bool(self._contributions.get(self._chain.head))
-
-    def can_close(self) -> bool:
-        """Return False if this node's contribution to the current round is too old and coarse for the final merge."""
-        return not (
-            self._shape.closing and self.has_contributed and self._offered_at < self._shape.rules.points
-        )
-
-    @property
     def is_involved(self) -> bool:
         """True if this node has contributed to the current round or accepted a record in it."""
-        round_ = self._chain.current_round
-        return round_.parent in self._contributions or self._acceptor(round_).accepted is not None
+        return self._step.has_contributed or self._acceptor(self._chain.current_round).accepted is not None
 
     def silent_s(self, peer: PeerId) -> float:
         """Return the seconds since the last heartbeat of ``peer``, or since this node started if that is less.
@@ -192,7 +136,7 @@ class MergeMember:
         A member that is stranded on another branch counts as silent, or the round could wait for it forever.
         """
         unheard_s = min(self._swarm.unheard_s(peer), trio.current_time() - self._started_s)
-        return max(unheard_s, self._merger.stranded_s(peer))
+        return max(unheard_s, self._catch_up.stranded_s(peer))
 
     def silent(self, members: Collection[PeerId], periods: float = ABSENT_PERIODS) -> set[PeerId]:
         """Return the ``members`` that have sent no heartbeat for ``periods`` merge periods."""
@@ -294,17 +238,21 @@ class MergeMember:
         if isinstance(reply, Nack):
             return reply
         self._called_after = round_.parent
-        return MergeOffer(contribution=await self._contribute(round_, request.point), accepted=reply)
+        try:
+            return MergeOffer(contribution=await self._step.contribute(round_, request.point), accepted=reply)
+        except (GossamerError, OSError) as error:
+            self.problem = f"this node votes but contributes nothing: {error}"
+            return MergeOffer(contribution=None, accepted=reply)
 
     def _on_want_offer(self, parent: bytes) -> MergeOffer | Ack:
         if parent != self._called_after:
             return Ack()
-        return MergeOffer(contribution=next(iter(self.contributions(parent)), None), accepted=None)
+        return MergeOffer(contribution=next(iter(self._step.contributions(parent)), None), accepted=None)
 
     async def _await_parent(self, peer: PeerId, call: MergeCall) -> None:
         """Wait briefly for the parent of ``call`` if only that record is missing, so as not to miss the merge."""
         if call.height == self._chain.current_round.height + 1:
-            self._merger.hint(peer, call.parent)
+            self._catch_up.hint(peer, call.parent)
             with trio.move_on_after(COMMIT_WAIT_S):
                 while self._chain.current_round.height < call.height:
                     await self._chain.extended.wait()
@@ -312,7 +260,7 @@ class MergeMember:
     def _is_catching_up(self) -> bool:
         """Return whether this node has several merges to adopt, in a run whose merges are too frequent to wait."""
         head = self._chain.head_record
-        is_behind = head is not None and self._adopted not in (self._chain.head, head.record.parent)
+        is_behind = head is not None and self._step.adopted not in (self._chain.head, head.record.parent)
         return is_behind and self._shape.is_frequent
 
     async def _on_plan(self, peer: PeerId, request: MergePlan) -> MergeResults | Nack | WrongParent:
@@ -327,18 +275,14 @@ class MergeMember:
             "malformed",
             "a plan without a promise",
         )
-        own = next((c for c in self.contributions(round_.parent) if c in request.contributors), None)
+        own = next((c for c in self._step.contributions(round_.parent) if c in request.contributors), None)
         if own is None:
             raise CallRefused("not-planned", "the plan does not include this member's contribution")
         check_contributions(
             round_.run, round_.parent, request.contributors, own.moved, self._shape, self._signer
         )
         self._merger.heard(request.ballot)
-        self._note_plan(request.contributors)
-        sums = await self._all_reduce.sum_owned(request)
-        if not self._shape.rules.robust:
-            return sums
-        return replace(sums, signature=sign_sums(self._signer, round_, request.contributors, sums.results))
+        return await self._step.sum(round_, request)
 
     async def _on_prefetch(self, peer: PeerId, request: PrefetchResults) -> Ack | Nack | WrongParent:
         round_, record = self._chain.current_round, request.record
@@ -383,12 +327,9 @@ class MergeMember:
             self._check_founders(round_, record)
             self._check_abandoned(round_, record)
         self._merger.heard(request.ballot)
-        holders = [peer, *map(PeerId, request.holders)]
         lists_present = bool(self._present(record.absent))
-        async with self._guard.check_proposal(round_, request, lists_present=lists_present):
-            await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
-        # An acceptor may be the last holder of the results when the record has to be proposed again.
-        await self._host.persist_results(record)
+        objections = self._guard.check_proposal(round_, request, lists_present=lists_present)
+        await self._step.prepare(request, objections)
         async with self._acceptor_lock:
             if record.ballot == request.ballot:
                 self._check_absent(record.absent)  # A departed member may have rejoined during the transfer.
@@ -401,26 +342,22 @@ class MergeMember:
         round_, record = self._chain.current_round, committed.record
         if record.parent == round_.parent:
             self._check_record(record, round_)
-            check_decided(committed, round_, self._signer)
             accepted = self._acceptor(round_).accepted
-            if has_majority(committed, round_) or (accepted is not None and accepted.record == record):
-                await self._merger.extend([committed])
+            has_accepted = accepted is not None and accepted.record == record
+            if await self._step.commit(round_, committed, has_accepted=has_accepted):
                 return
         # The record is for another round, or a minority decided it without this member. Catch-up handles both.
-        self._merger.hint(peer, record_hash(record))
+        self._catch_up.hint(peer, record_hash(record))
 
     def _check_record(self, record: MergeRecord, round_: MergeRound) -> None:
         """Raise RecordRefused if ``record`` is invalid. Success is cached, as a record arrives up to three times."""
         if self._validated != (round_, record):
             check_record(record, round_, self._shape, self._signer)
             self._validated = round_, record
-            self._note_plan(record.contributors)
-
-    def _note_plan(self, contributors: list[SignedContribution]) -> None:
-        self.planned_bytes = input_bytes(contributors) if self._shape.closing else 0
+            self._step.note_plan(record.contributors)
 
     def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
-        self._merger.hint(peer, parent)
+        self._catch_up.hint(peer, parent)
         round_ = self._chain.current_round
         return WrongParent(
             head=round_.parent, height=round_.height - 1, participants=round_.participants_total
@@ -440,8 +377,8 @@ class MergeMember:
 
     def _check_keeping_up(self) -> None:
         """Raise CallRefused if this node is slow and behind, or catching up. It would need the full results."""
-        is_slow = self._merger.is_behind and self._local in self._merger.participation.slow_members()
-        if is_slow or self._is_catching_up():
+        is_behind = self._step.adopted != self._chain.head
+        if (is_behind and self._local in self._merger.participation.slow_members()) or self._is_catching_up():
             raise CallRefused("behind", "this member has not adopted the previous merge yet")
 
     def _check_absent(self, absent: list[str]) -> None:
@@ -491,29 +428,3 @@ class MergeMember:
             await self._disk.write_atomic(PROMISE, sealed(encode(state)))
             self._state = state
         self.problem = ""
-
-    async def _contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
-        async with self._contribution_lock:
-            if not self.has_contributed and not await self._merger.participation.takes_part(point):
-                return None
-            # A contribution must be based on the latest global weights.
-            with trio.move_on_after(ADOPTED_WAIT_S):
-                while self._adopted != self._chain.head:
-                    await self._adoption.wait()
-            offered = self._contributions.get(round_.parent, {})
-            moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
-            is_ready = self._adopted == round_.parent == self._chain.head and self._departures.own is None
-            if moved not in offered and is_ready:
-                precision = self._merger.participation.precision(point)
-                if not offered:
-                    self._offered_at = point
-                try:
-                    contribution = await self._host.contribute(round_.parent, moved, precision)
-                except (GossamerError, OSError) as error:
-                    self.problem = f"this node votes but contributes nothing: {error}"
-                    return None
-                if contribution is not None:
-                    offered[moved] = sign_contribution(self._signer, round_, contribution)
-                    self._contributions[round_.parent] = offered
-                    self._all_reduce.offered(round_.parent, offered[moved])
-            return offered.get(moved)

@@ -1,4 +1,4 @@
-"""The I/O shell of the merge protocol. Start reading at ``Merger.due``.
+"""The I/O shell of the merge protocol. A merge begins with ``Merger.due``.
 
 It runs the trio tasks that serve MERGE_PROTOCOL, propose when it is this node's turn, and adopt committed records.
 Every wait has a deadline. Without a quorum nothing is committed, ``problem`` says why, and the node keeps training.
@@ -22,6 +22,7 @@ from gossamer.gossip.merge.all_reduce import AllReduce
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
@@ -56,6 +57,7 @@ from gossamer.gossip.merge.messages import (
     VotingStatus,
     WrongParent,
 )
+from gossamer.gossip.merge.outer_step import OuterStep
 from gossamer.gossip.merge.proposer import Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
@@ -63,7 +65,7 @@ from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, input_bytes,
 from gossamer.gossip.merge.rejoin import Rejoiner
 from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
-from gossamer.gossip.messages import BlobRef, GossipMessage
+from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerDown, PeerId
 
@@ -124,13 +126,6 @@ class Merger:
         self.chain = MergeChain(disk, run=swarm.run, limits=limits)
         self.departures = Departures(disk, local=self._local, limits=limits)
         self._departures_changed = trio.Event()
-        self.rejoiner = Rejoiner(
-            swarm,
-            chain=self.chain,
-            departures=self.departures,
-            announce=announce,
-            timeout_s=self._absent_after_s,
-        )
         self._catch_up = MergeCatchUp(
             swarm,
             chain=self.chain,
@@ -150,42 +145,24 @@ class Merger:
             round_after=self.chain.round_after,
             push=self._push,
         )
+        context = MergeContext(
+            swarm, shape, host, self.chain, self.departures, self._all_reduce, self._catch_up
+        )
+        self.rejoiner = Rejoiner(context, announce=announce, timeout_s=self._absent_after_s)
         self.guard = Guard()
         if shape.rules.robust:
             self.guard = RobustGuard(
-                swarm,
-                chain=self.chain,
-                all_reduce=self._all_reduce,
-                judge=host.judge,
-                shape=shape,
+                context,
                 ask=self._request,
                 sitting_out=self.participation.slow_members,
                 objected=self.objected,
             )
-        self.member = MergeMember(
-            swarm,
-            chain=self.chain,
-            all_reduce=self._all_reduce,
-            host=host,
-            disk=disk,
-            departures=self.departures,
-            shape=shape,
-            guard=self.guard,
-            merger=self,
-        )
+        self.step = OuterStep(context, merger=self)
+        self.member = MergeMember(context, disk=disk, guard=self.guard, step=self.step, merger=self)
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
-        self._adopter = Adopter(
-            swarm,
-            host=host,
-            chain=self.chain,
-            all_reduce=self._all_reduce,
-            member=self.member,
-            rotation=self._rotation,
-            shape=shape,
-            changed=self._changed,
-        )
+        self._adopter = Adopter(context, step=self.step, rotation=self._rotation, changed=self._changed)
         self._attempts = 0
         self._problem = ""
         self._refusals: set[str] = set()
@@ -213,17 +190,13 @@ class Merger:
         return self.chain.head_record
 
     @property
-    def downloading(self) -> list[BlobRef]:
-        return self._adopter.downloading
-
-    @property
     def in_progress(self) -> bool:
         """True if this node has contributed to an undecided round, or has not yet adopted the head."""
-        return self.member.has_contributed or self.is_behind
+        return self.step.has_contributed or self.is_behind
 
     @property
     def is_behind(self) -> bool:
-        return self._adopter.adopted != self.head
+        return self.step.adopted != self.head
 
     @property
     def problem(self) -> str:
@@ -253,7 +226,7 @@ class Merger:
             adopted_height=self._adopter.height,
             attempts=self._attempts,
             records=len(self.chain),
-            rounds_offered=self.member.rounds_offered,
+            rounds_offered=self.step.rounds_offered,
             pending_hints=self._catch_up.pending_hints,
         )
 
@@ -351,8 +324,8 @@ class Merger:
 
     async def _take_turns(self) -> None:
         while True:
-            own = self.member.contributions(self.head)
-            self._rotation.model_bytes = max(input_bytes(own[-1:]), self.member.planned_bytes)
+            own = self.step.contributions(self.head)
+            self._rotation.model_bytes = max(input_bytes(own[-1:]), self.step.planned_bytes)
             now_s = trio.current_time()
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
@@ -387,7 +360,7 @@ class Merger:
         ballot = self._rotation.next_ballot(self.member.promised)
         alive, absent = self._attendance()
         point = self._rotation.point(round_)
-        if point >= self._shape.rules.points and not self.member.can_close():
+        if point >= self._shape.rules.points and not self.step.can_close():
             point = round_.point  # The next round then takes new snapshots.
         proposal = Proposal(
             round_=round_,
@@ -446,7 +419,7 @@ class Merger:
                 entry.peer for entry in round_.roster if round_.height - entry.last_height > ROSTER_ROUNDS
             }
             absent |= self.member.absent([peer for peer in missing if peer in idle])
-        missing |= {peer for peer in round_.members if self.stranded_s(peer) > self._absent_after_s}
+        missing |= {peer for peer in round_.members if self._catch_up.stranded_s(peer) > self._absent_after_s}
         if not can_decide(round_.voters(absent), missing):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
@@ -554,12 +527,6 @@ class Merger:
     def objected(self, proposer: PeerId) -> None:
         self._rotation.objected(proposer, trio.current_time())
         self._changed.notify()
-
-    def hint(self, peer: PeerId, head: bytes) -> None:
-        self._catch_up.hint(peer, head)
-
-    def stranded_s(self, peer: PeerId) -> float:
-        return self._catch_up.stranded_s(peer)
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
         """Add verified records, oldest first. If the head changes, discard the state of the old round."""

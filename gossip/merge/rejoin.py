@@ -17,9 +17,7 @@ from collections.abc import Callable
 import trio
 
 from gossamer.common.errors import GossamerError, ProtocolUnsupported
-from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.chain import MergeChain
-from gossamer.gossip.merge.departures import Departures
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL, Rejoin, VotingStatus, WrongParent
 from gossamer.p2p.transport import PeerId
 
@@ -35,17 +33,11 @@ class Rejoiner:
     """Ends this node's departure, if it has one. ``announce()`` publishes a heartbeat and returns its status."""
 
     def __init__(
-        self,
-        swarm: Swarm,
-        *,
-        chain: MergeChain,
-        departures: Departures,
-        announce: Callable[[], VotingStatus],
-        timeout_s: float,
+        self, context: MergeContext, *, announce: Callable[[], VotingStatus], timeout_s: float
     ) -> None:
-        self._swarm = swarm
-        self._chain = chain
-        self._departures = departures
+        self._swarm = context.swarm
+        self._chain = context.chain
+        self._departures = context.departures
         self._announce = announce
         self._scope = trio.CancelScope()
         self.timeout_s = min(timeout_s, TIMEOUT_S_MAX)

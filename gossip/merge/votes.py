@@ -11,9 +11,7 @@ from blake3 import blake3
 from msgspec import UNSET, UnsetType
 
 from gossamer.gossip.membership.messages import RollbackVote, Votes
-from gossamer.gossip.membership.swarm import Swarm
-from gossamer.gossip.merge.blob_sizes import MergeShape
-from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.record import Restore, quorum
 from gossamer.p2p.transport import PeerId
 
@@ -25,10 +23,10 @@ def _digest(peer: str) -> bytes:
 
 
 class VoteCount:
-    def __init__(self, swarm: Swarm, chain: MergeChain, shape: MergeShape) -> None:
-        self._swarm = swarm
-        self._chain = chain
-        self._shape = shape
+    def __init__(self, context: MergeContext) -> None:
+        self._swarm = context.swarm
+        self._chain = context.chain
+        self._shape = context.shape
         self._others: dict[PeerId, Votes] = {}
         self._blockers: Counter[bytes] = Counter()
         self.own_rollback: RollbackVote | None = None

@@ -12,8 +12,8 @@ import trio
 from msgspec import UNSET
 
 from gossamer.gossip.merge.blob_sizes import Precision
-from gossamer.gossip.merge.member import ADOPTED_WAIT_S
 from gossamer.gossip.merge.merger import Merger
+from gossamer.gossip.merge.outer_step import ADOPTED_WAIT_S
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.weights.merging.host import NodeMergeHost

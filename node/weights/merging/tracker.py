@@ -76,7 +76,7 @@ class MergeTracker:
     @property
     def arrival(self) -> WeightsDownload | None:
         """The download progress of the merge being adopted, or None if there is no download."""
-        return self._host.download_progress(self._merger.downloading)
+        return self._host.download_progress(self._merger.step.downloading)
 
     @property
     def waiting(self) -> str:

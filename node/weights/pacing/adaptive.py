@@ -137,7 +137,7 @@ class AdaptivePace:
             if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
                 self._merge_s = last.duration_s
             wait_s = self._wait_s(swarm, merger, merges)
-            if wait_s <= 0 or merger.member.has_contributed:
+            if wait_s <= 0 or merger.step.has_contributed:
                 # A member that has contributed wants the merge too, in case its proposer dies.
                 merger.due(self._point_at(swarm.progress.step), this_round_only=True)
             with trio.move_on_after(min(max(wait_s, POLL_S_MIN), POLL_S_MAX) if wait_s > 0 else POLL_S_MAX):
@@ -266,7 +266,7 @@ class AdaptivePace:
             if self._would_miss_end(swarm):
                 await self._wait_until(self._is_finished, timeout_s=step_s + IDLE_WAIT_S)
             else:
-                await self._wait_until(lambda: merger.member.has_contributed, timeout_s=step_s)
+                await self._wait_until(lambda: merger.step.has_contributed, timeout_s=step_s)
         finally:
             self._is_between_steps = False
 

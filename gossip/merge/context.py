@@ -1,0 +1,24 @@
+"""What the parts of one node's ``Merger`` share."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossamer.gossip.membership.swarm import Swarm
+from gossamer.gossip.merge.all_reduce import AllReduce
+from gossamer.gossip.merge.blob_sizes import MergeShape
+from gossamer.gossip.merge.catch_up import MergeCatchUp
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.departures import Departures
+from gossamer.gossip.merge.host import MergeHost
+
+
+@dataclass(frozen=True, slots=True)
+class MergeContext:
+    swarm: Swarm
+    shape: MergeShape
+    host: MergeHost
+    chain: MergeChain
+    departures: Departures
+    all_reduce: AllReduce
+    catch_up: MergeCatchUp
