@@ -1,23 +1,46 @@
-"""Restricts the optional fields of heartbeats, and negative losses, to the runs that use them.
-
-Earlier releases reject these fields and penalize whoever forwards them, so a node must not accept them in a run that
-those releases can join.
-"""
+"""Adapts heartbeats to the released wire format: which fields a run allows, and what the shared ones mean in it."""
 
 from __future__ import annotations
 
+from typing import NamedTuple
+
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
 
 
+class Signals(NamedTuple):
+    """Four facts that share two fields of a heartbeat. No run uses both meanings of a field."""
+
+    probes: int = 0  # The number of probes applied, in one-byte mode.
+    departure: int = 0  # The height of the member's departure, or 0.
+    votes_to_stop: bool = False  # A vote to end the run early.
+    idle: bool = False  # No program is training, in a custom run.
+
+    @classmethod
+    def read(cls, spec: RunSpec, beat: Heartbeat) -> Signals:
+        count, flag = beat.probes_or_departure, beat.stop_or_idle is True
+        if spec.one_byte is not UNSET:
+            return cls(probes=count)
+        return cls(departure=count, idle=flag) if spec.is_custom else cls(departure=count, votes_to_stop=flag)
+
+    def write(self, beat: Heartbeat) -> Heartbeat:
+        count, flag = self.probes or self.departure, self.votes_to_stop or self.idle
+        return replace(beat, probes_or_departure=count, stop_or_idle=flag or UNSET)
+
+
 def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
+    """Restrict optional fields and negative losses to the runs that use them.
+
+    Earlier releases, which can join other runs, reject them and penalize whoever forwards them.
+    """
     return not isinstance(body, Heartbeat) or (
         (body.data is UNSET or spec.train.sampling is not UNSET)
         and (body.pace is UNSET or spec.schedule.preset == "adaptive")
-        and (body.wants_stop is UNSET or spec.train.patience is not UNSET or spec.is_custom)
+        and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
         and (body.votes is UNSET or spec.merge.robust is True)
         and (body.loss >= 0 or spec.is_custom)
     )

@@ -229,7 +229,7 @@ class Node(Generic[M]):
             head=bytes(32),
             head_height=0,
             head_participants=0,
-            records=0,
+            probes_or_departure=0,
             vector=b"",
             state=b"",
         )

@@ -129,7 +129,7 @@ class AntiEntropy:
                 return False
             case Heartbeat(head=head, leaving=leaving, addresses=addresses, steps_per_s=speed):
                 is_done = body.step >= body.steps_total
-                summary = (head, leaving, body.records > 0, speed > 0, is_done, *addresses)
+                summary = (head, leaving, body.probes_or_departure > 0, speed > 0, is_done, *addresses)
                 changed = self._last_summary.get(author) != summary
                 self._last_summary[author] = summary
                 return changed

@@ -119,21 +119,18 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """The total number of participants over the whole branch, which decides between competing branches."""
     leaving: bool
     """True if the member is shutting down gracefully."""
-    records: Count
-    """One-byte mode: the number of probes applied. Gossip mode: the height of the member's departure, or 0."""
+    probes_or_departure: Count = msgspec.field(name="records")
+    """Read and write this and ``stop_or_idle`` through ``node.heartbeat_fields.Signals``."""
     vector: Digest
-    """The digest of the version vector for those probes. Empty in gossip mode."""
+    """The digest of the version vector of the applied probes. Empty in gossip mode."""
     state: Digest
     """The state hash at that version vector. Empty if it was not computed."""
     data: DataClaim | UnsetType = UNSET
     """Present only in runs that set ``train.sampling``, which releases without this field cannot join."""
     pace: MergePace | UnsetType = UNSET
     """Present only under the adaptive schedule, whose runs earlier releases cannot join."""
-    wants_stop: bool | UnsetType = UNSET
-    """A vote to end the run early. Present only with ``train.patience``, which earlier releases reject too.
-
-    In a run of users' programs, it says that the member has no program that is training.
-    """
+    stop_or_idle: bool | UnsetType = msgspec.field(default=UNSET, name="wants_stop")
+    """Present only with ``train.patience`` or in a custom run, which earlier releases reject too."""
     votes: Votes | UnsetType = UNSET
     """Present only with ``merge.robust``, and only while the member votes for something."""
 

@@ -13,6 +13,7 @@ from gossamer.gossip.merge.record import ROSTER_ROUNDS, MergeRound
 from gossamer.gossip.messages import GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.order import damaged_under
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.weights.mode import WeightsNode
 
 
@@ -61,14 +62,12 @@ class Departures(BaseChecker):
             self.fail("announced its departure before it was on disk", machine.number)
 
     def _check_heartbeat(self, machine: MachineView, node: WeightsNode, body: GossipMessage) -> None:
-        if not isinstance(body, Heartbeat) or not body.records:
+        if not isinstance(body, Heartbeat) or not (departure := Signals.read(node.spec, body).departure):
             return
         self._departed.add(machine.number)
         round_ = self._accepted_on.get(machine.number)
-        if round_ is not None and round_.parent == node.mode.merger.head and body.records <= round_.height:
-            self.fail(
-                f"departed at merge {body.records} with a vote on merge {round_.height}", machine.number
-            )
+        if round_ is not None and round_.parent == node.mode.merger.head and departure <= round_.height:
+            self.fail(f"departed at merge {departure} with a vote on merge {round_.height}", machine.number)
 
     def _check_vote(self, machine: MachineView, round_: MergeRound, state: AcceptorState) -> None:
         if machine.number in self._departed:

@@ -21,6 +21,7 @@ from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
 from gossamer.gossip.probes.broadcast import LogBroadcast
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, weights_ref
@@ -195,7 +196,7 @@ class OneByteMode:
             common,
             phase="finished" if member.state == "alive" and beat.step >= beat.steps_total else common.phase,
             records=self.applied.probes_of(member.peer),
-            behind=self.logs.probes - beat.records,
+            behind=self.logs.probes - Signals.read(self._node.spec, beat).probes,
             influence=self.applied.influence_of(member.peer),
             agrees=beat.state == state if is_comparable else None,
         )
@@ -283,7 +284,7 @@ class OneByteMode:
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         state = self.keeper.state_hash or b""
-        return replace(common, records=self.logs.probes, vector=self.logs.digest(), state=state)
+        return replace(Signals(probes=self.logs.probes).write(common), vector=self.logs.digest(), state=state)
 
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if beat.vector:
@@ -304,7 +305,7 @@ class OneByteMode:
 
     def _probe_holders(self) -> list[PeerId]:
         heartbeats = self._contact.members.latest_heartbeats(trio.current_time())
-        holding = [peer for peer, beat, _ in heartbeats if beat.records]
+        holding = [peer for peer, beat, _ in heartbeats if Signals.read(self._node.spec, beat).probes]
         return [*holding, self._contact.local] if self.logs.probes else holding
 
     def _on_new_batches(self) -> None:

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.status import (
@@ -166,7 +167,7 @@ class ProgramDriver:
         return replace(status, steps_total=0, remaining_s=None, logged={**self._program.logged})
 
     def phase_of(self, beat: Heartbeat) -> str | None:
-        return "idle" if beat.wants_stop else None
+        return "idle" if Signals.read(self._node.spec, beat).idle else None
 
     def learning_problem(self) -> str:
         node = self._node

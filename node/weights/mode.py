@@ -24,6 +24,7 @@ from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.node.curve.storage import best_of
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, start_ref
 from gossamer.node.model.unmerged import far_behind
@@ -440,7 +441,8 @@ class WeightsMode:
             self.sharing.on_heartbeat(beat)
         self.defense.on_heartbeat(author, beat)
         self.merger.heads_changed(author, beat.head, beat.head_height, beat.head_participants)
-        self.merger.status_changed(author, self._voting_status(author, beat.records))
+        departure = Signals.read(self.node.spec, beat).departure
+        self.merger.status_changed(author, self._voting_status(author, departure))
 
     def _announce(self) -> VotingStatus:
         self.node.publish_heartbeat()
@@ -452,12 +454,14 @@ class WeightsMode:
         return VotingStatus(incarnation=register.incarnation, sequence=register.sequence, departure=departure)
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
+        departure, votes_to_stop = self.merger.departures.announced, self.early_stopping.votes_to_stop
+        idle = isinstance(self.pace, OpenEndedPace) and self.pace.is_idle
+        signals = Signals(departure=departure, votes_to_stop=votes_to_stop, idle=idle)
         return replace(
-            self.early_stopping.heartbeat(self.pace.heartbeat(common)),
+            signals.write(self.pace.heartbeat(common)),
             head=self.merger.head,
             head_height=self.merger.head_height,
             head_participants=self.merger.head_participants,
-            records=self.merger.departures.announced,
             data=self.sharing.claim() if self.sharing else UNSET,
             votes=self.defense.own_votes(),
         )

@@ -17,6 +17,7 @@ import trio
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_learner import ProgramLearner
@@ -86,7 +87,8 @@ class ProgramSessions:
         return self.is_training and self._node.steps_per_s > 0
 
     def training_members(self) -> list[str]:
-        others = [peer for peer, beat in self._heartbeats().items() if not beat.wants_stop]
+        beats = self._heartbeats().items()
+        others = [peer for peer, beat in beats if not Signals.read(self._node.spec, beat).idle]
         return sorted([self._node.contact.local, *others])
 
     def _heartbeats(self) -> dict[PeerId, Heartbeat]:
@@ -288,13 +290,13 @@ class ProgramSessions:
         """Wait until every member is idle and has this node's last merge, so that all end with the same weights."""
 
         def are_done() -> bool:
-            beats = self._heartbeats().values()
-            training = pluralize(sum(not beat.wants_stop for beat in beats), "member")
+            beats, others = self._heartbeats().values(), len(self.training_members()) - 1
+            training = pluralize(others, "member")
             program.waiting = (
                 f"waiting up to {duration(timeout_s)} for {training} to finish; Ctrl-C ends the wait"
             )
-            has_same_head = all(beat.wants_stop and beat.head == self._merger.head for beat in beats)
-            return has_same_head and self._merges.is_settled()
+            has_same_head = all(beat.head == self._merger.head for beat in beats)
+            return not others and has_same_head and self._merges.is_settled()
 
         if await self._wait_until(are_done, timeout_s) or not timeout_s:
             return None

@@ -110,7 +110,7 @@ def heartbeat(**changes: object) -> Heartbeat:
         "head_height": 0,
         "head_participants": 0,
         "leaving": False,
-        "records": 0,
+        "probes_or_departure": 0,
         "vector": b"",
         "state": b"",
     }

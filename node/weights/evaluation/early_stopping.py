@@ -10,11 +10,10 @@ from __future__ import annotations
 import structlog
 import trio
 from msgspec import UNSET
-from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.record import quorum
+from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import pluralize
@@ -46,11 +45,10 @@ class EarlyStopping:
             f" {pluralize(self._patience, 'step')} (train.patience)"
         )
 
-    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
+    @property
+    def votes_to_stop(self) -> bool:
         # A member that was away learns from the others' votes why the run has ended.
-        return (
-            replace(beat, wants_stop=True) if self._wants_stop or self._recorder.curve.stopped_early else beat
-        )
+        return self._wants_stop or self._recorder.curve.stopped_early
 
     def has_majority(self, merger: Merger) -> bool:
         """Count the votes, and return whether a majority wants to stop."""
@@ -59,7 +57,7 @@ class EarlyStopping:
         contact = self._node.contact
         votes = {PeerId(entry.peer): False for entry in merger.chain.current_round.roster}
         for peer, beat, _ in contact.members.latest_heartbeats(trio.current_time()):
-            votes[peer] = beat.wants_stop is True
+            votes[peer] = Signals.read(self._node.spec, beat).votes_to_stop
         votes[contact.local] = self._wants_stop
         self._has_majority = sum(votes.values()) >= quorum(votes)
         return self._has_majority

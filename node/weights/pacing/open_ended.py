@@ -1,6 +1,6 @@
 """The pace of a run that users' programs train: the adaptive pace, among the members that are taking steps.
 
-A member whose program has ended, or has none, is *idle*, and says so with ``wants_stop`` in its heartbeat. One whose
+A member whose program has ended, or has none, is *idle*, and says so in its heartbeat. One whose
 program is busy with something else, such as validation, reports a speed of 0. Both vote on merges and adopt them,
 but contribute only when they have been asked to merge their remaining steps.
 """
@@ -11,9 +11,7 @@ import math
 
 import trio
 from msgspec import UNSET
-from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 from gossamer.node.weights.pacing.intervals import MemberPace, SwarmPace
@@ -25,9 +23,6 @@ class OpenEndedPace(AdaptivePace):
     is_idle = True
     is_flushing = False
     """True while this node contributes to every merge, whether or not its program takes steps."""
-
-    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
-        return replace(super().heartbeat(beat), wants_stop=True if self.is_idle else UNSET)
 
     def _members(self) -> dict[PeerId, MemberPace]:
         members = super()._members()

@@ -176,7 +176,7 @@ def _advertise_false_vectors(node: OneByteNode) -> None:
     """Advertise a random version vector in every heartbeat, and rows for logs that do not exist."""
 
     def beat(honest: Callable[[], Heartbeat]) -> Heartbeat:
-        return replace(honest(), vector=node.runtime.rng.randbytes(32), records=FAR, state=b"")
+        return replace(honest(), vector=node.runtime.rng.randbytes(32), probes_or_departure=FAR, state=b"")
 
     def rows(honest: Callable[[], bytes]) -> bytes:
         held = honest()

@@ -59,7 +59,7 @@ async def test_one_member_cannot_end_the_run(autojump_clock, monkeypatch, preset
     async with measuring_world(patient_spec(preset), machines=machines) as world:
         nodes = await start_with_overfitting(world, monkeypatch, 1)
         await until(lambda: nodes[1].heartbeat_of(nodes[0].contact.local) is not None, seconds=60)
-        await until(lambda: nodes[1].heartbeat_of(nodes[0].contact.local).wants_stop is True, seconds=60)
+        await until(lambda: nodes[1].heartbeat_of(nodes[0].contact.local).stop_or_idle is True, seconds=60)
         await until(lambda: finished(nodes), seconds=60)
         assert all(node.step >= 780 and not status_of(node).stop_reason for node in nodes)
 
@@ -68,7 +68,7 @@ async def test_member_that_sees_no_others_is_no_majority(autojump_clock, monkeyp
     async with measuring_world(patient_spec(), machines=3) as world:
         node, *_ = await start_with_overfitting(world, monkeypatch, 1)
         await until(lambda: node.heartbeat_of(node.contact.local) is not None, seconds=60)
-        await until(lambda: node.heartbeat_of(node.contact.local).wants_stop is True, seconds=60)
+        await until(lambda: node.heartbeat_of(node.contact.local).stop_or_idle is True, seconds=60)
         world.kill(1)
         world.kill(2)
         await until(lambda: not node.contact.members.alive(trio.current_time()), seconds=60)
@@ -81,7 +81,7 @@ async def test_run_without_patience_never_votes(autojump_clock, monkeypatch):
         (node,) = await start_with_overfitting(world, monkeypatch, 1)
         await until(lambda: finished([node]), seconds=60)
         assert node.step == 800
-        assert node.heartbeat_of(node.contact.local).wants_stop is UNSET
+        assert node.heartbeat_of(node.contact.local).stop_or_idle is UNSET
 
 
 @pytest.mark.parametrize(
