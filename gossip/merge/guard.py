@@ -26,13 +26,7 @@ from gossamer.gossip.merge.messages import (
     WantOffer,
     WrongSum,
 )
-from gossamer.gossip.merge.record import (
-    MergeRound,
-    Restore,
-    electorate,
-    quorum,
-    restored_height,
-)
+from gossamer.gossip.merge.record import MergeRound, Restore, electorate, quorum, restored_height
 from gossamer.gossip.merge.votes import VoteCount
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId

@@ -12,11 +12,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.node import STOP_TIMEOUT_S
-from gossamer.node.status import (
-    MergeReport,
-    NodeStatus,
-    duration,
-)
+from gossamer.node.status import MergeReport, NodeStatus, duration
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S

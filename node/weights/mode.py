@@ -31,14 +31,7 @@ from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.recipe import Recipe
-from gossamer.node.status import (
-    LogStatus,
-    LogVerification,
-    MergePreview,
-    MergeReport,
-    NodeStatus,
-    duration,
-)
+from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus, duration
 from gossamer.node.trainer.program_learner import ProgramLearner
 from gossamer.node.weights.attached_weights import live_weights_of
 from gossamer.node.weights.checkpointer import Checkpointer
@@ -384,15 +377,10 @@ class WeightsMode:
         if (adopted := self.merger.chain.get(self.merge_host.head)) is not None:
             self.defense.merged(adopted.record)
         await self._add_to_curve()
-        if self._more_merges_follow():
+        if not self.has_final_merge() and (self.recipe.adaptive or isinstance(self.schedule.plan(), Train)):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
-
-    def _more_merges_follow(self) -> bool:
-        if self.has_final_merge():
-            return False
-        return self.recipe.adaptive or isinstance(self.schedule.plan(), Train)
 
     async def _add_to_curve(self) -> None:
         """Offer the merge that was just reported to the held-out curve. Only the final merge waits for its point."""
@@ -402,7 +390,7 @@ class WeightsMode:
         step = min(self.trainer.step, self.node.spec.train.steps)
         merge = AdoptedMerge(report, host.state, step, self.merges.tokens)
         committed = self.merger.chain.get(host.head)
-        if committed is not None and self._is_final(committed.record.point):
+        if committed is not None and self.schedule.is_final(committed.record.point):
             await self.early_stopping.on_final_merge(self.merger)
             await self.recorder.finish(merge)
         else:
@@ -414,11 +402,7 @@ class WeightsMode:
     def has_final_merge(self) -> bool:
         """Return whether the final merge is committed. No later step would be merged."""
         head = self.merger.head_record
-        return head is not None and self._is_final(head.record.point)
-
-    def _is_final(self, point: int) -> bool:
-        points = self.schedule.merge_points
-        return point >= len(points) and points[-1:] == (1.0,)
+        return head is not None and self.schedule.is_final(head.record.point)
 
     # --- members ------------------------------------------------------------------------------------------------------
 

@@ -11,10 +11,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.members import Member
-from gossamer.node.status import (
-    NodeStatus,
-    PeerStatus,
-)
+from gossamer.node.status import NodeStatus, PeerStatus
 from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
 
 if TYPE_CHECKING:

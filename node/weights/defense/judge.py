@@ -5,13 +5,17 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord, Verdict
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.defense.backstop import Backstop
+from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
+from gossamer.training.outer.robust import could_include
 from gossamer.training.outer.state import ModelOuterState
 
 EVIDENCE_KEPT = 4
@@ -23,11 +27,13 @@ class NodeMergeJudge:
 
     def __init__(
         self,
+        live: LiveWeights,
         store: BlobStore,
         values: MergeValues,
         backstop: Backstop,
         state_after: Callable[[bytes], ModelOuterState | None],
     ) -> None:
+        self._live = live
         self._store = store
         self._values = values
         self._backstop = backstop
@@ -37,7 +43,16 @@ class NodeMergeJudge:
     async def recompute(
         self, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust: Sequence[Trust]
     ) -> tuple[BlobRef, Verdict]:
-        return await self._values.recompute(partition, inputs, trust)
+        payloads = [await self._store.view(ref) for _, ref, _ in inputs]
+
+        def compute() -> tuple[BlobRef, Verdict]:
+            try:
+                total, verdict = self._values.robust_sum(partition, inputs, trust, payloads, residual=None)
+            except ValueError as error:
+                raise GossamerError(f"the inputs have no sum: {error}") from error
+            return Blob.of(total.data).ref, verdict
+
+        return await self._live.in_background(compute, cost_s=self._live.costs.mix_s)
 
     async def release_inputs(self, refs: Sequence[BlobRef], *, are_evidence: bool) -> None:
         self._serial += are_evidence
@@ -49,7 +64,13 @@ class NodeMergeJudge:
             )
 
     async def is_plausible(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
-        return await self._values.resembles(partition, update, own)
+        payloads = await self._store.view(update), await self._store.view(own)
+
+        def compare() -> bool:
+            values = (self._values.read_update(partition, data) for data in payloads)
+            return could_include(*values, count=self._values.partitions.size(partition), seed=update.root)
+
+        return await self._live.in_background(compare, cost_s=0.0)
 
     async def worsens_loss(self, record: MergeRecord, *, keep_own: bool) -> bool:
         before = self._state_after(record.parent)

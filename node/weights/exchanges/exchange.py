@@ -7,7 +7,6 @@ progress made in the meantime: ``live <- live + (mixed - own snapshot)``. A fail
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import structlog
 import torch
@@ -25,7 +24,6 @@ from gossamer.training.outer.outliers import NO_OUTLIERS, DistanceCheck, PullOut
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 
-T = TypeVar("T")
 log = structlog.get_logger()
 
 

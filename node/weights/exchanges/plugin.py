@@ -2,33 +2,34 @@
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Callable
 from functools import partial
 from typing import cast
 
 import structlog
+import torch
 import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.node import rate_limiter_for
-from gossamer.node.status import (
-    MergePreview,
-    NodeStatus,
-)
+from gossamer.node.status import MergePreview, NodeStatus
 from gossamer.node.weights.exchanges.exchange import Exchanger
 from gossamer.node.weights.exchanges.pairs import PairExchanger
 from gossamer.node.weights.exchanges.partners import Partners
-from gossamer.node.weights.exchanges.preview import preview_merge
 from gossamer.node.weights.exchanges.snapshots import SnapshotPuller, SnapshotServer
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
-from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
+from gossamer.training.outer.averaging import weighted_average
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, MeasuredValues
 from gossamer.training.spec.run_spec import needs_program
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import PairsSpec
+
+CONCURRENT_PULLS_MAX = 4
 
 log = structlog.get_logger()
 
@@ -72,9 +73,60 @@ class PeerExchanges:
         self.exchanger.cancel_mixes()
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
+        """Download every live member's model, and evaluate each and their average on ``bytes_max`` of held-out text.
+
+        This shows that members have drifted too far apart long before a merge would ruin the model (mergeability,
+        arXiv 2507.06542). Raises GossamerError if no peer's model is available.
+        """
         if self._mode.node.spec.is_custom:
             raise needs_program(self._mode.node.spec, "cannot be evaluated by the node")
-        return await preview_merge(self._contact.swarm, self._mode.live, self._puller, bytes_max=bytes_max)
+        swarm, live = self._contact.swarm, self._mode.live
+        trainer, layout = live.trainer, live.trainer.layout
+
+        def measure() -> tuple[torch.Tensor, list[MeasuredValues]]:
+            own = trainer.read()
+            return own, [
+                MeasuredValues.of(layout.cut(own, fragment), layout.fragment_spans(fragment))
+                for fragment in range(layout.fragments)
+            ]
+
+        own, fragments = await live.in_background(measure)
+        models = {swarm.local: own}
+        limiter = trio.CapacityLimiter(CONCURRENT_PULLS_MAX)
+
+        async def pull(peer: PeerId) -> None:
+            parts: list[torch.Tensor] = []
+            async with limiter:
+                for number, fragment in enumerate(fragments):
+                    part = await self._puller.pull(peer, number, fragment, warming_up=False)
+                    if part is None:
+                        return
+                    parts.append(part.values)
+            models[peer] = layout.join(parts)
+
+        async with trio.open_nursery() as nursery:
+            for peer in swarm.alive():
+                if peer != swarm.local:
+                    nursery.start_soon(pull, peer)
+        if len(models) == 1:
+            raise GossamerError(
+                "no other member's weights are available",
+                why="a merge preview needs at least two models",
+                fix="list the members: gossamer peers",
+            )
+
+        ordered = [models[peer] for peer in sorted(models)]
+        merged = await live.held_out_loss(
+            weighted_average([(values, 1) for values in ordered]), bytes_max=bytes_max
+        )
+        losses = {
+            peer: await live.held_out_loss(models[peer], bytes_max=bytes_max) for peer in sorted(models)
+        }
+        return MergePreview(
+            losses={str(peer): loss for peer, loss in losses.items()},
+            merged=merged,
+            local=statistics.fmean(losses.values()),
+        )
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
         return replace(

@@ -107,7 +107,5 @@ class ClosingMerges:
         return max(payload / uplink, others_s * payload / (self._payload(Precision.USUAL) or 1.0))
 
     def _payload(self, precision: Precision) -> float:
-        members, replicas = len(self._node.contact.swarm.alive()), self._node.spec.merge.replicas
-        return MergeTraffic.of(
-            self._host.shape, members=members, replicas=replicas, precision=precision
-        ).payload
+        members = len(self._node.contact.swarm.alive())
+        return MergeTraffic.of(self._host.shape, members=members, precision=precision).payload

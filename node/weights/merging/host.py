@@ -135,7 +135,7 @@ class NodeMergeHost:
         self._results = ResultRetention(store, values, self.state)
         self.backstop = Backstop(live, values, self.local)
         self.judge = NodeMergeJudge(
-            store, values, self.backstop, lambda record: self.state if record == self._head else None
+            live, store, values, self.backstop, lambda record: self.state if record == self._head else None
         )
 
     @property

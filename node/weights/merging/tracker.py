@@ -6,6 +6,7 @@ restarts. It assumes that adoptions arrive oldest first, each after the live wei
 
 from __future__ import annotations
 
+import math
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -22,10 +23,10 @@ from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.persistent_state import NodeStateStore
+from gossamer.node.recipe import Recipe
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
-from gossamer.node.weights.merging.merge_log import MergeLog
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
 from gossamer.training.outer.averaging import weights_hash
@@ -35,6 +36,7 @@ log = structlog.get_logger()
 RECOVERY_RETRY_S = 3.0
 WAIT_POLL_S = 5.0
 WAIT_LOGGED_EVERY_S = 15.0
+ADAPTIVE_LOGGED_EVERY_S = 30.0
 
 
 class MergeTracker:
@@ -227,15 +229,12 @@ class MergeTracker:
         if self.last is not None and self.last.record == head.hex():
             known = self._memory.state.tokens_at_last_merge == self._host.tokens_at_last_merge
             if not (self._is_saved and known and self._is_saved_merge(head)):
-                await self._save_merge(self.last)
+                await self._save(tokens_at_last_merge=self._host.tokens_at_last_merge, last_merge=self.last)
 
     def _is_saved_merge(self, record_hash: bytes) -> bool:
         """Return whether this merge is the saved one: it was reported, and a checkpoint is based on it."""
         saved = self._memory.state.last_merge
         return saved is not None and saved.record == record_hash.hex()
-
-    async def _save_merge(self, report: MergeReport) -> None:
-        await self._save(tokens_at_last_merge=self._host.tokens_at_last_merge, last_merge=report)
 
     async def _save(self, **changes: Any) -> None:
         try:
@@ -280,3 +279,23 @@ class MergeTracker:
     def _report_problem(self, text: str) -> None:
         self.problem = text
         log.warning("problem", text=text)
+
+
+class MergeLog:
+    """An adaptive run may merge several times a second, so most of its merges are debug events."""
+
+    def __init__(self, recipe: Recipe) -> None:
+        self._every_s = ADAPTIVE_LOGGED_EVERY_S if recipe.adaptive else 0.0
+        self._due_s = -math.inf
+
+    def merged(self, report: MergeReport, now_s: float, *, is_final: bool) -> None:
+        is_shown = is_final or now_s >= self._due_s
+        if is_shown:
+            self._due_s = now_s + self._every_s
+        (log.info if is_shown else log.debug)(
+            "merged",
+            height=report.height,
+            peers=len(report.contributors),
+            record=report.record[:16],
+            weights=report.weights_hash[:16],
+        )

@@ -16,7 +16,6 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.buffers import Data, raise_memory_budget
-from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.blob_sizes import Precision
@@ -50,7 +49,6 @@ from gossamer.training.outer.robust import (
     Contributor,
     RobustAverage,
     RobustRule,
-    could_include,
     robust_average,
 )
 from gossamer.training.outer.state import (
@@ -305,9 +303,7 @@ class MergeValues:
         total: PartitionSum | InputFault
         verdict = None
         if inputs.trust and base is not None and summing.fault is None:
-            total, verdict = self._robust_sum(
-                inputs.partition, inputs.blobs, inputs.trust, payloads, residual
-            )
+            total, verdict = self.robust_sum(inputs.partition, inputs.blobs, inputs.trust, payloads, residual)
         else:
             total = summing.sum(residual, corrected=corrected)
         if isinstance(total, InputFault):
@@ -317,7 +313,7 @@ class MergeValues:
         stored = self._outer_step(base, inputs.partition, total.data, summing.reference, inputs.warming_up)
         return Blob.of(total.data), total, stored, verdict
 
-    def _robust_sum(
+    def robust_sum(
         self,
         partition: int,
         blobs: Sequence[tuple[PeerId, BlobRef, int]],
@@ -353,32 +349,8 @@ class MergeValues:
             seed=blake3(b"".join(ref.root for _, ref, _ in blobs)).digest(),
         )
 
-    async def recompute(
-        self, partition: int, blobs: Sequence[tuple[PeerId, BlobRef, int]], trust: Sequence[Trust]
-    ) -> tuple[BlobRef, Verdict]:
-        """Return the update and verdict of stored pseudo-gradients, without error feedback. Raises GossamerError."""
-        payloads = [await self._store.view(ref) for _, ref, _ in blobs]
-
-        def compute() -> tuple[BlobRef, Verdict]:
-            try:
-                total, verdict = self._robust_sum(partition, blobs, trust, payloads, None)
-            except ValueError as error:
-                raise GossamerError(f"the inputs have no sum: {error}") from error
-            return Blob.of(total.data).ref, verdict
-
-        return await self._live.in_background(compute, cost_s=self._live.costs.mix_s)
-
-    async def resembles(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
-        """Return whether ``update`` could be an average that includes ``own``. Both must be valid."""
-        codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
-        payloads = await self._store.view(update), await self._store.view(own)
-
-        def compare() -> bool:
-            return could_include(
-                *(read_values(codec, data, count) for data in payloads), count=count, seed=update.root
-            )
-
-        return await self._live.in_background(compare, cost_s=0.0)
+    def read_update(self, partition: int, data: Data) -> EncodedValues:
+        return read_values(self._optimizer(partition).codec, data, self.partitions.size(partition))
 
     async def norms(self, moved: Sequence[int], refs: Sequence[BlobRef]) -> dict[int, float]:
         """Return the norms of those of a record's updates, or of one member's inputs, that are stored."""
@@ -388,9 +360,8 @@ class MergeValues:
         payloads = {partition: await self._store.view(ref) for partition, ref in stored}
 
         def norm(partition: int) -> float:
-            codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
             try:
-                return read_values(codec, payloads[partition], count).norm()
+                return self.read_update(partition, payloads[partition]).norm()
             except ValueError:
                 return math.inf
 

@@ -96,7 +96,7 @@ class AdaptivePace:
 
     def _own_interval(self) -> Interval:
         members = len(self._contact.swarm.alive())
-        traffic = MergeTraffic.of(self._shape, members=members, replicas=self._node.spec.merge.replicas)
+        traffic = MergeTraffic.of(self._shape, members=members)
         measured = self._node.blob_server.uplink_bytes_per_s() or traffic.rate_in(self._merge_s)
         uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
         return own_interval(
@@ -108,10 +108,10 @@ class AdaptivePace:
 
     def _allowance(self, members: int) -> Allowance | None:
         """Return the data budget, less what a closing merge needs."""
-        allowance, replicas = self._contact.allowance, self._node.spec.merge.replicas
+        allowance = self._contact.allowance
         if allowance is None or not self._shape.closing:
             return allowance
-        closing = MergeTraffic.of(self._shape, members=members, replicas=replicas, precision=Precision.FINE)
+        closing = MergeTraffic.of(self._shape, members=members, precision=Precision.FINE)
         return allowance._replace(bytes=max(0.0, allowance.bytes - closing.payload))
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:

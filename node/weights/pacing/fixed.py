@@ -57,10 +57,7 @@ class FixedPace(FullParticipation):
         """Return the progress of this node, followed by that of every other live member except ``without``."""
         own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._node.steps_per_s)
         heartbeats = self._node.contact.members.latest_heartbeats(trio.current_time())
-        return [
-            own,
-            *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without),
-        ]
+        return [own, *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without)]
 
     def slowest_step_s(self) -> float:
         """Return the step time of the slowest training member, or 0 if none is known."""

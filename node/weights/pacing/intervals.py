@@ -45,9 +45,8 @@ class MergeTraffic(NamedTuple):
     overhead: float
 
     @classmethod
-    def of(
-        cls, shape: MergeShape, *, members: int, replicas: int, precision: Precision = Precision.USUAL
-    ) -> MergeTraffic:
+    def of(cls, shape: MergeShape, *, members: int, precision: Precision = Precision.USUAL) -> MergeTraffic:
+        replicas = shape.rules.replicas
         turns = max(1, len(shape.turns)) if precision == Precision.USUAL else 1
         share = sum(shape.updates_at(precision) or shape.weights) / turns / members
         return cls((members - 1) * (replicas + 1) * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)

@@ -71,13 +71,15 @@ class NodeSchedule:
 
     def plan(self) -> Train | AwaitFinalMerge | Finished:
         """Return the training task's next action. The final merge ends training, as no later step would be merged."""
-        is_merged = self.points_passed >= len(self.merge_points)
-        if is_merged and tuple(self.merge_points[-1:]) == (1.0,):
+        if self.is_final(self.points_passed):
             return Finished()
         if self.step < self.steps_total:
             to_boundary = self._every_steps - self.step % self._every_steps
             return Train(min(to_boundary, self.steps_total - self.step))
-        return Finished() if is_merged else AwaitFinalMerge()
+        return Finished() if self.points_passed >= len(self.merge_points) else AwaitFinalMerge()
+
+    def is_final(self, point: int) -> bool:
+        return point >= len(self.merge_points) and tuple(self.merge_points[-1:]) == (1.0,)
 
     @property
     def stage(self) -> tuple[int, int]:
