@@ -73,7 +73,9 @@ class AdaptivePace:
     # --- the members ------------------------------------------------------------------------------------------
 
     def swarm(self) -> SwarmPace:
-        return SwarmPace.of(self._members(), every_steps=self._every_steps)
+        local = self._contact.local
+        newcomer = None if self._contact.members.is_established(local) else local
+        return SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer)
 
     def _members(self) -> dict[PeerId, MemberPace]:
         total = self._schedule.steps_total

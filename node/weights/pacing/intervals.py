@@ -113,14 +113,18 @@ class SwarmPace:
     slow: frozenset[PeerId]
 
     @classmethod
-    def of(cls, members: Mapping[PeerId, MemberPace], *, every_steps: int) -> SwarmPace:
-        progress = _middle([member.progress for member in members.values()])
-        majority_s = sorted(member.needed_s for member in members.values())[len(members) // 2]
+    def of(
+        cls, members: Mapping[PeerId, MemberPace], *, every_steps: int, newcomer: PeerId | None = None
+    ) -> SwarmPace:
+        """``newcomer`` is a member that the others do not count. It may be slow, but must arrive at their pace."""
+        counted = {peer: member for peer, member in members.items() if peer != newcomer} or members
+        progress = _middle([member.progress for member in counted.values()])
+        majority_s = sorted(member.needed_s for member in counted.values())[len(counted) // 2]
         steps_s = every_steps / progress.steps_per_s if progress.steps_per_s else math.inf
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
         slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
-        interval_s = max(member.interval_s for peer, member in members.items() if peer not in slow)
-        interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(members))
+        interval_s = max(member.interval_s for peer, member in counted.items() if peer not in slow)
+        interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(counted))
         return cls(progress, interval_s, tolerated_s, slow)
 
 

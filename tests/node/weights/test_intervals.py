@@ -76,3 +76,13 @@ def test_neither_of_two_members_is_slow_and_the_faster_one_sets_the_progress():
 def test_one_of_three_members_controls_neither_the_progress_nor_the_interval():
     swarm = swarm_of((50, 10, 2), (49, 10, 2), (2**53, 1e9, MERGE_INTERVAL_S_MAX))
     assert (swarm.progress, swarm.interval_s) == ((50, 1000, 10), 2)
+
+
+def test_a_newcomer_arrives_at_the_pace_of_the_voters_who_do_not_count_it():
+    def member(step, speed):
+        return MemberPace(MemberProgress(step, 1000, speed), 0.0)
+
+    voters = {"a": member(400, 1.0), "b": member(300, 0.6)}
+    theirs = SwarmPace.of(voters, every_steps=2)
+    own = SwarmPace.of(voters | {"c": member(100, 0.2)}, every_steps=2, newcomer="c")
+    assert (own.progress, own.interval_s, own.slow) == (theirs.progress, theirs.interval_s, {"c"})
