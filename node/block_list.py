@@ -17,8 +17,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import BLOCKED_MAX
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
 from gossamer.p2p.transport import PeerId
 
 PATH = "blocked.json"
@@ -34,6 +34,7 @@ class _Stored(msgspec.Struct, frozen=True):
 class BlockList:
     def __init__(self, disk: Disk, reputation: PeerReputation) -> None:
         self._disk = disk
+        self._file = StoredFile(PATH, _Stored, HASHED_JSON)
         self._reputation = reputation
         self._saved: dict[PeerId, str] = {}
         self._saving = trio.Lock()
@@ -42,10 +43,10 @@ class BlockList:
 
     async def load(self) -> None:
         try:
-            self._saved = decode_with_hash(await self._disk.read(PATH), _Stored).reasons
+            self._saved = (await self._file.read(self._disk)).reasons
         except FileNotFoundError:
             return
-        except (OSError, ValueError) as error:
+        except OSError as error:
             log.warning(
                 "the list of blocked peers is damaged, so no peer is blocked",
                 why=str(error),
@@ -83,7 +84,7 @@ class BlockList:
         async with self._saving:
             reasons = dict(self._reputation.block_list)
             try:
-                await self._disk.write_atomic(PATH, encode_with_hash(_Stored(reasons)))
+                await self._file.write(self._disk, _Stored(reasons))
             except OSError as error:
                 raise GossamerError(
                     f"the change applies only until the node stops, because it was not saved: {error.strerror}",

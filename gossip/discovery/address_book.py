@@ -26,6 +26,7 @@ from gossamer.common.errors import AddressError
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import most_diverse, range_of, ranges_of
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import INDENTED_JSON, StoredFile
 from gossamer.p2p.identity.keys import is_peer_id, public_key_of
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
@@ -164,7 +165,8 @@ class AddressBook:
         self._rng = rng
         self._entries: dict[PeerId, _Entry] = {}
         self._range_counts: Counter[str] = Counter()
-        self._saved: bytes = b""
+        self._file = StoredFile(PATH, list[_StoredPeer], INDENTED_JSON, sync=False)
+        self._saved: list[_StoredPeer] | None = None
         self._initial_reconnect_peers: dict[PeerId, str] = {}
         """The reconnect peers that the previous incarnation saved."""
         self._reconnect_peers: dict[PeerId, str] = {}
@@ -356,13 +358,7 @@ class AddressBook:
 
     async def load(self) -> None:
         """Load the saved peers. A damaged file is logged and ignored, because it contains only hints."""
-        try:
-            stored = msgspec.json.decode(await self._disk.read(PATH), type=list[_StoredPeer])
-        except FileNotFoundError:
-            return
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.warning("address book damaged, starting a new one", path=PATH, error=str(error))
-            return
+        stored = await self._file.load(self._disk, warning="address book damaged, starting a new one") or []
         for item in stored[: self._limits.address_book_max]:
             self.add(PeerId(item.peer), item.addresses, "exchange")
             if (entry := self._entries.get(PeerId(item.peer))) is not None:
@@ -380,10 +376,9 @@ class AddressBook:
             _StoredPeer(peer, list(entry.sources), entry.successes, self._reconnect_peers.get(peer, ""))
             for peer, entry in sorted(self._entries.items())
         ]
-        data = msgspec.json.encode(stored)
-        if data != self._saved:
-            await self._disk.write_atomic(PATH, msgspec.json.format(data), sync=False)
-            self._saved = data
+        if stored != self._saved:
+            await self._file.write(self._disk, stored)
+            self._saved = stored
 
 
 SAVE_S = 10.0

@@ -8,18 +8,16 @@ loading checks their hashes again. Only the head and its ancestors are retained,
 from __future__ import annotations
 
 import trio
-from blake3 import blake3
 
-from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.record import MergeRound, genesis_hash, outranks, record_hash
 from gossamer.gossip.notifier import ChangeNotifier
+from gossamer.gossip.stored_file import DIGEST_BYTES, SEALED_CBOR
 
 RECORDS = "merges/records"
-DIGEST_BYTES = 32
 
 
 class MergeChain:
@@ -63,8 +61,8 @@ class MergeChain:
             if digest is None:
                 continue  # Not a record file.
             try:
-                data = unsealed(await self._disk.read(path))
-                committed = decode(data, CommittedRecord, bytes_max=self._limits.merge_frame_bytes_max)
+                data = await self._disk.read(path)
+                committed = SEALED_CBOR.decode(data, CommittedRecord)
             except (MalformedMessage, OSError):
                 self.lost.add(digest)
                 continue
@@ -78,8 +76,8 @@ class MergeChain:
         digest = record_hash(committed.record)
         if digest in self._records:
             return
-        data = encode(committed)
-        await self._disk.write_atomic(_path(digest), sealed(data))
+        data = SEALED_CBOR.encode(committed)
+        await self._disk.write_atomic(_path(digest), data)
         self._records[digest], self._file_bytes[digest] = committed, len(data)
         self.lost.discard(digest)
         self.follow(digest)
@@ -112,23 +110,11 @@ class MergeChain:
             or (len(retained) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
         ):
             retained.add(digest)
-            size += self._file_bytes[digest]
+            size += self._file_bytes[digest] - DIGEST_BYTES
             digest = self._records[digest].record.parent
         for stale in self._records.keys() - retained:
             await self._disk.delete(_path(stale))
             del self._records[stale], self._file_bytes[stale]
-
-
-def sealed(data: bytes) -> bytes:
-    """Prefix ``data`` with its BLAKE3 digest, so that corruption on disk is detected."""
-    return blake3(data).digest() + data
-
-
-def unsealed(data: bytes) -> bytes:
-    """Verify and strip the digest. Raises MalformedMessage if the data is corrupt."""
-    if blake3(data[DIGEST_BYTES:]).digest() != data[:DIGEST_BYTES]:
-        raise MalformedMessage("a damaged file")
-    return data[DIGEST_BYTES:]
 
 
 def _path(digest: bytes) -> str:

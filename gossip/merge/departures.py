@@ -15,13 +15,11 @@ from collections.abc import Collection
 import msgspec
 import trio
 
-from gossamer.common.cbor import decode, encode
-from gossamer.common.errors import MalformedMessage
 from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.merge.messages import VotingStatus
 from gossamer.gossip.merge.record import MergeRound
+from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 from gossamer.p2p.transport import PeerId
 
 DEPARTURES = "merges/departures"
@@ -49,6 +47,7 @@ class Departures:
         self.announced = 0
         """The departure height for this node's heartbeats; 0 for none."""
         self._disk = disk
+        self._file = StoredFile(DEPARTURES, _Stored, SEALED_CBOR)
         self._local = local
         self._limits = limits
         self._statuses: dict[PeerId, VotingStatus] = {}
@@ -58,11 +57,10 @@ class Departures:
     async def load(self, round_: MergeRound) -> None:
         """Read the state back. After damage to the file, assume a departure: the node may have announced one."""
         try:
-            data = unsealed(await self._disk.read(DEPARTURES))
-            stored = decode(data, _Stored, bytes_max=self._limits.merge_frame_bytes_max)
+            stored = await self._file.read(self._disk)
         except FileNotFoundError:
             return
-        except (MalformedMessage, OSError):
+        except OSError:
             self.own = OwnDeparture(height=round_.height + 1)
             return
         self.own, self._statuses = stored.own, stored.statuses
@@ -73,7 +71,7 @@ class Departures:
             await self._write(self.own)
 
     async def _write(self, own: OwnDeparture | None) -> None:
-        await self._disk.write_atomic(DEPARTURES, sealed(encode(_Stored(own=own, statuses=self._statuses))))
+        await self._file.write(self._disk, _Stored(own=own, statuses=self._statuses))
 
     def update(self, peer: PeerId, status: VotingStatus) -> bool:
         """Apply the status in a heartbeat of ``peer``. Return whether its departure began, changed or ended."""

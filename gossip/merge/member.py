@@ -16,11 +16,9 @@ from collections.abc import Collection
 
 import trio
 
-from gossamer.common.cbor import decode, encode
-from gossamer.common.errors import CallRefused, GossamerError, MalformedMessage
+from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
-from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.guard import Guard
 from gossamer.gossip.merge.host import MemberCallbacks
@@ -59,9 +57,11 @@ from gossamer.gossip.merge.record import (
     sign_acknowledgement,
 )
 from gossamer.gossip.messages import Ack, GossipMessage
+from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 from gossamer.p2p.transport import PeerId
 
 PROMISE = "merges/promise"
+_PROMISE_FILE = StoredFile(PROMISE, AcceptorState, SEALED_CBOR)
 ABSENT_PERIODS = 3.0
 """Merge periods without a heartbeat after which a proposer treats a member as absent."""
 ABSENT_PERIODS_CONFIRMED = 2.0
@@ -107,11 +107,10 @@ class MergeMember:
         """Load the acceptor state. Call this after loading the chain."""
         self._started_s = trio.current_time()
         try:
-            data = unsealed(await self._disk.read(PROMISE))
-            self._state = decode(data, AcceptorState, bytes_max=self._limits.merge_frame_bytes_max)
+            self._state = await _PROMISE_FILE.read(self._disk)
         except FileNotFoundError:
             return
-        except (MalformedMessage, OSError):
+        except OSError:
             # The promise is lost, so this node must not vote before the next round.
             self._cannot_vote_on = {self._chain.head} | self._chain.lost
             return
@@ -425,6 +424,6 @@ class MergeMember:
             self.problem = "this node cannot vote on this merge: its stored promise is damaged"
             raise CallRefused("voiceless", self.problem)
         if state != self._state:
-            await self._disk.write_atomic(PROMISE, sealed(encode(state)))
+            await _PROMISE_FILE.write(self._disk, state)
             self._state = state
         self.problem = ""

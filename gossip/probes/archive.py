@@ -12,7 +12,7 @@ from __future__ import annotations
 
 import re
 from collections.abc import Sequence
-from typing import Annotated, TypeVar
+from typing import Annotated, Any
 
 import msgspec
 import structlog
@@ -25,6 +25,7 @@ from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot
 from gossamer.gossip.probes.messages import PackedBatch, Settlement
+from gossamer.gossip.stored_file import HASHED_CBOR, StoredFile
 
 FOLDER = "records"
 OWN = f"{FOLDER}/own.cbor"
@@ -35,8 +36,6 @@ SEGMENT = re.compile(r"([0-9]{12,})-([0-9a-f]{64})\.cbor")
 SEGMENT_BYTES_MAX = 64 << 20
 SEGMENTS_SMALL_MAX = 16
 """Segments smaller than a quarter of SEGMENT_BYTES_MAX are compacted once there are more than this many."""
-
-K = TypeVar("K", "_Own", "ArchiveBase")
 
 log = structlog.get_logger()
 
@@ -66,6 +65,10 @@ class ArchiveBase(msgspec.Struct, frozen=True, tag="Base", tag_field="t", forbid
     settlement: Settlement
 
 
+_OWN_FILE = StoredFile(OWN, _Own, HASHED_CBOR)
+_BASE_FILES = [StoredFile(path, ArchiveBase, HASHED_CBOR) for path in (BASE, BASE_COPY)]
+
+
 class ProbeArchive:
     def __init__(self, disk: Disk) -> None:
         self._disk = disk
@@ -82,21 +85,16 @@ class ProbeArchive:
     async def load(self) -> list[bytes]:
         """Return every intact batch after ``base``. Compaction may have put some out of order."""
         batches: list[bytes] = []
-        for path in (BASE_COPY, BASE):
-            try:
-                self.base = _unsealed(await self._disk.read(path), ArchiveBase)
-            except FileNotFoundError:
-                pass
-            except (MalformedMessage, OSError) as error:
-                log.warning("settlement damaged", path=path, error=str(error))
+        for file in reversed(_BASE_FILES):
+            self.base = await file.load(self._disk, warning="settlement damaged") or self.base
         for path in await self._segments():
             self._serial = max(self._serial, _parse_path(path)[0])
             batches += await self._read(path)
         try:
-            own = _unsealed(await self._disk.read(OWN), _Own)
+            own = await _OWN_FILE.read(self._disk)
         except FileNotFoundError:
             return batches
-        except (MalformedMessage, OSError) as error:
+        except OSError as error:
             log.warning("own probes damaged, starting a new log", error=str(error))
             return batches
         archived = set(batches)
@@ -145,8 +143,8 @@ class ProbeArchive:
         async with self._writing:
             old = await self._segments()
             base = ArchiveBase(hash=b"", snapshot=snapshot, certificate=certificate, settlement=settlement)
-            for path in (BASE, BASE_COPY):
-                await self._disk.write_atomic(path, _sealed(base))
+            for file in _BASE_FILES:
+                await file.write(self._disk, base)
             self.base = base
             if batches:
                 await self._write_segment(batches)
@@ -158,24 +156,24 @@ class ProbeArchive:
         """Return the paths of corrupt files, which the next start will ignore."""
         async with self._writing:
             paths = [path for path in await self._segments() if not await self._is_intact(path)]
-            if self.incarnation is not None and await self._is_damaged(OWN, _Own):
+            if self.incarnation is not None and await self._is_damaged(_OWN_FILE):
                 paths.append(OWN)
             if self.base is not None:
-                paths += [path for path in (BASE, BASE_COPY) if await self._is_damaged(path, ArchiveBase)]
+                paths += [file.path for file in _BASE_FILES if await self._is_damaged(file)]
         return paths
 
-    async def _is_damaged(self, path: str, kind: type[K]) -> bool:
+    async def _is_damaged(self, file: StoredFile[Any]) -> bool:
         try:
-            _unsealed(await self._disk.read(path), kind)
+            await file.read(self._disk)
         except FileNotFoundError:
-            return path != BASE_COPY  # Earlier versions wrote no second copy.
-        except (MalformedMessage, OSError):
+            return file.path != BASE_COPY  # Earlier versions wrote no second copy.
+        except OSError:
             return True
         return False
 
     async def _write_own(self, incarnation: int, written: int, batches: list[bytes]) -> None:
         own = _Own(hash=b"", incarnation=incarnation, written=written, batches=batches)
-        await self._disk.write_atomic(OWN, _sealed(own))
+        await _OWN_FILE.write(self._disk, own)
         self.incarnation, self.written, self._own = incarnation, written, batches
 
     async def _prune_own(self, archived: frozenset[bytes]) -> None:
@@ -238,16 +236,3 @@ def _parse_path(path: str) -> tuple[int, str]:
     name = SEGMENT.fullmatch(path.rsplit("/", 1)[-1])
     assert name is not None
     return int(name[1]), name[2]
-
-
-def _sealed(stored: _Own | ArchiveBase) -> bytes:
-    digest = blake3(encode(stored)).digest()
-    return encode(msgspec.structs.replace(stored, hash=digest))
-
-
-def _unsealed(data: bytes, kind: type[K]) -> K:
-    """Decode ``data`` and verify its hash. Raises MalformedMessage if it is corrupt."""
-    stored = decode(data, kind, bytes_max=len(data))
-    if blake3(encode(msgspec.structs.replace(stored, hash=b""))).digest() != stored.hash:
-        raise MalformedMessage("its bytes do not match their hash")
-    return stored

@@ -30,10 +30,9 @@ from numpy.typing import NDArray
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import GossamerError, MalformedMessage
-from gossamer.gossip.merge.chain import sealed, unsealed
 from gossamer.gossip.messages import Count, GossipMessage, Hash
+from gossamer.gossip.stored_file import SEALED_CBOR
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import ParameterLayout, TensorSpan
@@ -210,11 +209,11 @@ class Quadratic:
             tokens=self.tokens,
             weights=self._live.tobytes(),
         )
-        return sealed(encode(saved))
+        return SEALED_CBOR.encode(saved)
 
     def load(self, data: Data) -> None:
         try:
-            saved = decode(unsealed(bytes(data)), _Checkpoint, bytes_max=len(data))
+            saved = SEALED_CBOR.decode(bytes(data), _Checkpoint)
         except MalformedMessage as error:
             raise _bad_checkpoint(error.what) from error
         if (saved.format, saved.run, saved.layout) != (CHECKPOINT_FORMAT, self._run, self.layout.digest):

@@ -6,14 +6,13 @@ The checks take well under a second. ``netsim.run.runner`` assumes that they hav
 from __future__ import annotations
 
 import math
-import os
 import random
 import re
 from bisect import bisect_right
 from collections.abc import Iterator
-from pathlib import Path
 
 import msgspec
+import psutil
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.schema_errors import nearest
@@ -91,13 +90,7 @@ def memory_bytes(scenario: Scenario) -> int:
 
 
 def memory_available_bytes() -> int:
-    try:
-        for line in Path("/proc/meminfo").read_text("ascii").splitlines():
-            if line.startswith("MemAvailable:"):
-                return int(line.split()[1]) << 10
-    except OSError:  # not Linux: fall back to the total memory
-        pass
-    return os.sysconf("SC_PHYS_PAGES") * os.sysconf("SC_PAGE_SIZE")
+    return int(psutil.virtual_memory().available)
 
 
 Problem = tuple[str, str, str]

@@ -9,38 +9,30 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 
-import structlog
 from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.curve.history import BestMerge, Curve
-from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 
 PATH = "curve.json"
+_FILE = StoredFile(PATH, Curve, HASHED_JSON)
 FOLDER = "best"
 USE_LAST_MERGE = "use the last merge: --which anchor"
-
-log = structlog.get_logger()
 
 
 async def read_curve(disk: Disk) -> Curve:
     """Return the stored curve, or an empty one if it is missing or damaged."""
-    try:
-        return decode_with_hash(await disk.read(PATH), Curve)
-    except FileNotFoundError:
-        return Curve()
-    except (OSError, ValueError) as error:
-        log.warning("held-out curve damaged, ignoring it", path=PATH, error=str(error))
-        return Curve()
+    return await _FILE.load(disk, warning="held-out curve damaged, ignoring it") or Curve()
 
 
 async def write_curve(disk: Disk, curve: Curve) -> None:
     """Write ``curve`` durably, then delete the weights that it does not refer to. Raises OSError."""
-    await disk.write_atomic(PATH, encode_with_hash(curve))
+    await _FILE.write(disk, curve)
     kept = None if curve.best is None else f"{FOLDER}/{_name_of(curve.best)}"
     if unused := [path for path, _ in await disk.list(FOLDER) if path != kept]:
         await disk.delete(*unused)

@@ -10,7 +10,6 @@ from collections.abc import Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from typing import Any, Protocol
 
-import msgspec
 import structlog
 import trio
 from msgspec.structs import replace
@@ -23,12 +22,13 @@ from gossamer.gossip.presence.messages import DOWNLOADING, LOADING, READY, Prese
 from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.gossip.presence.start_gate import GateState, StartGate
+from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.socket import Start
 from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, WaitStatus
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
-STATE_FILE = "start.json"
+STATE_FILE = StoredFile("start.json", GateState, JSON)
 TICK_S = 0.25
 REMIND_S = 30.0
 HANDSHAKE_EVERY_S = 5.0
@@ -54,10 +54,7 @@ class HeldNode(Protocol):
 
 
 async def load_gate_state(disk: Disk) -> GateState:
-    try:
-        return msgspec.json.decode(await disk.read(STATE_FILE), type=GateState)
-    except (OSError, ValueError, msgspec.MsgspecError):
-        return GateState()
+    return await STATE_FILE.load(disk) or GateState()
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -220,7 +217,7 @@ class Lobby:
         while stored is None or not stored.started:
             if (state := self.gate.state) != stored:
                 try:
-                    await self._disk.write_atomic(STATE_FILE, msgspec.json.encode(state))
+                    await STATE_FILE.write(self._disk, state)
                 except OSError as error:
                     log.warning("cannot store whether training has started", error=error.strerror)
                 stored = state

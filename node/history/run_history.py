@@ -5,11 +5,10 @@ from __future__ import annotations
 import heapq
 
 import msgspec
-import structlog
 
-from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.merge.chain import MergeChain, sealed, unsealed
+from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.status import Contributions, MemberContribution, NodeStatus
@@ -18,8 +17,6 @@ from gossamer.training.spec.run_spec import RunSpec
 
 PATH = "history"
 MEMBERS_LISTED_MAX = 32
-
-log = structlog.get_logger()
 
 
 class KnownMember(msgspec.Struct):
@@ -87,16 +84,11 @@ class RunHistory(msgspec.Struct):
         counted = self.counter.current.members.get(peer)
         return 0.0 if counted is None else counted.weight
 
-    def encode(self) -> bytes:
-        return sealed(msgspec.json.encode(self))
+
+HISTORY_FILE = StoredFile(PATH, RunHistory, SEALED_JSON)
 
 
 async def read_history(disk: Disk) -> RunHistory:
     """Return the stored history, or an empty one if it is missing or damaged."""
-    try:
-        return msgspec.json.decode(unsealed(await disk.read(PATH)), type=RunHistory)
-    except FileNotFoundError:
-        return RunHistory()
-    except (OSError, MalformedMessage, msgspec.MsgspecError) as error:
-        log.warning("run history damaged, recounting the retained merges", path=PATH, error=str(error))
-        return RunHistory()
+    warning = "run history damaged, recounting the retained merges"
+    return await HISTORY_FILE.load(disk, warning=warning) or RunHistory()

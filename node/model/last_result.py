@@ -39,7 +39,7 @@ from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.results import write_result
 from gossamer.node.model.trained_data import read_trained_data
 from gossamer.node.model.unmerged import far_behind
-from gossamer.node.persistent_state import read_state
+from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.node.recipe import Recipe
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
@@ -116,7 +116,7 @@ async def stored_weights(
 ) -> tuple[Tensor, Provenance]:
     """Return the flat weights that ``which`` selects, and where they come from. Raises GossamerError."""
     disk = LocalDisk(home.run_folder(run.id))
-    state, curve = await read_state(disk), await read_curve(disk)
+    state, curve = await STATE_FILE.load(disk) or NodeState(), await read_curve(disk)
     provenance = Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
     if (
         run.spec.is_custom and which == "anchor" and not run.step

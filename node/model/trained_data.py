@@ -10,9 +10,8 @@ import msgspec
 import trio
 
 from gossamer.gossip.disk import Disk
-from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 
-FILE = "trained-data.json"
 POLL_S = 1.0
 
 
@@ -22,10 +21,11 @@ class TrainedData(msgspec.Struct, frozen=True):
     has_conversations: bool = False
 
 
+FILE = StoredFile("trained-data.json", TrainedData, HASHED_JSON)
+
+
 async def read_trained_data(disk: Disk) -> TrainedData:
-    with suppress(OSError, ValueError):
-        return decode_with_hash(await disk.read(FILE), TrainedData)
-    return TrainedData()
+    return await FILE.load(disk) or TrainedData()
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,5 +54,5 @@ class DataRecorder:
         if self.step() <= self.resumed_step:
             return False
         with suppress(OSError):  # The node reports a full disk by itself.
-            await self.disk.write_atomic(FILE, encode_with_hash(self.current))
+            await FILE.write(self.disk, self.current)
         return True

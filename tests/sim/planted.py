@@ -8,6 +8,7 @@ the checkers are what is being tested.
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
@@ -40,7 +41,6 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.persistent_state import NodeState
 from gossamer.node.weights.merging import values as merge_values
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.values import OriginReader
@@ -96,12 +96,8 @@ def old_registers_accepted() -> contextlib.AbstractContextManager[object]:
 
 def state_not_synced() -> contextlib.AbstractContextManager[object]:
     """A node starts an incarnation whose number a power cut can roll back."""
-    original = persistent_state.save_state
-
-    async def save_state(disk: Disk, state: NodeState) -> None:
-        await original(_Unsynced(disk), state)  # type: ignore[arg-type]
-
-    return patch.object(persistent_state, "save_state", save_state)
+    unsynced = dataclasses.replace(persistent_state.STATE_FILE, sync=False)
+    return patch.object(persistent_state, "STATE_FILE", unsynced)
 
 
 def promise_not_synced() -> contextlib.AbstractContextManager[object]:

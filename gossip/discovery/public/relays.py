@@ -27,6 +27,7 @@ from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.p2p.identity.keys import Identity, is_peer_id
 from gossamer.p2p.libp2p.protocols.binary_addresses import PACKED_BYTES_MAX
 from gossamer.p2p.libp2p.protocols.kad_messages import content_key
@@ -139,6 +140,7 @@ class PublicRelays:
         self._access = transport.relay_access
         self._addresses = addresses
         self._disk = disk
+        self._file = StoredFile(PATH, SavedRelays, JSON)
         self._rng = rng
         self._dht_peers = list(dht_peers)
         self._invited = invited
@@ -290,8 +292,8 @@ class PublicRelays:
 
     async def _load(self) -> None:
         # Without a usable file, the node searches.
-        with contextlib.suppress(OSError, GossamerError, msgspec.DecodeError):
-            saved = msgspec.json.decode(await self._disk.read(PATH), type=SavedRelays)
+        with contextlib.suppress(OSError, GossamerError):
+            saved = await self._file.read(self._disk)
             if (saved.run, saved.bootstrap) == (self._run, self._dht_peers):
                 self._saved = saved.circuits[:RELAYS_WANTED]
                 self._candidates = relays_in(self._saved)
@@ -300,8 +302,7 @@ class PublicRelays:
         circuits = sorted(self._circuits.values())
         if not set(circuits) <= set(self._saved):
             self._saved = circuits
-            data = msgspec.json.encode(SavedRelays(self._run, self._dht_peers, circuits))
             try:
-                await self._disk.write_atomic(PATH, data)
+                await self._file.write(self._disk, SavedRelays(self._run, self._dht_peers, circuits))
             except (OSError, GossamerError) as error:
                 log.warning("relays not saved, so a restart may invalidate invites", error=str(error))

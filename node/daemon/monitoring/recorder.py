@@ -16,7 +16,7 @@ from msgspec.structs import replace
 
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.node.daemon.monitoring.tensorboard import EventFile, Scalar
-from gossamer.node.history.run_history import PATH, RunHistory
+from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec
@@ -50,7 +50,7 @@ class HistoryRecorder:
         self._tensorboard_dir = folder.absolute() / TENSORBOARD_FOLDER
         self._events = EventFile(self._tensorboard_dir)
         self._wall_time_s = wall_time_s
-        self._saved = history.encode()
+        self._saved = HISTORY_FILE.envelope.encode(history)
         self._failing: set[str] = set()
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
@@ -89,10 +89,10 @@ class HistoryRecorder:
         await self._save()
 
     async def _save(self) -> None:
-        if (data := self.history.encode()) == self._saved:
+        if (data := HISTORY_FILE.envelope.encode(self.history)) == self._saved:
             return
         try:
-            await self._disk.write_atomic(PATH, data)
+            await HISTORY_FILE.write(self._disk, self.history)
         except OSError as error:
             self._warn_once("the run's history", error)
         else:

@@ -20,6 +20,7 @@ import trio
 from msgspec import Meta
 
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.contact import Allowance, Contact
 from gossamer.node.home.config import format_bytes
 
@@ -119,19 +120,13 @@ class BudgetKeeper:
         self.budget = DayBudget(upload_bytes_max=upload_bytes_max, download_bytes_max=download_bytes_max)
         self._contact = contact
         self._disk = disk
-        self._path = path
+        self._file = StoredFile(path, DayTraffic, JSON)
         self._wall_time_s = wall_time_s
         self._unsaved_bytes = 0
 
     async def load(self) -> None:
-        try:
-            self.budget.today = msgspec.json.decode(await self._disk.read(self._path), type=DayTraffic)
-        except FileNotFoundError:
-            return
-        except (OSError, msgspec.MsgspecError, UnicodeDecodeError) as error:
-            log.warning(
-                "cannot read today's traffic count; starting from zero", path=self._path, error=str(error)
-            )
+        warning = "cannot read today's traffic count; starting from zero"
+        self.budget.today = await self._file.load(self._disk, warning=warning) or self.budget.today
 
     async def run(self, task_status: Any = trio.TASK_STATUS_IGNORED) -> None:
         """Poll until cancelled. The task counts as started after the first budget check."""
@@ -171,6 +166,6 @@ class BudgetKeeper:
     async def _save(self) -> None:
         self._unsaved_bytes = 0
         try:
-            await self._disk.write_atomic(self._path, msgspec.json.encode(self.budget.today))
+            await self._file.write(self._disk, self.budget.today)
         except OSError as error:
-            log.warning("today's traffic not saved", path=self._path, error=error.strerror)
+            log.warning("today's traffic not saved", path=self._file.path, error=error.strerror)

@@ -31,6 +31,7 @@ from miniupnpc import UPnP
 from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.own_addresses import NO_HOST, ROUTER, OwnAddresses
 from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.p2p.libp2p.tcp.listening import multiaddr_of
 
 PATH = "port_mapping.json"
@@ -115,6 +116,7 @@ class PortMapping:
         """The router in use, or the one tried last."""
         self._port = port
         self._disk = disk
+        self._file = StoredFile(PATH, list[PermanentMapping], JSON)
         self._lease_s = LEASE_S
         self._external_port: int | None = None
         self._lost = False
@@ -228,15 +230,12 @@ class PortMapping:
                     await self._forget(permanent)
 
     async def _load_permanent(self) -> list[PermanentMapping]:
-        try:
-            return msgspec.json.decode(await self._disk.read(PATH), type=list[PermanentMapping])
-        except (OSError, ValueError):
-            return []
+        return await self._file.load(self._disk) or []
 
     async def _save_permanent(self, permanent: list[PermanentMapping]) -> None:
         try:
             if permanent:
-                await self._disk.write_atomic(PATH, msgspec.json.encode(permanent[:LEFT_OVER_MAX]))
+                await self._file.write(self._disk, permanent[:LEFT_OVER_MAX])
             else:
                 await self._disk.delete(PATH)
         except OSError as error:

@@ -20,10 +20,10 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.votes import VoteCount
 from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.persistent_state import decode_with_hash, encode_with_hash
 from gossamer.node.status import KeptMerge, RollbackStatus
 from gossamer.node.weights.merging.recovery import LARGE_BYTES
 
@@ -59,13 +59,14 @@ class Rollbacks:
         self._store = node.store
         self._merger = merger
         self._votes = votes
+        self._file = StoredFile(PATH, _Stored, HASHED_JSON)
         self._kept: list[_Kept] = []
         self._lock = trio.Lock()
         self._offered_in, self._offered = trio.open_memory_channel[RollbackVote](0)
 
     async def restore(self) -> None:
-        with contextlib.suppress(OSError, ValueError):  # Without the list, the blobs are evicted in time.
-            stored = decode_with_hash(await self._node.runtime.disk.read(PATH), _Stored)
+        with contextlib.suppress(OSError):  # Without the list, the blobs are evicted in time.
+            stored = await self._file.read(self._node.runtime.disk)
             self._kept = [kept for kept in stored.kept if all(map(self._store.holds, kept.merge.results))]
             self._votes.own_rollback = stored.vote
         for kept in self._kept:
@@ -172,7 +173,7 @@ class Rollbacks:
             await self._save(self._votes.own_rollback)
 
     async def _save(self, vote: RollbackVote | None) -> None:
-        await self._node.runtime.disk.write_atomic(PATH, encode_with_hash(_Stored(self._kept, vote)))
+        await self._file.write(self._node.runtime.disk, _Stored(self._kept, vote))
 
     def _pin(self, merge: RollbackVote) -> None:
         for ref in merge.results:

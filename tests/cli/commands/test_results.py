@@ -25,7 +25,7 @@ from gossamer.node.model.base import pack_model, spec_based_on
 from gossamer.node.model.files import ModelFolder
 from gossamer.node.model.last_result import last_checkpoint, stored_model
 from gossamer.node.model.past_runs import PastRun, copy_base_from_past_runs
-from gossamer.node.persistent_state import NodeState, save_state
+from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
@@ -65,7 +65,7 @@ def stored_weights(home: Home, trainer: Trainer) -> torch.Tensor:
     async def store_run() -> None:
         await disk.write_atomic(SPEC_FILE, canonical_bytes(SPEC))
         await Checkpoints(disk).save(trainer.step, trainer.save())
-        await save_state(disk, NodeState(incarnation=3, last_merge=merge))
+        await STATE_FILE.write(disk, NodeState(incarnation=3, last_merge=merge))
 
     trio.run(store_run)
     home.remember_run(run_id(SPEC))

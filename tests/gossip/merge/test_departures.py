@@ -67,7 +67,7 @@ async def test_the_last_voter_needs_the_confirmation_of_newcomers_that_may_have_
 
 async def test_a_departure_that_cannot_be_written_is_kept_but_not_announced():
     class FullDisk:
-        async def write_atomic(self, path, data):
+        async def write_atomic(self, path, data, *, sync=True):
             raise OSError("no space")
 
     departures = table(FullDisk())

@@ -21,7 +21,7 @@ from gossamer.node.checkpoints import FOLDER, Checkpoints
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.persistent_state import PATH, NodeState, begin_incarnation, save_state
+from gossamer.node.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.live import LiveWeights
 from gossamer.training.inner.learner import Learner
@@ -298,7 +298,7 @@ async def test_load_without_checkpoints_returns_none(disk: LocalDisk) -> None:
 
 async def test_incarnation_increases_on_every_start(disk: LocalDisk) -> None:
     first = await begin_incarnation(disk, wall_time_s=1_700_000_000.5)
-    await save_state(disk, NodeState(incarnation=first.incarnation, tokens_at_last_merge=77))
+    await STATE_FILE.write(disk, NodeState(incarnation=first.incarnation, tokens_at_last_merge=77))
     second = await begin_incarnation(disk, wall_time_s=0.0)
     assert second == NodeState(incarnation=first.incarnation + 1, tokens_at_last_merge=77)
 
@@ -312,7 +312,7 @@ async def test_incarnation_increases_even_if_the_state_is_damaged(disk: LocalDis
 
 async def test_every_bit_flip_in_the_state_is_detected() -> None:
     disk = SimDisk()
-    await save_state(disk, NodeState(incarnation=41, tokens_at_last_merge=77))
+    await STATE_FILE.write(disk, NodeState(incarnation=41, tokens_at_last_merge=77))
     original = await disk.read(PATH)
     for bit in range(8 * len(original)):
         corrupted = bytearray(original)
