@@ -99,7 +99,7 @@ def _download(name: HubName) -> dict[str, list[Path]]:
     """Return the Arrow files of the chosen splits, by the name of the folder they belong in."""
     import huggingface_hub
 
-    log.info("looking for the data set on the Hugging Face hub", name=name.repository)
+    log.info("looking for the data set on the Hugging Face hub", activity=True, name=name.repository)
     # Unlike the datasets library, this fails at once and with a precise error.
     info = huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
     builder_of = partial(_library().load_dataset_builder, name.repository, name.config, revision=info.sha)
@@ -116,7 +116,7 @@ def _download(name: HubName) -> dict[str, list[Path]]:
         if not Path(builder.cache_dir).exists():
             size = _total_size(name, info.sha, [url for urls in files.values() for url in urls])
             _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
-            log.info("downloading the data set", name=name.repository, size=format_bytes(size))
+            log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
         builder.download_and_prepare()
     return {
         folder: [Path(file["filename"]) for file in builder.as_dataset(split).cache_files]

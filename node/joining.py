@@ -140,7 +140,7 @@ class SpecFetcher:
         while True:
             await trio.sleep(PROGRESS_S)
             event = "connected; waiting for the run spec" if self._connected else "trying to reach a member"
-            log.info(event, waited_s=round(trio.current_time() - began_s))
+            log.info(event, activity=not self._connected, waited_s=round(trio.current_time() - began_s))
 
     async def _ask_until_up(self, nursery: trio.Nursery, info: PeerInfo, dht: bool) -> None:
         """Ask one peer for the spec. If it belongs to another run and ``dht`` is set, search the DHT through it."""
@@ -177,7 +177,7 @@ class SpecFetcher:
         with trio.move_on_after(DHT_WAIT_S):
             while True:
                 hints = 0
-                log.info("looking for the run in the DHT", nodes=len(self._search.table))
+                log.info("looking for the run in the DHT", activity=True, nodes=len(self._search.table))
                 await self._search.find(run_key(self._run), on_provider)
                 await trio.sleep(DHT_RETRY_S)
         self._failures.append(

@@ -252,6 +252,7 @@ def _invited_relays(bootstrap: Sequence[str]) -> list[PeerInfo]:
     if relays:
         log.info(
             "contacting the relays named in the invite, which see this node's id and IP address",
+            activity=True,
             relays=[relay.addresses[0] for relay in relays],
         )
     return relays

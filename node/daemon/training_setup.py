@@ -173,7 +173,7 @@ async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteL
     spec = context.spec
     files, ref = files_ref(spec), weights_ref(spec)
     pretrained = None if files is None else await source.pretrained(files, spec)
-    log.info("loading the model and the data")
+    log.info("loading the model and the data", activity=True)
     task = await in_thread(_one_byte_task_of, context, pretrained)
     if ref is None:
         base = {name: parameter.detach().cpu().clone() for name, parameter in task.model.named_parameters()}

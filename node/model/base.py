@@ -67,7 +67,7 @@ class AdaptersOnHub(PretrainedError):
 
     async def download(self) -> Path:
         """Download the adapters and their tokenizer, and return their folder. Raises HubError."""
-        log.info("downloading the adapters", model=self.repository.name)
+        log.info("downloading the adapters", activity=True, model=self.repository.name)
         wanted = {ADAPTER_CONFIG, ADAPTER_WEIGHTS, TOKENIZER, PROCESSOR_TEMPLATE, TOOL_TEMPLATE, *EXTRA_FILES}
         return await hub.download(self.repository, self.repository.files & wanted)
 

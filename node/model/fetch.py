@@ -65,7 +65,9 @@ class ModelFetch:
         """Download all missing segments. Raises BaseError after two minutes without progress."""
         if not self._wanted:
             return
-        log.info("fetching the model", size=format_bytes(self._size), segments=len(self._wanted))
+        log.info(
+            "fetching the model", activity=True, size=format_bytes(self._size), segments=len(self._wanted)
+        )
         async with trio.open_nursery() as nursery:
             if self._source is not None:
                 self._hub_heard_s = trio.current_time()
@@ -85,7 +87,12 @@ class ModelFetch:
         while trio.current_time() - progressed_s < GIVE_UP_S:
             await trio.sleep(LOG_EVERY_S)
             received = self.received
-            log.info("fetching the model", received=format_bytes(received), of=format_bytes(self._size))
+            log.info(
+                "fetching the model",
+                activity=True,
+                received=format_bytes(received),
+                of=format_bytes(self._size),
+            )
             if received > received_max:
                 received_max, progressed_s = received, trio.current_time()
         scope.cancel()

@@ -116,7 +116,7 @@ class ModelFolder:
         """
         await trio.to_thread.run_sync(_write_texts, self.path, pretrained.files())
         size = sum(file.size for file in pretrained.weights)
-        log.info("checking the model's files", folder=str(self.path), size=format_bytes(size))
+        log.info("checking the model's files", activity=True, folder=str(self.path), size=format_bytes(size))
         for file in pretrained.weights:
             self._files[file.name] = file
             if not await self._link_if_local(file, own, elsewhere):

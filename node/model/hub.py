@@ -76,7 +76,11 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
     size = sum([await _call_hub(model.name, partial(_size, model, file)) for file in missing])
     await trio.to_thread.run_sync(_check_disk_space, model.name, folder, size)
     log.info(
-        "downloading from the Hugging Face hub", model=model.name, files=len(missing), size=format_bytes(size)
+        "downloading from the Hugging Face hub",
+        activity=True,
+        model=model.name,
+        files=len(missing),
+        size=format_bytes(size),
     )
     async with open_service_nursery() as services:
         services.start_soon(_log_download_progress, folder.parents[1] / "blobs", size)
@@ -168,11 +172,13 @@ def _timeouts() -> tuple[float, float, float, float]:
 
 async def _log_waiting(name: str) -> None:
     await trio.sleep(LOG_EVERY_S)
-    log.info("waiting for the Hugging Face hub to answer", model=name)
+    log.info("waiting for the Hugging Face hub to answer", activity=True, model=name)
     try:
         await trio.sleep_forever()
     finally:
-        log.info("checking the model", model=name)  # Progress lines repeat the last activity that was logged.
+        log.info(
+            "checking the model", activity=True, model=name
+        )  # Progress lines repeat the last activity that was logged.
 
 
 async def _log_download_progress(blobs: Path, size: int) -> None:
@@ -180,7 +186,7 @@ async def _log_download_progress(blobs: Path, size: int) -> None:
     while True:
         await trio.sleep(LOG_EVERY_S)
         received = await trio.to_thread.run_sync(_folder_bytes, blobs) - before
-        log.info("downloading", received=format_bytes(max(received, 0)), of=format_bytes(size))
+        log.info("downloading", activity=True, received=format_bytes(max(received, 0)), of=format_bytes(size))
 
 
 def _folder_bytes(folder: Path) -> int:

@@ -128,7 +128,7 @@ class BaseProviders:
     async def fetch(self, ref: BlobRef) -> Data:
         """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
         why = "no member is known"
-        log.info("fetching the base model", bytes=ref.size)
+        log.info("fetching the base model", activity=True, bytes=ref.size)
         failures = received = 0
         while self.has_peers and failures < ATTEMPTS:
             try:
@@ -149,7 +149,11 @@ class BaseProviders:
             await trio.sleep(LOG_EVERY_S)
             received, senders = self._fetcher.progress_of(ref)
             log.info(
-                "fetching", received=format_bytes(received), of=format_bytes(ref.size), holders=len(senders)
+                "fetching",
+                activity=True,
+                received=format_bytes(received),
+                of=format_bytes(ref.size),
+                holders=len(senders),
             )
 
 

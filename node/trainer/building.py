@@ -80,7 +80,7 @@ class TrainerBuilder:
             remember_precision(self._setup.run_folder, device.type, self._plan.base_dtype)
 
     def build(self, folder: Path | None) -> Trainer:
-        log.info("loading the model and the data")
+        log.info("loading the model and the data", activity=True)
         setup, others = self._setup, self._team.others
         if not others:
             return build_trainer(Trainer, setup, self._pretrained, self._plan, folder, self._set_activity)

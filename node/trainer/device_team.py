@@ -93,4 +93,4 @@ class DeviceTeam:
     def _log_choice(self) -> None:
         unused = "; ".join(f"{name}: {reason}" for name, reason in self._unused.items())
         used = ",".join([self._first, *(other.device for other in self.others)])
-        log.info("training on", devices=used, **({"unused": unused} if unused else {}))
+        log.info("training on", activity=True, devices=used, **({"unused": unused} if unused else {}))

@@ -172,7 +172,7 @@ class ReadProgress:
         self._bytes += size
         if time.perf_counter() >= self._next_s:
             of = {"percent": 100 * self._bytes // self._total} if self._total else {}
-            log.info(self._event, megabytes=self._bytes // 1_000_000, **of)
+            log.info(self._event, activity=True, megabytes=self._bytes // 1_000_000, **of)
             self._next_s = time.perf_counter() + PROGRESS_S
 
 

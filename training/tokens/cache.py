@@ -158,7 +158,7 @@ def _open_or_make(
                 if files is None:
                     shutil.rmtree(entry, ignore_errors=True)
                 else:
-                    log.info("checking the tokens that an earlier version cached")
+                    log.info("checking the tokens that an earlier version cached", activity=True)
                 _clean(cache, names)
                 is_replaced = _make(entry, make)
                 old, files = files, _try_open(entry)
@@ -219,7 +219,7 @@ def _locked(cache: Path) -> Iterator[None]:
         try:
             fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            log.info("waiting for another process that reads data", folder=str(cache))
+            log.info("waiting for another process that reads data", activity=True, folder=str(cache))
             fcntl.flock(lock, fcntl.LOCK_EX)
         yield
 

@@ -127,17 +127,17 @@ def log_progress(doing: str, seconds: int) -> None:
     structlog.get_logger().info("progress", doing=doing, seconds=seconds)
 
 
-def _follow_activity(_logger: Any, method: str, event: Any) -> Any:
-    """Set the current activity from an info event that starts with an -ing verb, such as "loading the model".
+def _follow_activity(_logger: Any, _method: str, event: Any) -> Any:
+    """Make an event that was logged with ``activity=True`` the current activity, and remove that field.
 
     This runs before the level filter, so that ``status`` can report on a starting node even with ``--quiet``.
     """
     kind = str(event["event"])
-    if ACTIVITY.follows_log and method == "info" and kind.partition(" ")[0].endswith("ing"):
+    if event.pop("activity", False) and ACTIVITY.follows_log:
         facts = [
             f"{key.replace('_', ' ')} {_shorten(value)}"
             for key, value in event.items()
-            if key not in ("event", "level", "logger", "exc_info")
+            if key not in ("event", "level")
         ]
         ACTIVITY.set(kind, kind + (f": {', '.join(facts)}" if facts else ""))
     return event

@@ -130,7 +130,7 @@ async def test_status_shows_the_model_download_of_a_new_run(home: Home) -> None:
     set_up_logging(CONFIG)
 
     async def download() -> str:
-        structlog.get_logger().info("downloading", received="120.0 MiB", of="548.0 MiB")
+        structlog.get_logger().info("downloading", activity=True, received="120.0 MiB", of="548.0 MiB")
         await trio.sleep_forever()
         return "model"
 

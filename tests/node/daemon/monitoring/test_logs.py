@@ -15,6 +15,7 @@ import pytest
 import structlog
 
 from gossamer.cli.commands import hangups
+from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.logs import set_up_logging
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.p2p.identity.keys import Identity
@@ -28,6 +29,14 @@ def test_json_keeps_everything(capsys: pytest.CaptureFixture[str]) -> None:
     line = json.loads(capsys.readouterr().err)
     assert line.pop("ts").endswith("Z")
     assert line == {"event": "peer up", "level": "info", "peer": PEER, "outbound": True}
+
+
+def test_only_marked_events_become_the_activity(capsys):
+    set_up_logging(NodeConfig(log_format="json"))
+    structlog.get_logger().info("model download", activity=True, files_left=2)
+    structlog.get_logger().info("nothing to resume")
+    assert ACTIVITY.text == "model download: files left 2"
+    assert "activity" not in capsys.readouterr().err
 
 
 def test_the_console_shortens_peer_ids(capsys: pytest.CaptureFixture[str]) -> None:
