@@ -34,6 +34,7 @@ from gossamer.cli.length.options import PANEL, EpochsOption, LengthOptions
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
+from gossamer.common.processes import final_error
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import pluralize
@@ -406,7 +407,6 @@ def _length(
 def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:
     """Start ``testnet up`` in the background, and return once its nodes are running."""
     from gossamer.cli.testnet.folder import lock_folder, supervisor_home
-    from gossamer.cli.testnet.node_process import parse_final_error
 
     home = supervisor_home(folder)
     with lock_folder(folder):
@@ -415,7 +415,7 @@ def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> N
     log_file = folder / "testnet.log"
     with log_file.open("ab") as log:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter, our own arguments
-            [sys.executable, "-P", "-m", "gossamer", "testnet", "up", *arguments],
+            [sys.executable, "-P", "-m", "gossamer", "testnet", "up", "--json", *arguments],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
@@ -424,7 +424,7 @@ def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> N
 
     def started() -> bool:
         if process.poll() is not None:
-            raise parse_final_error(log_file.read_text(errors="replace")) or GossamerError(
+            raise final_error(log_file) or GossamerError(
                 f"the testnet ended while starting (exit code {process.returncode})",
                 why="the reason is in its log",
                 fix=f"read it: {log_file}",

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import re
 import socket
 import subprocess
 import sys
@@ -35,9 +34,6 @@ LOG_LINES_SHOWN = 3
 SAMPLE_EVERY_S = 10.0
 BUSY_SHARE = 0.1
 """The fraction of one CPU above which a node counts as busy. An idle node uses less."""
-_LAST_ERROR = re.compile(
-    r"^error (?P<what>.+)\n(?:why   (?P<why>.+)\n)?(?:fix   (?P<fix>.+)\n)?\Z", re.MULTILINE
-)
 
 
 class NodeProcess:
@@ -115,7 +111,7 @@ class NodeProcess:
 
     def command(self, bootstrap: Sequence[str]) -> list[str]:
         command = [sys.executable, "-P", "-m", "gossamer", "run", "--home", str(self.home.data_folder)]
-        command += ["--run", str(self._spec_file), "--part", self.part, "--threads", "1"]
+        command += ["--run", str(self._spec_file), "--part", self.part, "--threads", "1", "--json"]
         command += ["--listen", f"/ip4/127.0.0.1/tcp/{self._port}", "--parent", str(os.getpid())]
         if self._base is not None:
             command += ["--base", str(self._base)]
@@ -167,15 +163,9 @@ class NodeProcess:
             status=self.status,
         )
 
-    def last_error(self) -> GossamerError | None:
-        return parse_final_error(self._log())
-
     def log_tail(self) -> str:
-        lines = self._log().splitlines()
+        lines = self.log_file.read_text(errors="replace").splitlines() if self.log_file.exists() else []
         return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "its log is empty"
-
-    def _log(self) -> str:
-        return self.log_file.read_text(errors="replace") if self.log_file.exists() else ""
 
 
 class StallDetector:
@@ -214,14 +204,6 @@ class StallDetector:
         return any(
             cpu_s - before.get(pid, 0.0) > BUSY_SHARE * elapsed_s for pid, cpu_s in self._cpu_s.items()
         )
-
-
-def parse_final_error(log: str) -> GossamerError | None:
-    """Parse the error at the end of a command's output. Return None if there is none."""
-    match = _LAST_ERROR.search(log)
-    if match is None:
-        return None
-    return GossamerError(match["what"], why=match["why"] or "", fix=match["fix"] or "")
 
 
 def free_ports(count: int) -> list[int]:

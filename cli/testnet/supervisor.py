@@ -29,6 +29,7 @@ from gossamer.cli.testnet.node_process import NodeProcess, StallDetector
 from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_loss
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
+from gossamer.common.processes import final_error
 from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
 from gossamer.node.daemon.dashboard.samples import prompt_of, shown_text
 from gossamer.node.daemon.process.signals import StopSignals
@@ -348,7 +349,7 @@ def best_sample(texts: Sequence[str]) -> str | None:
 
 def _startup_error(node: NodeProcess) -> TestnetError:
     """Explain why ``node`` exited during startup, with its own error message if it printed one."""
-    error = node.last_error() or GossamerError(node.state, why=node.log_tail())
+    error = final_error(node.log_file) or GossamerError(node.state, why=node.log_tail())
     fix = error.fix or f"read its log: {node.log_file}"
     if "ram_bytes_max" in node.settings and "memory" in error.what:
         fix = f"the nodes share this machine's memory, so start fewer: --fresh --nodes N    or {fix}"

@@ -2,9 +2,14 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import sys
 from pathlib import Path
+
+import msgspec
+
+from gossamer.common.errors import GossamerError
 
 
 def module_command(module: str) -> list[str]:
@@ -18,3 +23,11 @@ def module_environment() -> dict[str, str]:
     if root.name not in ("site-packages", "dist-packages"):
         environment["PYTHONPATH"] = os.pathsep.join(filter(None, [os.environ.get("PYTHONPATH"), str(root)]))
     return environment
+
+
+def final_error(log_file: Path) -> GossamerError | None:
+    """Return the error, if any, that a command with ``--json`` printed as the last line of ``log_file``."""
+    with contextlib.suppress(OSError, LookupError, TypeError, UnicodeError, msgspec.DecodeError):
+        error = msgspec.json.decode(log_file.read_bytes().splitlines()[-1])["error"]
+        return GossamerError(error["what"], why=error["why"], fix=error["fix"])
+    return None

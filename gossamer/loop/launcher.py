@@ -14,11 +14,10 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
-import msgspec
 import psutil
 
 from gossamer.common.errors import GossamerError, InviteError
-from gossamer.common.processes import module_command, module_environment
+from gossamer.common.processes import final_error, module_command, module_environment
 from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, Stop, call
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX, load_config
@@ -187,10 +186,7 @@ class NodeLauncher:
     def _last_error(self, code: int) -> GossamerError:
         if code == 0:
             return GossamerError("the node was stopped as it started", fix="start the program again")
-        with contextlib.suppress(OSError, IndexError, KeyError, TypeError, msgspec.DecodeError):
-            error = msgspec.json.decode(self.log_file.read_bytes().splitlines()[-1])["error"]
-            return GossamerError(error["what"], why=error["why"], fix=error["fix"])
-        return GossamerError(
+        return final_error(self.log_file) or GossamerError(
             f"the node exited with code {code} as it started", fix=f"read its log: {self.log_file}"
         )
 

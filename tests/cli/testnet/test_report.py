@@ -374,7 +374,8 @@ def test_detached_testnet_reports_its_startup_error(tmp_path: Path, monkeypatch:
             _detach(CommandContext(), tmp_path, [])
         return caught.value
 
-    error = ended("node-1 starting\nerror there is no text\nwhy   an error: none is there\nfix   add some\n")
+    fields = '{"code":3,"what":"there is no text","why":"an error: none is there","fix":"add some"}'
+    error = ended(f'node-1 starting\n{{"error":{fields}}}\n')
     assert (error.what, error.why, error.fix) == ("there is no text", "an error: none is there", "add some")
     assert str(log) in ended("Killed\n").fix
 

@@ -73,9 +73,8 @@ def write_log(node: NodeProcess, text: str) -> None:
 async def test_startup_error_of_a_node_is_passed_on(supervisor: Supervisor, autojump_clock: object) -> None:
     first, _ = supervisor._swarm
     first.runs = False  # type: ignore[attr-defined]
-    write_log(
-        first, "12:00 info starting\nerror there is no text in texts\nwhy   it is empty\nfix   add some\n"
-    )
+    fields = '{"code":3,"what":"there is no text in texts","why":"it is empty","fix":"add some"}'
+    write_log(first, f'12:00 info starting\n{{"error":{fields}}}\n')
     with pytest.raises(
         TestnetError, match="node-1 ended while starting: there is no text in texts"
     ) as raised:
