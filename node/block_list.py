@@ -21,7 +21,6 @@ from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.p2p.transport import PeerId
 
-PATH = "blocked.json"
 BY_OPERATOR = "blocked by this node's operator"
 
 log = structlog.get_logger()
@@ -34,7 +33,7 @@ class _Stored(msgspec.Struct, frozen=True):
 class BlockList:
     def __init__(self, disk: Disk, reputation: PeerReputation) -> None:
         self._disk = disk
-        self._file = StoredFile(PATH, _Stored, HASHED_JSON)
+        self._file = StoredFile("blocked.json", _Stored, HASHED_JSON)
         self._reputation = reputation
         self._saved: dict[PeerId, str] = {}
         self._saving = trio.Lock()

@@ -65,7 +65,7 @@ def check_scenario(scenario: Scenario) -> None:
 
 def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | None = None) -> None:
     """Raise ScenarioError unless ``processes`` simultaneous seeds of ``scenario`` fit in memory."""
-    available = memory_available_bytes() if available_bytes is None else available_bytes
+    available = psutil.virtual_memory().available if available_bytes is None else available_bytes
     fitting = processes_that_fit(scenario, available_bytes=available)
     if processes <= fitting:
         return
@@ -79,7 +79,7 @@ def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | N
 
 
 def processes_that_fit(scenario: Scenario, *, available_bytes: int | None = None) -> int:
-    available = memory_available_bytes() if available_bytes is None else available_bytes
+    available = psutil.virtual_memory().available if available_bytes is None else available_bytes
     return int(available * MEMORY_SHARE) // memory_bytes(scenario)
 
 
@@ -87,10 +87,6 @@ def memory_bytes(scenario: Scenario) -> int:
     machines = scenario.nodes + sum(fault.count for fault in scenario.fault if isinstance(fault, Join))
     weights_bytes = 4 * scenario.parameters
     return PROCESS_BYTES + machines * (NODE_BYTES + machines * MEMBER_BYTES + MODEL_COPIES * weights_bytes)
-
-
-def memory_available_bytes() -> int:
-    return int(psutil.virtual_memory().available)
 
 
 Problem = tuple[str, str, str]

@@ -176,9 +176,7 @@ async def _log_waiting(name: str) -> None:
     try:
         await trio.sleep_forever()
     finally:
-        log.info(
-            "checking the model", activity=True, model=name
-        )  # Progress lines repeat the last activity that was logged.
+        log.info("checking the model", activity=True, model=name)  # The wait is over.
 
 
 async def _log_download_progress(blobs: Path, size: int) -> None:

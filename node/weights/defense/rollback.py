@@ -27,7 +27,6 @@ from gossamer.node.node import Node
 from gossamer.node.status import KeptMerge, RollbackStatus
 from gossamer.node.weights.merging.recovery import LARGE_BYTES
 
-PATH = "merges/kept.json"
 KEPT_MAX, KEPT_BYTES_MAX = 6, 4 << 30
 """Limits on the kept merges. They also use at most a quarter of the blob store's quota."""
 POLL_S = 1.0
@@ -59,7 +58,7 @@ class Rollbacks:
         self._store = node.store
         self._merger = merger
         self._votes = votes
-        self._file = StoredFile(PATH, _Stored, HASHED_JSON)
+        self._file = StoredFile("merges/kept.json", _Stored, HASHED_JSON)
         self._kept: list[_Kept] = []
         self._lock = trio.Lock()
         self._offered_in, self._offered = trio.open_memory_channel[RollbackVote](0)

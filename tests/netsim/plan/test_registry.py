@@ -20,7 +20,7 @@ from gossamer.netsim.plan.registry import (
     variant_of,
     with_changes,
 )
-from gossamer.netsim.plan.validation import check_memory, check_scenario, memory_available_bytes, memory_bytes
+from gossamer.netsim.plan.validation import check_memory, check_scenario, memory_bytes
 from gossamer.netsim.scenario import (
     NODES_MAX,
     ExpectSpec,
@@ -317,7 +317,6 @@ def test_scenario_that_exceeds_memory_is_rejected() -> None:
     nodes = int(caught.value.fix.removeprefix("--nodes ").partition(",")[0])
     assert 100 < nodes < 1000
     check_memory(changed(f"nodes={nodes}"), processes=1, available_bytes=enough // 2)
-    assert memory_available_bytes() > 1 << 28
 
 
 def test_unknown_criterion_is_rejected() -> None:
