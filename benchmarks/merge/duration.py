@@ -59,7 +59,7 @@ SWARMS = ("2x10", "4x10", "8x10", "4x67", "4x133")
 LARGE_MILLIONS, LARGE_MERGES = 50, 3
 """Larger models get this many merges, in the first wire format only. In fp32, four nodes need over 24 GB."""
 RULES: dict[str, Callable[[RunSpec], RunSpec]] = {
-    "plain": lambda spec: replace(spec, merge=replace(spec.merge, robust=msgspec.UNSET)),
+    "plain": lambda spec: replace(spec, merge=replace(spec.merge, robust=False)),
     "private": lambda spec: spec,
     "public": for_strangers,
 }
@@ -118,7 +118,11 @@ def spec_of(
         msgspec.to_builtins(spec)
         | {
             "model": msgspec.to_builtins(model),
-            "train": {"steps": every_steps * (merges + WARM_UP_MERGES + 2), "batch": 1},
+            "train": {
+                "steps": every_steps * (merges + WARM_UP_MERGES + 2),
+                "batch": 1,
+                "sampling": "disjoint",
+            },
             "data": {"source": "stdlib", "held_out_bytes": 4096},
             "schedule": {"preset": "every"},
             "exchange": {"every_steps": every_steps},

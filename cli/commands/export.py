@@ -102,6 +102,7 @@ def export(
     format_flags = [*(["--merged"] if merged else []), *(["--dtype", dtype] if dtype else [])]
     format_flags += ["--quantize", quantize] if quantize else []
     format_flags += ["--run", chosen.id.hex()[:16]] if chosen else []
+    common.show_log()
     with common.activity(WRITING), _showing_progress(out):
         answer, is_running = _write(common, request, chosen)
     if _modified_ns(out) == before:
