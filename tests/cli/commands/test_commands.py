@@ -107,7 +107,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
         "advertise": {"--about", "--expires"},
         "swarms": {"--from", "--public", "--no-public", "--bootstrap"},
         "doctor": {"--bootstrap", "--bundle"},
-        "export": {"--out", "--dtype", "--which", "--merged", "--quantize"},
+        "export": {"--out", "--dtype", "--which", "--merged", "--quantize", "--run"},
         "eval": {"--which", "--bytes"},
         "sample": {"--count", "--temperature", "--which", "--raw"},
     }
