@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 class Guard:
-    """The hooks of the protocol's defenses. In a plain run, they accept every valid record and expel nobody."""
+    """The hooks of the protocol's defenses. In a plain run, they accept every valid record and expel no member."""
 
     def loaded(self) -> None: ...
     def start(self, nursery: trio.Nursery) -> None: ...

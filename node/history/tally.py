@@ -38,7 +38,7 @@ class Tally(msgspec.Struct):
     members: dict[str, MemberTally] = {}
 
     def add(self, record: MergeRecord, round_: MergeRound | None, weighting: Weighting) -> None:
-        """Count ``record``. ``round_`` is None if its parent is not held, and nobody then counts as a newcomer."""
+        """Count ``record``. ``round_`` is None if its parent is not held, and no member then counts as new."""
         round_ = round_ or MergeRound.genesis(record.run)
         weights = weighting.credited(record, round_.members, round_.standings)
         for peer, weight in weights.items():

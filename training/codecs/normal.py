@@ -42,7 +42,7 @@ class NF2(SubByteCodec):
     code for zero; an all-zero block gets a scale of zero.
 
     With ``keeps_zeros``, a block in which only some values are zero is *ternary*: its scale is stored negated, and its
-    magnitudes are 0 and 1. Values that nobody trains, such as unused rows of an embedding, then never move.
+    magnitudes are 0 and 1. Values that no member trains, such as unused rows of an embedding, then never move.
     """
 
     keeps_zeros: bool = False

@@ -1,6 +1,6 @@
 """Notices text that decodes as Windows-1252 but was written in another Latin code page.
 
-These code pages assign a character to almost every byte, so only the language can tell them apart. Statistical
+These code pages assign a character to almost every byte, so only the language can distinguish them. Statistical
 detectors often take short French or Danish texts for Czech ones. Here a code page is suspected only if it turns the
 text's letters into those of one language and Windows-1252 does not, and the suspicion is never used for decoding.
 """

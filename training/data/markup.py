@@ -1,4 +1,4 @@
-"""Tells dumps of markup and data, such as the export of a chat service, from the prose and code around them."""
+"""Distinguishes dumps of markup and data, such as the export of a chat service, from the prose and code around them."""
 
 from __future__ import annotations
 

@@ -58,7 +58,7 @@ def is_message_list(value: object) -> bool:
 
 
 def is_message(value: object) -> bool:
-    """Tell a message from other JSON, which may well have a ``role`` or a ``text``."""
+    """Distinguish a message from other JSON, which may well have a ``role`` or a ``text``."""
     fields = _Fields(decoded(value), "", Findings())
     role = fields.take(*ROLE_KEYS, kind=str) or ""
     has_content = fields.take(*CONTENT_KEYS, "tool_calls", "function_call") is not None
@@ -208,14 +208,14 @@ def _content(value: object, role: str, fields: _Fields) -> _Content:
 
 
 def _is_structured(value: object) -> bool:
-    """Tell an answer that is a JSON object from an object that wraps an answer's text or media."""
+    """Distinguish an answer that is a JSON object from an object that wraps an answer's text or media."""
     if not isinstance(value, dict) or "parts" in value or set(value) <= set(CONTENT_KEYS):
         return False
     return value.get("type") not in ("text", "image_url", *MEDIA_WORDS)
 
 
 def _is_part_list(value: object) -> bool:
-    """Tell a list of content parts from a tool's result that happens to be a list."""
+    """Distinguish a list of content parts from a tool's result that happens to be a list."""
 
     def is_part(item: object) -> bool:
         if not isinstance(item, dict):

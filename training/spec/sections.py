@@ -306,7 +306,7 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     """
     wire: UpdateWire = "e3m0"
     """Encoding of pseudo-gradients: `fp32` (32 bits per value), `bf16` (16), `int8` (8), `e3m0` (4), `nf2`
-    (2), `nf2z` (2; values that nobody trained stay unchanged) or `top64` (0.25).
+    (2), `nf2z` (2; values that no member trained stay unchanged) or `top64` (0.25).
     Error feedback carries the compression error into later merges. `top64`, which
     sends one value in 64, is experimental: it needs well over 100 merges, and in our measurements it trained
     worse than a single node.
