@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare quick test test-gpu test-full test-lowest test-newest check unit stand-in conformance processes bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install demo docs compare test test-system test-slow test-gpu test-lowest test-newest check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -13,13 +13,14 @@ BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 DOCS_VENV ?= .venv-docs
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
-PYTEST := $(BIN)/python -m pytest -q
-WITH_PROCESSES := tests/benchmarks tests/compatibility tests/interop tests/loop tests/process
+# One thread per process, because the tests already run in parallel.
+PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q
 WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
-# Some unit tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
-UNIT_WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
-QUICK := -n auto --maxprocesses 8 --dist worksteal tests -m "not process and not slow and not sim and not heavy" --ignore tests/conformance
-UNIT := -n $(UNIT_WORKERS) --dist worksteal tests -m "not process and not slow" --ignore tests/conformance
+# Some tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
+WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
+UNIT := -n $(WORKERS) --dist worksteal tests --ignore tests/benchmarks -m "not system and not slow"
+# Only these files are collected, because collecting all tests is slow.
+SYSTEM_FILES = $(sort $(shell grep -rl --include 'test_*.py' mark.system tests)) tests/benchmarks
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 
@@ -33,16 +34,15 @@ docs: $(DOCS_VENV)/.ready  ## build the manual into site/
 compare: $(READY)  ## compare the merged model with single nodes and plain averaging, over three seeds
 	$(BIN)/python -m benchmarks.quality.compare examples/compare.toml
 
-quick: check  ## lint, types, and the fast tests: two minutes at most
-	OMP_NUM_THREADS=1 $(PYTEST) $(QUICK)
+test: $(READY)  ## lint, types, unit and simulator tests, and the README's commands
+	$(MAKE) --jobs 2 check unit
 
-# Process tests often wait for timers, so the other checks run alongside them.
-test: $(READY)  ## what every change must pass
-	$(MAKE) --jobs 2 processes check conformance stand-in unit
+test-system: $(READY)  ## tests with real processes, routers, a browser or outside programs
+	$(MAKE) --jobs 2 --keep-going stand-in system
 
-test-full: check  ## everything, the slow tests included
-	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES)
-	$(PYTEST) tests
+test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours
+	$(PYTEST) --stand-in $(WITH_DEVICES) -m slow
+	$(PYTEST) -n auto tests -m slow
 
 test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
 	@$(BIN)/python -m benchmarks.throughput.gpu_report $(WITH_DEVICES)
@@ -68,21 +68,16 @@ check: $(READY)
 	$(BIN)/mypy
 	$(BIN)/lint-imports --no-cache
 
-# One thread per process, because the tests already run in parallel.
 unit: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) $(UNIT)
+	$(PYTEST) $(UNIT)
+
+# Each test starts several nodes, so only three run at a time. The tests of one file may share a swarm.
+system: $(READY)
+	$(PYTEST) -n 3 --dist loadfile --no-loadscope-reorder $(SYSTEM_FILES) -m "system and not slow"
 
 # The stand-in device replaces torch's accelerator for a whole process, so its tests get their own.
 stand-in: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
-
-conformance: $(READY)
-	$(PYTEST) tests/conformance -m "not process and not slow"
-
-# Each test starts several nodes, so at most three files run at a time. This order avoids leaving a long file for last.
-# Only folders with process tests are listed, because collecting all tests is slow.
-processes: $(READY)
-	OMP_NUM_THREADS=1 $(PYTEST) -n auto --maxprocesses 3 --dist loadfile --no-loadscope-reorder $(WITH_PROCESSES) -m "process and not slow"
+	$(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
 
 bench: $(READY)  ## the figures in docs/PERFORMANCE.md; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl

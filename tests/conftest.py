@@ -5,7 +5,6 @@ takes ``accelerator`` runs only on the GPU. With ``--stand-in``, both run on the
 other test runs.
 """
 
-import functools
 import gc
 import logging
 import os
@@ -44,40 +43,12 @@ settings.register_profile(
 )
 settings.load_profile("any machine")
 
-PROCESS_TEST_S_MAX = 600
+SYSTEM_TEST_S_MAX = 600
 """Timeout for tests with real processes. It exceeds the tests' own timeouts, whose errors are more informative."""
 
-SWARM_HARNESSES = frozenset(
-    {
-        "gossamer.netsim.run.campaign",
-        "gossamer.netsim.run.runner",
-        "gossamer.netsim.run.trained_swarm",
-        "gossamer.netsim.world.world",
-        "tests.gossip.merge.world",
-        "tests.netsim.checked_world",
-        "tests.netsim.small_world",
-        "tests.node.dht_world",
-    }
-)
-"""A test file that imports from one of these runs simulated swarms, and gets the ``sim`` marker."""
-OTHER_SIM_PATHS = (
-    "benchmarks",
-    "sim",
-    "netsim/report/test_plots.py",
-    "netsim/one_byte/test_restarts.py",
-    "cli/sim/test_commands.py",
-)
-"""Folders and files that also get the ``sim`` marker, because they reach the simulator in other ways."""
+BENCHMARK_TESTS = Path(__file__).with_name("benchmarks")
 
 LogEntries = list[MutableMapping[str, Any]]
-
-
-@functools.cache
-def _runs_simulated_swarms(file: Path) -> bool:
-    if any(file.is_relative_to(Path(__file__).parent / path) for path in OTHER_SIM_PATHS):
-        return True
-    imported = re.findall(r"^from ([\w.]+) import", file.read_text("utf-8"), re.MULTILINE)
-    return not SWARM_HARNESSES.isdisjoint(imported)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -122,8 +93,8 @@ def _accelerator_cases(config: pytest.Config) -> list[Any]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if _runs_simulated_swarms(item.path):
-        item.add_marker(pytest.mark.sim)
+    if item.path.is_relative_to(BENCHMARK_TESTS):
+        item.add_marker(pytest.mark.system)
     if "stand_in" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.accelerator)
 
@@ -144,8 +115,8 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     config.hook.pytest_deselected(items=[item for item in items if _lacks_its_device(item)])
     items[:] = [item for item in items if not _lacks_its_device(item)]
     for item in items:
-        if item.get_closest_marker("process"):
-            item.add_marker(pytest.mark.timeout(PROCESS_TEST_S_MAX))
+        if item.get_closest_marker("system"):
+            item.add_marker(pytest.mark.timeout(SYSTEM_TEST_S_MAX))
 
 
 def pytest_collection_finish() -> None:

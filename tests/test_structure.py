@@ -74,13 +74,3 @@ def test_files_that_the_pages_name_are_there() -> None:
     }
     assert len(named_files) > 100
     assert sorted(found for found in named_files if not (ROOT / found[1]).exists()) == []
-
-
-def test_tests_that_start_processes_lie_where_they_are_run() -> None:
-    (folders,) = re.findall(r"^WITH_PROCESSES := (.*)$", (ROOT / "Makefile").read_text(), re.MULTILINE)
-    mark = re.compile(r"pytest\.mark\.process\b")
-    marked = [file for file in (ROOT / "tests").rglob("*.py") if mark.search(file.read_text())]
-    assert marked
-    assert [
-        file for file in marked if not any((ROOT / name) in file.parents for name in folders.split())
-    ] == []

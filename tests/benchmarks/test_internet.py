@@ -65,7 +65,6 @@ def serving(host):
             process.kill()
 
 
-@pytest.mark.process
 def test_routers_translate_addresses_and_admit_only_forwarded_ports():
     places = [
         Place(1, 100),
@@ -88,7 +87,6 @@ def test_routers_translate_addresses_and_admit_only_forwarded_ports():
         assert connect(public, double, timeout_s=0.3) == "dropped"
 
 
-@pytest.mark.process
 def test_upnp_router_forwards_a_port_on_request():
     with (
         internet_hosts([Place(1, 100), Place(2, 20, hidden=True, upnp=True)]) as (public, home),
@@ -99,7 +97,6 @@ def test_upnp_router_forwards_a_port_on_request():
         assert connect(public, home) == "45.10.0.11 same port"
 
 
-@pytest.mark.process
 def test_delayed_link_delays_both_directions():
     with (
         internet_hosts([Place(1, 100), Place(2, 20, hidden=True, delay_ms=50)]) as (public, home),
@@ -109,7 +106,6 @@ def test_delayed_link_delays_both_directions():
         assert float(python(home, ROUND_TRIP, public.public_address)) >= 0.099
 
 
-@pytest.mark.process
 def test_namespaces_and_their_processes_are_removed():
     with internet_hosts([Place(1, 20, hidden=True)]) as (home,):
         forgotten = subprocess.Popen(home.command(sys.executable, "-c", SERVER), stdout=subprocess.PIPE)

@@ -60,7 +60,6 @@ def substitute(file, pattern, replacement):
     file.write_text(text)
 
 
-@pytest.mark.process
 def test_digest_depends_on_behaviour_and_arguments_but_not_on_source_text(tmp_path):
     def digest(source, argument=3):
         (tmp_path / "subject.py").write_text(source)
@@ -87,7 +86,6 @@ def test_campaign_key_depends_on_the_scenario_but_not_on_its_description():
 
 
 @pytest.mark.slow
-@pytest.mark.process
 def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path):
     for package in ("gossamer", "benchmarks"):
         shutil.copytree(
@@ -116,7 +114,6 @@ def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(
 
 
 @pytest.mark.slow
-@pytest.mark.process
 def test_probes_of_the_other_benchmarks_are_repeatable():
     keys = printed(PRINT_OTHER_KEYS, ROOT)
     assert len(set(keys)) == 4

@@ -143,7 +143,6 @@ def test_padded_merges_cross_the_simulated_network(monkeypatch):
     assert plain.time_s > 8 * row.step_s
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("workload", [CODE_14M, FULL], ids=["adapters", "all weights"])
 def test_reduced_model_has_the_logits_of_the_whole_one_for_its_tokens(workload):
     tiny = miniature(workload)

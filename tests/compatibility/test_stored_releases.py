@@ -34,7 +34,7 @@ from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 HOMES = Path(__file__).with_name("homes")
 

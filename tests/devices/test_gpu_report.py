@@ -2,7 +2,6 @@
 
 import re
 
-import pytest
 import torch
 
 from benchmarks.quality.untrained_model import Shape
@@ -22,7 +21,6 @@ def test_a_machine_without_a_gpu_is_told_why(monkeypatch, capsys):
     assert all(text in shown for text in ("no usable GPU", "old driver", "update"))
 
 
-@pytest.mark.heavy
 def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path, monkeypatch, capsys):
     tests = tmp_path / "test_card.py"
     tests.write_text(

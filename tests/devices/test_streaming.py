@@ -39,7 +39,7 @@ def cases():
     """Every kind of model in both formats and from both sources. One case of each kind is in the regular tests."""
     quick = {("dense", "nf4", "disk"), ("moe", "bf16", "disk"), ("hybrid", "bf16", "ram")}
     for case in product(KINDS, ["bf16", "nf4"], ["disk", "ram"]):
-        yield pytest.param(*case, marks=pytest.mark.heavy if case in quick else pytest.mark.slow)
+        yield pytest.param(*case, marks=() if case in quick else pytest.mark.slow)
 
 
 @pytest.mark.parametrize(("kind", "base_dtype", "source"), list(cases()))
@@ -66,7 +66,6 @@ def reuse_device_buffers(monkeypatch):
     monkeypatch.setattr(transfer.Prefetcher, "_on_device", reusing)
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("base_dtype", ["bf16", pytest.param("nf4", marks=pytest.mark.slow)])
 def test_a_reused_buffer_is_caught_although_the_loss_is_right(device, run_of, monkeypatch, base_dtype):
     run = run_of("dense")
@@ -97,7 +96,6 @@ def test_a_prefetch_into_the_buffer_in_use_is_caught(run_of, monkeypatch):
         run_of("dense").trainer("cpu", **FROM_DISK)
 
 
-@pytest.mark.heavy
 def test_evaluation_sampling_and_chat_use_the_streamed_layers(device, run_of):
     results = []
     for plan in ({"rows": 1}, FROM_DISK):
@@ -112,7 +110,6 @@ def test_evaluation_sampling_and_chat_use_the_streamed_layers(device, run_of):
     torch.testing.assert_close(*results, rtol=1e-3, atol=1e-4)
 
 
-@pytest.mark.slow
 def test_fp16_and_its_fallback_work_with_streamed_layers(device, run_of):
     formats = {"base_dtype": "fp16", "autocast": "fp16"}
     resident, streamed = (
@@ -135,7 +132,6 @@ def wide_run(tmp_path_factory):
     )
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("activity", ["training", "evaluation"])
 def test_running_out_of_memory_streams_more_layers(stand_in, wide_run, log_entries, activity):
     roomy, tight = (wide_run.trainer(NAME, rows=1, checkpoint_activations=True) for _ in range(2))

@@ -31,8 +31,6 @@ from tests.devices.runs import Run, relative_error
 from tests.devices.stand_in import NAME
 from tests.training.tiny_models import spec_of
 
-pytestmark = pytest.mark.heavy
-
 WAIT_S_MAX = 200
 CARD = ModelCard(run="devices", run_id="0" * 64, data="", tokens=1, loss_before=None, loss_after=None)
 
@@ -156,7 +154,7 @@ class Daemon:
         }
 
 
-@pytest.mark.slow
+@pytest.mark.system
 async def test_daemons_merge_restart_and_export_from_their_training_threads(
     accelerator, frozen_a_run, tmp_path
 ):

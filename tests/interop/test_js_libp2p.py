@@ -15,7 +15,7 @@ from tests.process.internet import Place, internet
 ROOT = Path(__file__).parents[2]
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.skipif(not NODE.exists(), reason=f"js-libp2p is not installed: npm install --prefix {FOLDER}")
 def test_interoperates_with_js_libp2p() -> None:
     with internet([Place(1, 100)]) as (space,):

@@ -176,7 +176,6 @@ def reference_result(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
     }
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("seed", range(8))
 def test_product_matches_reference(variant: str, seed: int) -> None:

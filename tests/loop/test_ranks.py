@@ -12,7 +12,7 @@ import pytest
 from gossamer.common.processes import module_environment
 from gossamer.node.home.folder import Home
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 PROGRAM = "tests.loop.ranks_program"
 TORCHRUN = [

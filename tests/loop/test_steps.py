@@ -65,7 +65,6 @@ def test_a_step_that_the_scaler_skips_is_not_counted(fused):
     assert len(steps) == 2
 
 
-@pytest.mark.heavy
 def test_a_compiled_step_is_counted():
     model = nn.Linear(2, 1)
     optimizer = torch.optim.SGD(model.parameters())

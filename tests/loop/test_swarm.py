@@ -22,7 +22,7 @@ from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 LOOPBACK = {"listen": "/ip4/127.0.0.1/tcp/0", "lan": False, "upnp": False, "dashboard_port": 0}
 WAIT_S = 120

@@ -12,7 +12,7 @@ def all_merged(statuses, height):
     return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == len(statuses)
 
 
-@pytest.mark.process
+@pytest.mark.system
 async def test_third_member_keeps_merging_after_two_stop_at_once(tmp_path):
     """The run waits 15 minutes for a crashed member, far longer than ``until`` does."""
     async with small_swarm(tmp_path, nodes=3, steps=48_000, merges=960) as swarm:

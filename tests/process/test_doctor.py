@@ -18,7 +18,7 @@ from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer
 from tests.process.test_service_lifecycle import home_with_key, running, status_when
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 DAY_S = 86_400.0
 

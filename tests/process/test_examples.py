@@ -13,7 +13,7 @@ import torch
 from gossamer.node.home.folder import Home
 
 pytestmark = [
-    pytest.mark.process,
+    pytest.mark.system,
     pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning:lightning"),
 ]
 

@@ -10,7 +10,7 @@ import trio
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, gossamer
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 SPEC = """
 name = "friends"

@@ -34,7 +34,7 @@ async def test_a_cpu_is_checked_without_another_process(monkeypatch):
 
 
 @pytest.mark.slow
-@pytest.mark.process
+@pytest.mark.system
 async def test_a_gpu_is_checked_by_a_process_that_then_exits(monkeypatch):
     monkeypatch.setattr(trainer_process, "MODULE", "tests.devices.stand_in_trainer")
     monkeypatch.delattr(fit_check, "plan_execution")

@@ -36,7 +36,7 @@ def has_a_peer(status: NodeStatus) -> bool:
     return any(peer.connected for peer in status.peers)
 
 
-@pytest.mark.process
+@pytest.mark.system
 async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=2, steps=1_000_000) as (victim, friend):
         before, friends = await until(

@@ -46,7 +46,7 @@ def merged(statuses: list[NodeStatus], *, contributors: int, height: int) -> boo
 
 
 @pytest.mark.slow
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.parametrize("victim", [0, 2])
 async def test_killed_node_causes_no_pause_and_rejoins(tmp_path: Path, victim: int) -> None:
     async with small_swarm(tmp_path, nodes=4, steps=STEPS, merges=MERGES) as swarm:

@@ -8,7 +8,7 @@ import trio
 
 from tests.process.swarm import gossamer, small_swarm, until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 ROBUST_SPEC = """
 name = "moderation"

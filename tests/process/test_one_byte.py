@@ -82,7 +82,7 @@ class Swarm:
         node.start([self._cables.address(first)] if node is not first else [])
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.slow)])
 async def test_killed_disconnected_and_late_nodes_export_identical_files(
     tmp_path: Path, returns: bool

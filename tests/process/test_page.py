@@ -67,7 +67,7 @@ def require_chromium() -> None:
     installed()
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.usefixtures("require_chromium")
 async def test_dashboard_shows_a_merge_and_a_killed_peer(tmp_path: Path) -> None:
     async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES) as swarm:

@@ -12,7 +12,7 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"

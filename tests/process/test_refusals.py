@@ -11,7 +11,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer, small_swarm, until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 
 @pytest.fixture

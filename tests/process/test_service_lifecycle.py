@@ -20,7 +20,7 @@ from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, report_same_merge, small_swarm, until
 
-pytestmark = [pytest.mark.process, pytest.mark.slow]
+pytestmark = [pytest.mark.system, pytest.mark.slow]
 
 MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
 

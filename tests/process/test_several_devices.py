@@ -21,7 +21,7 @@ from tests.devices.runs import FP32, make_run, relative_error
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 GPT = """
 name = "ranks"

@@ -24,7 +24,7 @@ from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
 from tests.training.exports import load_exported
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 STEPS = 500
 """Enough for all nodes to meet before the first one finishes."""

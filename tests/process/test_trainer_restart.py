@@ -6,7 +6,7 @@ import trio
 
 from tests.process.swarm import small_swarm, until
 
-pytestmark = pytest.mark.process
+pytestmark = pytest.mark.system
 
 
 def trainer_of(status):

@@ -67,7 +67,7 @@ async def hold_open(port: int, byte_every_s: float) -> None:
             continue
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 async def test_a_killed_peer_shows_within_ten_seconds(tmp_path: Path) -> None:
     (port,) = free_ports(1)

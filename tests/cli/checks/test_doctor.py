@@ -72,7 +72,6 @@ def healthy(home: Home) -> Home:
 # --- the whole command ------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.heavy
 def test_new_home_passes(gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = free_ports(1)
     monkeypatch.setenv("GOSSAMER_LISTEN", f"/ip4/127.0.0.1/tcp/{port}")
@@ -234,7 +233,6 @@ async def test_conflict_between_installed_packages_fails(
 # --- the network ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.heavy
 async def test_port_in_use_fails(healthy: Home) -> None:
     subject = subject_of(healthy)
     port = int(subject.config.listen[0].rpartition("/")[2])
@@ -350,7 +348,6 @@ def test_clock_is_checked_against_incarnations(
 # --- accelerator ------------------------------------------------------------------------------------------------------
 
 
-@pytest.mark.heavy
 async def test_missing_device_fails(healthy: Home) -> None:
     subject = subject_of(healthy, config=NodeConfig(device="cuda:99"))
     (finding,) = await run_check(subject, "accelerator")

@@ -37,7 +37,6 @@ async def test_the_outcome_is_reported(home, tmp_path, monkeypatch, program, ver
     assert text in finding.found + finding.fix
 
 
-@pytest.mark.heavy
 def test_broken_4_bit_kernels_are_found_where_the_planner_would_use_them(tmp_path, monkeypatch):
     machine = DeviceCapabilities("cpu", 1 << 30, fast_bf16=False, fast_4bit=True)
     monkeypatch.setattr(trial_step, "detect_capabilities", lambda _: machine)

@@ -4,7 +4,6 @@ import json
 import random
 from functools import partial
 
-import pytest
 import torch
 import trio
 from msgspec.structs import replace
@@ -54,7 +53,6 @@ def wait_for_an_early_merge(monkeypatch):
     monkeypatch.setattr(drivers, "train_slice", waiting)
 
 
-@pytest.mark.heavy
 async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypatch):
     def run(*arguments):
         return trio.to_thread.run_sync(partial(gossamer, *arguments))
@@ -95,7 +93,6 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
     assert weights_hash(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32)).hex() == running
 
 
-@pytest.mark.heavy
 async def test_run_without_held_out_data_finishes_and_exports(gossamer, home, tmp_path):
     def run(*arguments):
         return trio.to_thread.run_sync(partial(gossamer, *arguments))

@@ -15,8 +15,6 @@ from gossamer.node.model.files import FOLDER
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.heavy
-
 SPEC = (
     'name = "tune"\ninit = "shared"\n[model]\nkind = "huggingface"\ncontext = 32\n[data]\nsource = "jsonl"\n'
 )

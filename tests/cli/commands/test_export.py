@@ -62,7 +62,6 @@ def store_text_run(home, base):
     trio.run(store_run)
 
 
-@pytest.mark.heavy
 def test_stopped_node_exports_each_format(gossamer, tuned_home, tmp_path, monkeypatch):
     done = gossamer("export", "--which", "live", "--out", "My Parrot.GGUF")
     assert done.code == ExitCode.OK, done.err
@@ -137,7 +136,6 @@ def test_full_disk_leaves_the_earlier_weights(gossamer, stored_weights, tmp_path
     check_full_disk(gossamer, monkeypatch, tmp_path / "disk", "model.safetensors")
 
 
-@pytest.mark.heavy
 def test_full_disk_leaves_the_earlier_model(gossamer, tuned_home, tmp_path, monkeypatch):
     for number, arguments in enumerate([["adapter"], ["whole", "--merged"], ["model.gguf"]]):
         check_full_disk(gossamer, monkeypatch, tmp_path / f"disk-{number}", *arguments)

@@ -4,7 +4,6 @@ import json
 from functools import partial
 from pathlib import Path
 
-import pytest
 import torch
 import trio
 from safetensors.torch import load_file
@@ -29,8 +28,6 @@ from tests.devices.runs import make_run
 from tests.training.inner.test_language_task import chats as chats
 from tests.training.models.test_token_deltas import forget_end
 from tests.training.tiny_models import save_model
-
-pytestmark = pytest.mark.heavy
 
 SHORT = """
 name = "short"

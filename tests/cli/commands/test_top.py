@@ -28,8 +28,6 @@ from gossamer.node.status import NodeStatus, PeerStatus
 from tests.cli import fake_node
 from tests.cli.fake_node import RECORDS, FakeNode, status_of
 
-pytestmark = pytest.mark.heavy
-
 SECONDS_MAX = 60.0
 """Generous, because the machine may be busy. Each wait normally takes a second or two."""
 ENTER_SCREEN, LEAVE_SCREEN = b"\x1b[?1049h", b"\x1b[?1049l"

@@ -78,7 +78,6 @@ def bracketed(text: str) -> bytes:
     return PASTE_START + text.replace("\n", "\r").encode() + PASTE_END
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("sent", [str.encode, bracketed], ids=["plain", "bracketed"])
 @pytest.mark.parametrize(
     "pasted",

@@ -27,8 +27,6 @@ from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.tokens.context_choice import needed_context, packed_context
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.heavy
-
 NEW = "train new run.toml --model base --data data"
 SHOW = "data show --run run.toml --base base --data data --examples 100"
 

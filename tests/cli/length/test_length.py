@@ -116,7 +116,6 @@ def test_impossible_lengths_are_refused(new, fixed_speed, arguments, expected):
     assert expected in err
 
 
-@pytest.mark.heavy
 def test_estimate_follows_the_setting_for_completions(new, fixed_speed, tmp_path, monkeypatch):
     save_model(tmp_path / "chat", chat=CHATML)
     data = tmp_path / "pairs.jsonl"
@@ -129,7 +128,6 @@ def test_estimate_follows_the_setting_for_completions(new, fixed_speed, tmp_path
     assert turns.data == plain.data
 
 
-@pytest.mark.heavy
 def test_epochs_match_the_real_packing(new, fixed_speed, model, records):
     spec, out = new("--model", model, "--data", records, "--epochs", "2")
     with contextlib.closing(ModelEncoder(Pretrained.read(model))) as encoder:

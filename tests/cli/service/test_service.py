@@ -390,6 +390,7 @@ def test_special_characters_in_paths_are_quoted(system: bool) -> None:
 
 @needs_checker
 @pytest.mark.parametrize("kind", ["user", "dynamic", "owner"])
+@pytest.mark.system
 def test_systemd_analyze_accepts_the_unit(tmp_path: Path, kind: str) -> None:
     unit = Unit(
         name="gossamer",
@@ -416,6 +417,7 @@ def test_systemd_analyze_accepts_the_unit(tmp_path: Path, kind: str) -> None:
 
 
 @needs_checker
+@pytest.mark.system
 def test_systemd_analyze_detects_a_misspelt_key(tmp_path: Path) -> None:
     file = tmp_path / "gossamer.service"
     file.write_text("[Service]\nExecStart=/bin/true\nNoNewPrivilege=yes\n")

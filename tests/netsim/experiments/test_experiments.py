@@ -22,7 +22,7 @@ PAPERS = [name for name in builtin_names() if name.startswith("paper/")]
 
 
 FAST_EXPERIMENT = "paper/mixing-rates"
-"""The only experiment that reproduces its finding within seconds. ``make test-full`` runs the others."""
+"""The only experiment that reproduces its finding within seconds. A slow test runs the others."""
 CLEAREST_VARIANT = "n=16 s=4 staggered"
 BEGINNING_S = 2.0
 

@@ -109,7 +109,6 @@ def reading_of(node):
     return node.mode.status(EMPTY_STATUS, []).reading
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("speeds", [(1, 1, 1, 1), (1, 1, 0.5, 0.1)])
 def test_members_that_start_together_read_disjoint_parts(speeds):
     swarm = Swarm([data_of(round(0.9 * STEPS * BATCH * sum(speeds)))] * 4, speeds)
@@ -159,7 +158,6 @@ def loss_on(examples, spec, weights):
     return Trainer(spec, data, run=b"", peer="", part=None, device="cpu").evaluate(weights)
 
 
-@pytest.mark.heavy
 def test_a_member_with_little_data_neither_memorizes_it_nor_delays_the_others():
     large, small = data_of(20_000), data_of(20, seed=2)
     swarm = Swarm([large, small])
@@ -179,7 +177,6 @@ def test_a_member_with_little_data_neither_memorizes_it_nor_delays_the_others():
         assert node.mode.merges.last.contributed
 
 
-@pytest.mark.heavy
 def test_a_member_with_little_data_can_ask_to_have_it_learned(monkeypatch):
     monkeypatch.setattr(
         "gossamer.netsim.world.world.NodeOptions", partial(NodeOptions, small_data_epochs=STEPS)

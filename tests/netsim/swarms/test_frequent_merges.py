@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import pytest
 import trio
 
 from benchmarks.merge.latency import LATENCY_S, Case, measure
@@ -65,7 +64,6 @@ def test_pushes_save_three_trips_and_send_nothing_twice():
     assert pushed.written_bytes < fetched.written_bytes / 4
 
 
-@pytest.mark.heavy
 def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
     async def script(world):
         await start(world, 3, merges=2 * WRITTEN_EVERY)
@@ -82,7 +80,6 @@ def test_member_replays_many_merges_after_a_power_cut_without_the_full_state():
     assert simulate(script, machines=3, spec=SPEC, problem=PROBLEM) == []
 
 
-@pytest.mark.heavy
 def test_newcomer_on_a_slow_line_joins_although_merges_continue():
     async def script(world):
         await start(world, 2, merges=UPDATES_RETAINED_MAX + 6)

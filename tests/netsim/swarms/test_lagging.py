@@ -55,7 +55,6 @@ async def merge_times(how, latecomers):
     return sorted(times)
 
 
-@pytest.mark.sim
 @pytest.mark.parametrize(("how", "latecomers"), [("leave", 1), ("leave", 2), ("kill", 2)])
 def test_merges_go_on_while_latecomers_catch_up_with_the_schedule(how, latecomers):
     with deterministic_run(1):

@@ -181,7 +181,6 @@ def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_
     run(script, checked=False)
 
 
-@pytest.mark.heavy
 def test_newcomers_earn_their_votes_one_at_a_time_and_cannot_outvote_the_founders():
     async def script(world):
         founders = [await world.start(0), await world.start(1, bootstrap=0)]

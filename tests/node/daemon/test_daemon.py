@@ -84,7 +84,6 @@ def largest_blob(home: Home) -> BlobRef:
     return max(refs, key=lambda ref: ref.size)
 
 
-@pytest.mark.heavy
 async def test_hugging_face_model_is_trained_and_exported(tmp_path: Path) -> None:
     """The export comes with the files that transformers needs, and never overwrites another model's files."""
     save_model(tmp_path / "model")

@@ -105,7 +105,7 @@ def _data(tmp_path: Path) -> None:
         (tmp_path / "data" / f"{number}.txt").write_text("\n".join(lines))
 
 
-@pytest.mark.slow
+@pytest.mark.system
 async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
     model = tmp_path / "model"
     save_model(model, "llama")

@@ -20,8 +20,6 @@ from tests.node.model.hub_mock import COMMIT, NAME, open_hub
 from tests.training.models.test_token_deltas import TOKENS, forget_end
 from tests.training.tiny_models import edit_json
 
-pytestmark = pytest.mark.heavy
-
 
 @pytest.fixture(scope="module")
 def run(tmp_path_factory):

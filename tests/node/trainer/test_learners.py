@@ -18,8 +18,6 @@ from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec
 
-pytestmark = pytest.mark.heavy
-
 SPEC = parse_run_spec("""
 name = "learners"
 init = "shared"

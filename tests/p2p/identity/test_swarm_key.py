@@ -71,7 +71,6 @@ def test_text_round_trips_and_repr_hides_key(secret: bytes) -> None:
     assert repr(key) == "SwarmKey()"
 
 
-@pytest.mark.heavy
 @given(st.text(max_size=60) | st.text("abcdefghijklmnopqrstuvwxyz234567", min_size=52, max_size=52))
 def test_only_canonical_text_is_accepted(text: str) -> None:
     with contextlib.suppress(ValueError):

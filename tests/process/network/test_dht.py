@@ -12,7 +12,7 @@ from tests.process.single_node import SingleNode, running
 from tests.process.swarm import SPEC, until
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path: Path) -> None:
     specs = [tmp_path / "theirs.toml", tmp_path / "ours.toml"]

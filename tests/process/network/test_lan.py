@@ -19,7 +19,7 @@ from tests.process.swarm import SPEC, report_same_merge, until
 SEARCH_S = 8.0
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None:
     """One node has the spec, one has only the run id, and a third, in another run, is not contacted."""
@@ -50,7 +50,7 @@ async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None
     assert not any(status.refusals.get("wrong-run") for status in (*merged, alone))
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 def test_announcement_flood_yields_few_and_only_local_candidates(tmp_path: Path) -> None:
     """Half of the 300 fake members are outside the network and are dropped. The rest are rate-limited."""
@@ -68,7 +68,7 @@ def test_announcement_flood_yields_few_and_only_local_candidates(tmp_path: Path)
     assert {address for record in records for address in record["addresses"]} == {"/ip4/10.77.0.1/tcp/4100"}
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
     with (
@@ -81,7 +81,7 @@ def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
     assert candidates(tmp_path / "search.log")
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path) -> None:
     """The third host starts without a network, like a laptop that is on its way home."""

@@ -15,7 +15,7 @@ ROOT = Path(__file__).parents[3]
 OURS = sys.executable, "-m", "tests.process.network.limited_relay"
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.parametrize(
     ("command", "folder"),
     [

@@ -35,7 +35,7 @@ def reachability_is_known(statuses: list[NodeStatus]) -> bool:
 
 
 @pytest.mark.slow
-@pytest.mark.process
+@pytest.mark.system
 async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=40_000, merges=400))

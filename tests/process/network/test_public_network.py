@@ -23,7 +23,7 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
 
-@pytest.mark.process
+@pytest.mark.system
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100_000, merges=1))
@@ -45,7 +45,7 @@ async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     assert status.refusals == {}
 
 
-@pytest.mark.process
+@pytest.mark.system
 async def test_a_private_swarm_is_joined_through_a_public_relay_and_not_listed(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
     spec_file.write_text(SPEC.format(steps=100, merges=1))

@@ -23,7 +23,7 @@ def merged(statuses: list[NodeStatus], contributors: int, height: int) -> bool:
     return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
 
 
-@pytest.mark.process
+@pytest.mark.system
 @pytest.mark.slow
 async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"

@@ -74,7 +74,6 @@ def test_a_gpu_chats_in_the_formats_of_training(config, machine, trained, dtype,
     assert (frozen.dtype, frozen.streaming and frozen.streaming.source) == (dtype, source)
 
 
-@pytest.mark.heavy
 def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, monkeypatch, log_entries):
     trainer = run.trainer("cpu")
     gradient_of(trainer)
@@ -93,7 +92,6 @@ def test_exported_adapters_answer_the_same_on_a_streamed_base(run, tmp_path, mon
     assert len([entry for entry in log_entries if "answers will be slow" in entry["event"]]) == 1
 
 
-@pytest.mark.heavy
 def test_exported_adapters_answer_on_a_base_in_4_bits(run, tmp_path):
     trainer = run.trainer("cpu", base_dtype="nf4")
     gradient_of(trainer)

@@ -32,8 +32,6 @@ from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
 from tests.training.tiny_models import CHATML, CONTEXT, POSITIONS, save_model, spec_of, tokenizer
 
-pytestmark = pytest.mark.heavy
-
 RUN = bytes(32)
 ROUNDS = 40
 

@@ -13,8 +13,6 @@ from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
 from tests.training.families import FAMILIES
 
-pytestmark = pytest.mark.heavy
-
 BF16 = MemoryPlan("bf16", "bf16", rows=2)
 STREAMED = MemoryPlan("nf4", "bf16", 1, checkpoint_activations=True, stream_from="disk", pass_rows=2)
 

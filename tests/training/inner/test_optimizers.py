@@ -106,7 +106,6 @@ def test_adamw_matches_torch() -> None:
     assert all(vector.shape == bound.live.shape for vector in bound.optimizer.state.values())
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("kind", ["AdamWSpec", "MuonSpec"])
 def test_a_step_does_not_import_torchs_compiler(kind: str) -> None:
     program = (

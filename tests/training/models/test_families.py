@@ -31,8 +31,6 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec
 from tests.training.families import FAMILIES
 
-pytestmark = pytest.mark.heavy
-
 MANUAL = Path(__file__).parents[3] / "docs" / "MODELS.md"
 CARD = ModelCard(run="families", run_id="ab12", data="examples", tokens=1)
 DOCUMENTS = [torch.arange(10, 17), torch.arange(40, 43), torch.arange(70, 76)]

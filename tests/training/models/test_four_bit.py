@@ -100,7 +100,6 @@ def test_a_missing_bitsandbytes_is_reported_from_the_config_alone(quantized, mon
         inspect_config((quantized / "config.json").read_text(), 16)
 
 
-@pytest.mark.heavy
 def test_a_quantized_checkpoint_is_streamed_and_merged(quantized, tmp_path):
     run, formats = run_on(quantized), {"rows": 1, "base_dtype": "nf4", "autocast": "bf16"}
     trainer = run.trainer("cpu", stream_from="disk", **formats)

@@ -26,8 +26,6 @@ from tests.training.publish.test_model_folder import CARD
 from tests.training.streamed_runs import gradient_of
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.heavy
-
 START, END = 300, 301
 TOKENS = torch.tensor([[START, 64, 65, END, 7, 8]])
 

@@ -22,8 +22,6 @@ from gossamer.training.outer.mixing import mix
 from gossamer.training.spec.sections import MixingRuleName
 from gossamer.training.spec.tensor_table import Kind
 
-pytestmark = pytest.mark.heavy
-
 NODES = 16
 NEIGHBOURS = (-4, -3, -2, -1, 1, 2, 3, 4)
 WIDTHS = (64, 64, 64, 64, 64, 64, 10)

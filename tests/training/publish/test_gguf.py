@@ -37,8 +37,6 @@ from tests.training.publish.gguf_models import (
     tuned_model,
 )
 
-pytestmark = pytest.mark.heavy
-
 
 def read(path):
     reader = gguf.GGUFReader(path)

@@ -26,7 +26,7 @@ from tests.training.publish.gguf_models import (
 )
 
 pytestmark = [
-    pytest.mark.heavy,
+    pytest.mark.system,
     pytest.mark.skipif(shutil.which("llama-debug") is None, reason="llama.cpp is not installed"),
 ]
 
@@ -79,7 +79,6 @@ def test_q8_0_stays_close_to_the_model(tmp_path):
     assert relative_error(task, *tokens_and_logits(tmp_path / "model.gguf", TEXT)) < 0.3
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("name", ["llama2", "mistral", "gemma3_text", "phi3"])
 def test_sentencepiece_treats_spaces_after_special_tokens_alike(tmp_path, name):
     model, _ = exported(tmp_path, name, template=TEMPLATE)

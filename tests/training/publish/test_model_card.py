@@ -71,7 +71,6 @@ def test_card_without_a_history_has_no_empty_sections():
     assert "##" not in card_text(record=TrainingRecord())
 
 
-@pytest.mark.heavy
 def test_chart_is_drawn_whatever_the_names():
     assert draw_losses(RECORD).startswith(b"\x89PNG")
 

@@ -26,8 +26,6 @@ from tests.training.inner.test_language_task import chats as chats
 from tests.training.inner.test_language_task import merging_task
 from tests.training.tiny_models import CHATML, CONTEXT, edit_json, save_model
 
-pytestmark = pytest.mark.heavy
-
 TOKENS = torch.arange(2 * CONTEXT).view(2, CONTEXT)
 LORA = "[model.lora]\nrank = 4\n"
 CARD = ModelCard(

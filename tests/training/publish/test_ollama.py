@@ -20,7 +20,7 @@ from tests.training.publish.chat_templates import TEMPLATES, render
 from tests.training.publish.gguf_models import GEMMA, MODELS, TEMPLATE, exported
 
 pytestmark = [
-    pytest.mark.slow,
+    pytest.mark.system,
     pytest.mark.skipif(shutil.which("ollama") is None, reason="Ollama is not installed"),
 ]
 

@@ -12,8 +12,6 @@ from gossamer.training.publish.tokenizer_files import tokenizer_files
 from gossamer.training.tokens.tokenization import ModelEncoder
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
-pytestmark = pytest.mark.heavy
-
 QUESTION = "file 12\n\n3 <think> line 25"
 
 

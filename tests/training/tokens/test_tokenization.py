@@ -22,8 +22,6 @@ from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.tokenization import CHUNK_CHARS, ModelEncoder
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.heavy
-
 TALK = Conversation(
     (
         ChatMessage("user", "file 1?"),

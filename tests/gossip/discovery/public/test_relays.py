@@ -78,7 +78,6 @@ async def open_home(
         yield Home(transport, addresses, relays)
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("rsa_key", [False, True], ids=["ed25519", "rsa"])
 async def test_two_slots_are_held_and_a_lost_relay_is_replaced(
     tmp_path: Path, log_entries: LogEntries, rsa_key

@@ -25,7 +25,7 @@ from tests.node.daemon.dashboard.canned import (
 )
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
 
-pytestmark = pytest.mark.heavy
+pytestmark = pytest.mark.system
 
 A, B, C = PEERS
 MARKUP = "<img src=x onerror=document.title='run'><script>document.title='run'</script>"

@@ -444,7 +444,6 @@ async def test_upnp_gateway_is_discovered_and_maps_ports(monkeypatch: pytest.Mon
         assert not gateway.mapped
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("error", [725, 402])
 async def test_permanent_mapping_is_requested_if_the_gateway_refuses_leases(error: int) -> None:
     disk = MemoryDisk()

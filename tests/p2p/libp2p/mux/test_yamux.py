@@ -392,7 +392,6 @@ async def test_streams_share_connection_fairly(autojump_clock: Clock, nursery: t
     assert sum(sent.values()) < 3 * DATA_FRAMES_QUEUED
 
 
-@pytest.mark.heavy
 async def test_tiny_payloads_are_coalesced_in_memory(autojump_clock: Clock, nursery: trio.Nursery) -> None:
     wire = Wire(nursery)
     stream = await wire.session.open_stream()

@@ -71,7 +71,6 @@ async def go_direct(hosts: RelayedPair) -> None:
     await hosts.hidden.connect(PeerInfo(hosts.dialler.local.peer, no_addresses), direct=True)
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize("failures", [0, TRIES_MAX - 1])
 @pytest.mark.parametrize("key", [None, SwarmKey(b"k" * 32)], ids=["open", "private"])
 async def test_punched_connection_replaces_circuit(
@@ -128,7 +127,6 @@ async def test_non_public_addresses_are_not_dialled() -> None:
     assert not any(hole_punching._public_endpoint(each) for each in others)
 
 
-@pytest.mark.heavy
 @pytest.mark.parametrize(
     "messages",
     [

@@ -69,7 +69,6 @@ async def test_renewal_allows_transfers_beyond_relay_limit() -> None:
                 await trio.sleep(0.01)
 
 
-@pytest.mark.heavy
 async def test_circuit_is_renewed_before_duration_limit() -> None:
     limits = replace(NARROW, relay_circuit_s_max=2.0)
     async with open_relayed_pair(limits=limits) as hosts:
