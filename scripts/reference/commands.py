@@ -10,12 +10,13 @@ import typer
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
-from scripts.reference.rendering import bounds_text, page, prose, table
+from scripts.reference.rendering import bounds_text, page, prose, table, without_repeats
 
 INTRODUCTION = """
 `gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
 standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it for that one start.
 """
+HEADER = ["Parameter", "Value", "Default", "Description"]
 COMPLETION = ("--install-completion", "--show-completion")
 """Options of the root command that subcommands do not share."""
 
@@ -24,19 +25,16 @@ def render() -> str:
     root: Any = typer.main.get_command(app)
     shared = {parameter.opts[0] for parameter in root.params}.difference(COMPLETION)
     commands = dict(_commands(root, "gossamer"))
-    overview = (
-        [f"[`{path}`](#{path.replace(' ', '-')})", prose(command.help.split("\n\n")[0])]
-        for path, command in commands.items()
-        if path.count(" ") == 1
-    )
+    links = (f"[{path.split()[1]}](#{path.replace(' ', '-')})" for path in commands if path.count(" ") == 1)
+    seen: dict[str, str] = {}
     return page(
         "Command reference",
         INTRODUCTION,
-        table(["Command", "Purpose"], overview),
+        f"Commands: {', '.join(links)}.",
         "## Global options",
         f"Every command accepts these, except that `{COMPLETION[0]}` and `{COMPLETION[1]}` are used without a command.",
-        _parameter_table(root.params),
-        *(block for path, command in commands.items() for block in _section(path, command, shared)),
+        table(HEADER, map(_row, root.params)),
+        *(block for path, command in commands.items() for block in _section(path, command, shared, seen)),
         "## Exit codes",
         table(["Code", "Meaning"], ([str(code.value), prose(code.meaning)] for code in ExitCode)),
     )
@@ -49,27 +47,17 @@ def _commands(group: Any, path: str) -> Iterator[tuple[str, Any]]:
             yield from _commands(command, f"{path} {name}")
 
 
-def _section(path: str, command: Any, shared: set[str]) -> Iterator[str]:
+def _section(path: str, command: Any, shared: set[str], seen: dict[str, str]) -> Iterator[str]:
     yield f"{'#' * (path.count(' ') + 1)} {path}"
     yield from map(prose, command.help.split("\n\n"))
     parameters = [each for each in command.params if not each.hidden and each.opts[0] not in shared]
-    if parameters:
-        yield f"```text\n{' '.join([path, *_usage(parameters)])}\n```"
-        yield _parameter_table(parameters)
+    arguments = [_row(each) for each in parameters if _is_argument(each)]
+    options = [_row(each) for each in parameters if not _is_argument(each)]
+    yield table(HEADER, arguments + without_repeats(options, path, seen))
 
 
-def _usage(parameters: list[Any]) -> Iterator[str]:
-    for parameter in parameters:
-        if _is_argument(parameter):
-            yield _metavar(parameter) if parameter.required else f"[{_metavar(parameter)}]"
-        elif parameter.required:
-            yield f"{parameter.opts[0]} {_metavar(parameter)}"
-    yield "[OPTIONS]"
-
-
-def _parameter_table(parameters: list[Any]) -> str:
-    rows = ([_name(each), _value(each), _default(each), prose(each.help)] for each in parameters)
-    return table(["Parameter", "Value", "Default", "Description"], rows)
+def _row(parameter: Any) -> list[str]:
+    return [_name(parameter), _value(parameter), _default(parameter), prose(parameter.help)]
 
 
 def _is_argument(parameter: Any) -> bool:

@@ -26,6 +26,22 @@ def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
     return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines]) if lines else ""
 
 
+def without_repeats(rows: Iterable[list[str]], heading: str, seen: dict[str, str]) -> list[list[str]]:
+    """Replace the rows that an earlier section has with one row that refers to it, where that is shorter.
+
+    ``seen`` maps each row to the heading under which it first appeared, and is updated.
+    """
+    groups: dict[str, list[list[str]]] = {heading: []}
+    for row in rows:
+        groups.setdefault(seen.setdefault("|".join(row), heading), []).append(row)
+    kept = groups.pop(heading)
+    for first, repeats in groups.items():
+        names = ", ".join(row[0] for row in repeats)
+        link = [names, *[""] * (len(repeats[0]) - 2), f"As for `{first}` above."]
+        kept += min([link], repeats, key=lambda rows: len(str(rows)))
+    return kept
+
+
 def prose(text: str | None) -> str:
     """Convert a docstring or help text to one line of Markdown that is safe in a table cell."""
     bulleted = re.sub(r"^\s*[*-] ", "\N{BULLET} ", text or "", flags=re.MULTILINE)

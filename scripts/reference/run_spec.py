@@ -12,7 +12,15 @@ from msgspec import inspect as schema
 from gossamer.training.spec import defaults
 from gossamer.training.spec.recipe import Table, recipe_defaults
 from gossamer.training.spec.run_spec import RunSpec
-from scripts.reference.rendering import attribute_docs, page, prose, table, toml_value, type_text
+from scripts.reference.rendering import (
+    attribute_docs,
+    page,
+    prose,
+    table,
+    toml_value,
+    type_text,
+    without_repeats,
+)
 
 INTRODUCTION = """
 A run spec is the TOML file that describes a run: the model, the kind of data, the optimizers and the merge schedule.
@@ -110,12 +118,14 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             yield f"`{path}.{kinds[0].tag_field}` selects one of {tags}. The default is {default}."
         # A key that several kinds share needs a docstring in only the first of them.
         docs: dict[str, str] = {}
+        seen: dict[str, str] = {}
         for kind in kinds:
             docs |= attribute_docs(kind.cls)
+            heading = f'{path}.{kind.tag_field} = "{kind.tag}"'
             if len(kinds) > 1:
-                yield f'{"#" * (level + 1)} {path}.{kind.tag_field} = "{kind.tag}"'
+                yield f"{'#' * (level + 1)} {heading}"
             yield prose(inspect.getdoc(kind.cls))
-            yield table(HEADER, _rows(kind, f"{path}.", docs))
+            yield table(HEADER, without_repeats(_rows(kind, f"{path}.", docs), heading, seen))
             yield from _sections(kind, f"{path}.", level + 1)
 
 

@@ -14,7 +14,7 @@ from gossamer.node.home.config import NodeConfig, describe_settings
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX
 from scripts.reference.rendering import attribute_docs, page, prose, table, type_text
 
-INTRODUCTION = """
+INTRODUCTION = f"""
 Settings belong to one machine: ports, disk, device and bandwidth. Everything that the members of a swarm must agree on
 is in the [run spec](RUN-SPEC.md) instead.
 
@@ -28,7 +28,8 @@ gossamer config show     # shows each setting's value and where it comes from
 ```
 
 * Byte counts accept a unit: `"20 GiB"`, `"500 MB"`.
-* In an environment variable, separate the items of a list with commas.
+* A setting's environment variable is `{ENVIRONMENT_PREFIX}` and its name in capitals.
+  In a variable, separate the items of a list with commas.
 * Settings that share their first word can be grouped in a table: `listen` under `[metrics]` is `metrics_listen`.
 * `GOSSAMER_HOME`, like `--home`, selects the node's home directory. It cannot be set in the file.
 """
@@ -43,7 +44,7 @@ def render() -> str:
         "Settings reference",
         INTRODUCTION,
         "## Settings",
-        table(["Setting and variable", "Type", "Default", "Description"], _settings()),
+        table(["Setting", "Type", "Default", "Description"], _settings()),
         "## Limits",
         LIMITS,
         *_limits(),
@@ -62,12 +63,7 @@ def _settings() -> Iterator[list[str]]:
         elif field.default is None:
             default, description = "not set", f"{description} Example: `{value}`."
         kind = "string" if field.name == "part" else type_text(field.type)
-        yield [
-            f"`{field.name}`<br>`{ENVIRONMENT_PREFIX}{field.name.upper()}`",
-            kind,
-            default,
-            prose(description),
-        ]
+        yield [f"`{field.name}`", kind, default, prose(description)]
 
 
 def _limits() -> Iterator[str]:

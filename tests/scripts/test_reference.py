@@ -90,9 +90,8 @@ def test_every_exit_code_is_described() -> None:
 
 def test_every_setting_and_limit_is_described() -> None:
     settings = offered.keys(NodeConfig)
-    variables = [f"GOSSAMER_{name.upper()}" for name in settings]
     limits = [field.name for field in dataclasses.fields(Limits)]
-    assert {*settings, *variables, *limits} - described((DOCS / "SETTINGS.md").read_text("utf-8")) == set()
+    assert {*settings, *limits} - described((DOCS / "SETTINGS.md").read_text("utf-8")) == set()
 
 
 def test_every_spec_key_of_every_kind_is_described() -> None:
