@@ -70,7 +70,10 @@ class BlockList:
         if not self._reputation.block(peer, BY_OPERATOR):
             raise GossamerError(
                 f"this node already blocks {BLOCKED_MAX} peers, which is the limit",
-                fix="remove one: gossamer peers unblock PEER    or admit only known peers: gossamer run --allow PEER",
+                fix=[
+                    "remove one: gossamer peers unblock PEER",
+                    "or admit only known peers: gossamer run --allow PEER",
+                ],
             )
         await self._save()
 

@@ -235,8 +235,10 @@ class Contact:
             raise GossamerError(
                 "this swarm is private",
                 why="adverts are public, but peers cannot connect without the swarm key",
-                fix="use invites instead: gossamer invite    and remove --public, and the settings public and"
-                " advertise in config.toml",
+                fix=[
+                    "use invites instead: gossamer invite",
+                    "and remove --public, and the settings public and advertise in config.toml",
+                ],
             )
 
     def start(

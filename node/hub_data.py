@@ -21,7 +21,7 @@ from urllib.parse import quote
 
 import structlog
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import Fix, GossamerError
 from gossamer.node.home.config import format_bytes
 from gossamer.node.partial_downloads import without_partial_files
 from gossamer.training.models.extras import INSTALL
@@ -143,8 +143,11 @@ def _check_disk_space(name: HubName, folder: Path, size: int, converted: int) ->
             f"not enough disk space for the data set {name.repository}:"
             f" {format_bytes(size + converted)} needed, {format_bytes(free)} free",
             why=f"its files have {format_bytes(size)}, and a converted copy is written to {existing}",
-            fix=f"name a smaller config or split: --data {name.repository}:CONFIG:SPLIT"
-            "    or set HF_HOME to a folder on another disk    or download some of its files, and pass their folder",
+            fix=[
+                f"name a smaller config or split: --data {name.repository}:CONFIG:SPLIT",
+                "or set HF_HOME to a folder on another disk",
+                "or download some of its files, and pass their folder",
+            ],
         )
 
 
@@ -205,11 +208,13 @@ def _explained(name: HubName, error: Exception) -> HubDataError:
         return _not_found(name, "HF_HUB_OFFLINE is set", "unset HF_HUB_OFFLINE")
     if kind == "GatedRepoError" or status == 403 or "gated dataset" in text:
         why = "you must accept its terms first, or your token lacks read access"
-        fix = f"accept the terms at https://huggingface.co/datasets/{repository} and log in: hf auth login"
+        fix: Fix = (
+            f"accept the terms at https://huggingface.co/datasets/{repository} and log in: hf auth login"
+        )
     elif kind == "RevisionNotFoundError":
         why, fix = (
             f"it has no revision {name.revision}",
-            "name a branch, a tag or a commit    or leave it out",
+            ["name a branch, a tag or a commit", "or leave it out"],
         )
     elif kind in ("RepositoryNotFoundError", "HFValidationError") or status in (401, 404):
         why = "the Hugging Face hub has no such data set, or it is private"
@@ -236,5 +241,5 @@ def _not_found(name: HubName, why: str, fix: str) -> HubDataError:
     return HubDataError(
         f"{name.repository} does not exist in {Path.cwd()}",
         why=f"it was also tried as the name of a data set, but {why}",
-        fix=f"check the path    or, if you meant a data set, {fix}",
+        fix=["check the path", f"or, if you meant a data set, {fix}"],
     )

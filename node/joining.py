@@ -90,7 +90,7 @@ class SpecFetcher:
             raise PeerUnreachable(
                 "the address points to this node itself: it has the same key",
                 why="the invite was created in this home, or this home is a copy of the inviter's",
-                fix="if it is a copy, give it a new key: gossamer keys renew    then use the invite again",
+                fix=["if it is a copy, give it a new key: gossamer keys renew", "then use the invite again"],
             )
         async with open_service_nursery() as services:
             services.start_soon(self._log_progress)

@@ -214,8 +214,12 @@ def _check_node(common: CommandContext, request: Chat) -> ChatReply:
             raise GossamerError(
                 "the running node cannot chat",
                 why="it was started with an older version of gossamer",
-                fix="stop it: gossamer stop    then chat with its result, or start it again first"
-                "    or leave it running: gossamer export --out tuned    and: gossamer chat --model tuned",
+                fix=[
+                    "stop it: gossamer stop",
+                    "then chat with its result, or start it again first",
+                    "or leave it running: gossamer export --out tuned",
+                    "and: gossamer chat --model tuned",
+                ],
             ) from error
         raise
 
@@ -253,7 +257,7 @@ def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: N
     refuse_custom_run(home, "has a model that Gossamer cannot chat with")
     run = past_run(home, home.remembered_run())
     if run is None or not run.step or run.spec.one_byte:
-        no_daemon.fix += "    or chat with an export: gossamer chat --model FOLDER"
+        no_daemon.fixes.append("or chat with an export: gossamer chat --model FOLDER")
         raise no_daemon
     with common.activity("loading the model"):
         from gossamer.node.model.chat_models import load_last_result

@@ -275,7 +275,7 @@ def _hand_over(common: CommandContext) -> None:
         raise GossamerError(
             f"the node (process {before.pid}) has not exited within {exit_s_max:g} s",
             why="a new node cannot start in this home until it exits",
-            fix=f"kill it: kill -9 {before.pid}    the next node resumes from the last checkpoint",
+            fix=[f"kill it: kill -9 {before.pid}", "the next node resumes from the last checkpoint"],
         )
     end = (
         "no merge was interrupted"

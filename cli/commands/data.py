@@ -205,6 +205,6 @@ def _last_run(common: CommandContext) -> tuple[RunSpec, Pretrained | None]:
         raise GossamerError(
             "there is no model to show the data for",
             why="no run has been started in this home",
-            fix="add a model or a run spec to this command: --model NAME    or --run FILE",
+            fix=["add a model or a run spec to this command: --model NAME", "or --run FILE"],
         )
     return past.spec, _model_of(common, past.spec, None)

@@ -57,8 +57,11 @@ def log_verify(common: CommandContext) -> None:
         raise RecordsDiffer(
             "the weights do not match the probe logs",
             why="this machine's memory or disk has corrupted them, or this is a bug",
-            fix=f"stop the node: gossamer stop    then, once it has exited, replay the logs:"
-            f" rm -r {shlex.quote(str(checkpoints))} && gossamer run",
+            fix=[
+                "stop the node: gossamer stop",
+                "then, once it has exited, replay the logs:"
+                f" rm -r {shlex.quote(str(checkpoints))} && gossamer run",
+            ],
         )
     if result.damaged:
         raise RecordsDamaged(

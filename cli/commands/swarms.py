@@ -168,8 +168,10 @@ def collect_adverts(
         raise AdvertError(
             "no list of swarms is known",
             why="there is no central list: peers share adverts, and anyone can host a list as a file or a web page",
-            fix="search the public libp2p network: gossamer swarms --public    or name a peer or a list:"
-            " gossamer swarms --from ADDR|FILE|URL",
+            fix=[
+                "search the public libp2p network: gossamer swarms --public",
+                "or name a peer or a list: gossamer swarms --from ADDR|FILE|URL",
+            ],
         )
     now_unix_s = datetime.datetime.now(datetime.UTC).timestamp()
     adverts = {
@@ -232,7 +234,7 @@ def _read(origin: str) -> bytes:
         raise AdvertError(
             f"cannot read the swarm list at {origin}: {why}",
             why="swarms can be found by name only through a list",
-            fix="name another list: gossamer swarms --from FILE|URL    or join with an invite",
+            fix=["name another list: gossamer swarms --from FILE|URL", "or join with an invite"],
         ) from error
 
 
@@ -259,5 +261,8 @@ def _fetch_from_peer(address: str) -> bytes:
         raise AdvertError(
             f"{peer} did not return a swarm list: {one_line(error.what)}",
             why="only peers that take part in the DHT or advertise their own swarm serve one",
-            fix="ask another peer: gossamer swarms --from ADDR    or name a list: gossamer swarms --from FILE|URL",
+            fix=[
+                "ask another peer: gossamer swarms --from ADDR",
+                "or name a list: gossamer swarms --from FILE|URL",
+            ],
         ) from error

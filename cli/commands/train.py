@@ -233,7 +233,7 @@ def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | 
         model_info = trio.run(inspect_model, directory if is_path else model)
     except GossamerError as error:
         # This command has --model instead of --base.
-        error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
+        error.fixes = [fix.replace("--base DIRECTORY", "--model DIRECTORY") for fix in error.fixes]
         raise
     if data_info is not None:
         with contextlib.closing(ModelEncoder(model_info.pretrained)) as encoder:

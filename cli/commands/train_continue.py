@@ -100,7 +100,7 @@ def continue_last(
         raise GossamerError(
             "there is no run to continue",
             why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
-            fix="train first: gossamer run    or name the home of a node that has trained: --home PATH",
+            fix=["train first: gossamer run", "or name the home of a node that has trained: --home PATH"],
         )
     if home.lock_holder() is not None:
         raise AlreadyRunning(

@@ -96,7 +96,7 @@ def inspect_data(path: Path, columns: Columns | None = None, config_file: Path |
         raise DataError(
             f"{printable_name(path)} holds labelled examples, which a language model cannot train on",
             why="an .npz file is for an MLP",
-            fix="leave out --model    or name text, JSON Lines, CSV or Parquet files",
+            fix=["leave out --model", "or name text, JSON Lines, CSV or Parquet files"],
         )
     location = replace(locate_data(path, columns, config_file), reader=CURRENT_READER)
     source = detect_source(location)

@@ -32,7 +32,7 @@ def read_invite(common: CommandContext, text: str) -> tuple[Invite | None, bytes
         raise InviteError(
             "the invite is cut off at its first &",
             why="the shell treats & as the end of the command unless the invite is in quotes",
-            fix="put it in quotes    or pass - instead, and paste it at the prompt",
+            fix=["put it in quotes", "or pass - instead, and paste it at the prompt"],
         )
     invite = Invite.parse(text, now_unix_s=datetime.datetime.now(datetime.UTC).timestamp())
     return invite, invite.run

@@ -60,12 +60,12 @@ def no_members_error(run: bytes, public_peers: Sequence[str]) -> InviteError:
         return InviteError(
             "the public network knows no member of this run",
             why="its members may not be public, or none of them is running",
-            fix="list the public swarms: gossamer swarms --public    or ask a member for an invite",
+            fix=["list the public swarms: gossamer swarms --public", "or ask a member for an invite"],
         )
     return InviteError(
         "a run id alone is not enough to find the swarm",
         why="the node needs a peer to ask: a node of any run, or the local network",
-        fix=f"gossamer join {run.hex()} --bootstrap ADDR    or use --lan on the same network, or --public",
+        fix=[f"gossamer join {run.hex()} --bootstrap ADDR", "or use --lan on the same network, or --public"],
     )
 
 
@@ -84,5 +84,8 @@ def _reject_non_gossamer_peer(text: str) -> None:
     raise AddressError(
         f"{text!r} is a libp2p node, but not a Gossamer node",
         why="a Gossamer node has an IP address or a host name, and an id that begins with 12D3Koo",
-        fix="to enter the public libp2p network through it, add --public or --relays    or name a Gossamer node",
+        fix=[
+            "to enter the public libp2p network through it, add --public or --relays",
+            "or name a Gossamer node",
+        ],
     )

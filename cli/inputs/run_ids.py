@@ -36,5 +36,5 @@ def find_run(home: Home, text: str) -> PastRun:
     raise GossamerError(
         f"several runs match {text}" if found else f"the run {text[:16]} is not in this home",
         why=known,
-        fix="pass the id of one: --run RUN_ID    or name another home: --home PATH",
+        fix=["pass the id of one: --run RUN_ID", "or name another home: --home PATH"],
     )

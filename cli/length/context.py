@@ -103,7 +103,7 @@ def plan_context(
         raise SpecError(
             f"this model supports at most {positions:,} tokens, but --context is {asked:,}",
             why="it has no position embeddings beyond that",
-            fix=f"pass --context {positions}    or choose a model with a longer context",
+            fix=[f"pass --context {positions}", "or choose a model with a longer context"],
         )
     if data is None:
         return ContextPlan(asked or spec.model.context)

@@ -82,7 +82,10 @@ class Length:
             raise SpecError(
                 f"no run fits in {rough_duration(time_s)} on this machine",
                 why=f"one step and measuring the held-out loss take about {rough_duration(shortest_s)}",
-                fix=f"allow more time: --for {rough_duration(4 * shortest_s)}    or set the steps: --steps 20",
+                fix=[
+                    f"allow more time: --for {rough_duration(4 * shortest_s)}",
+                    "or set the steps: --steps 20",
+                ],
             )
         return steps
 
@@ -183,7 +186,10 @@ def plan_length(
             raise SpecError(
                 "this run cannot stop early",
                 why="--patience compares held-out losses, and none of this data is held out",
-                fix="leave out --patience    or hold out other records than the trained ones: --held-out 5%",
+                fix=[
+                    "leave out --patience",
+                    "or hold out other records than the trained ones: --held-out 5%",
+                ],
             )
         if options.epochs is not None:
             length = length.with_steps(length.steps_for_epochs(options.epochs))
@@ -217,7 +223,10 @@ def _with_patience(spec: RunSpec, patience: int) -> RunSpec:
         raise SpecError(
             "this run cannot stop early",
             why="--patience compares merges during the run and ends it with the last, and this schedule lacks them",
-            fix='leave out --patience    or set schedule.preset = "every" and train.patience in the written file',
+            fix=[
+                "leave out --patience",
+                'or set schedule.preset = "every" and train.patience in the written file',
+            ],
         )
     return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, patience=patience))
 

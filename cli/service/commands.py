@@ -207,8 +207,10 @@ def uninstall(common: CommandContext, system: System = False, name: Name = None)
         raise ServiceError(
             f"{service.file} does not exist",
             why="there is nothing to remove",
-            fix="select a unit: --name N, --system"
-            f"    list the units: {service.command_line('list-unit-files', 'gossamer*')}",
+            fix=[
+                "select a unit: --name N, --system",
+                f"list the units: {service.command_line('list-unit-files', 'gossamer*')}",
+            ],
         )
     _check_generated_by_us(service)
     service.run("disable", "--now", service.file.name)
@@ -264,8 +266,10 @@ def _as_system_unit(common: CommandContext, unit: Unit) -> Unit:
         raise ServiceError(
             "only root can install a system unit",
             why=f"it is a file in {SYSTEM_UNITS}",
-            fix=f"{shlex.join(['sudo', program_path(), *sys.argv[1:]])}"
-            "    or install a user unit: gossamer service install",
+            fix=[
+                f"{shlex.join(['sudo', program_path(), *sys.argv[1:]])}",
+                "or install a user unit: gossamer service install",
+            ],
         )
     if not _is_home_named(common):
         _check_visible_to_services()
@@ -285,8 +289,10 @@ def _as_system_unit(common: CommandContext, unit: Unit) -> Unit:
         raise ServiceError(
             f"{home} belongs to root",
             why="a service runs as the owner of its home, and a node that talks to strangers must not run as root",
-            fix=f"{shlex.join([*sudo(), 'chown', '-R'])} USER {shlex.quote(str(home))}"
-            "    or leave out --home, and systemd creates a user for it",
+            fix=[
+                f"{shlex.join([*sudo(), 'chown', '-R'])} USER {shlex.quote(str(home))}",
+                "or leave out --home, and systemd creates a user for it",
+            ],
         )
     return replace(unit, command=_command(home), system=True, user=user_name(owner))
 
@@ -298,8 +304,10 @@ def _check_visible_to_services() -> None:
             raise ServiceError(
                 f"a system service cannot run {path}",
                 why="it runs as a dynamic user, which cannot see home directories",
-                fix="install the program elsewhere, for example: python3 -m venv /opt/gossamer"
-                "    or name a home that one of your users owns: --home PATH",
+                fix=[
+                    "install the program elsewhere, for example: python3 -m venv /opt/gossamer",
+                    "or name a home that one of your users owns: --home PATH",
+                ],
             )
 
 

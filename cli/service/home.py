@@ -39,7 +39,10 @@ def check_startable(home: Home, unit: Unit) -> None:
         raise ServiceError(
             f"the home {home.data_folder} has not joined a run yet",
             why="a service resumes the last run of its home, with the settings in config.toml",
-            fix=f"{command_line('join', home, unit)} 'INVITE'    then Ctrl-C once it trains, and install again",
+            fix=[
+                f"{command_line('join', home, unit)} 'INVITE'",
+                "then Ctrl-C once it trains, and install again",
+            ],
         )
     if not unit.bootstrap_only:
         _check_data(home, unit)
@@ -57,7 +60,7 @@ def _check_data(home: Home, unit: Unit) -> None:
         raise ServiceError(
             f"{past.spec.name} trains on your own data, but {home.config_file} does not say where it is",
             why="a service reads its settings only from that file",
-            fix='add a line to it: data_path = "/PATH/TO/DATA"    and install again',
+            fix=['add a line to it: data_path = "/PATH/TO/DATA"', "and install again"],
         )
     if HubName.of(data_path):
         return
@@ -65,8 +68,10 @@ def _check_data(home: Home, unit: Unit) -> None:
         raise ServiceError(
             f"a system service cannot read {data_path}",
             why="it runs as a dynamic user, which cannot see home directories or temporary files",
-            fix="move the data, for example to /srv, and set data_path to that"
-            "    or name a home that one of your users owns: --home PATH",
+            fix=[
+                "move the data, for example to /srv, and set data_path to that",
+                "or name a home that one of your users owns: --home PATH",
+            ],
         )
 
 

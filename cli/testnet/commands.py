@@ -285,7 +285,7 @@ def logs(
             why=f"logs exist for {', '.join(others)}" if others else "no testnet has been started there",
             fix="name one of these: gossamer testnet logs NODE"
             if others
-            else "start one: gossamer testnet up    or name its folder: --dir FOLDER",
+            else ["start one: gossamer testnet up", "or name its folder: --dir FOLDER"],
         )
     common.out().file.flush()
     os.execvp("tail", ["tail", "-n", "+1", *(["-F"] if follow else []), *map(str, files)])  # noqa: S606, S607
@@ -381,7 +381,10 @@ def _spec(
         raise GossamerError(
             f"the run {spec.name} continues from weights that a testnet does not have",
             why="they are in the home of a node that has trained before",
-            fix=f"start it there: gossamer run --run {run}    or export the weights and pass the file: --base FILE",
+            fix=[
+                f"start it there: gossamer run --run {run}",
+                "or export the weights and pass the file: --base FILE",
+            ],
         )
     spec = resolve_base_model(spec, NodeConfig(base_path=base), explicit=base is not None)
     check_startable(spec)
@@ -464,12 +467,12 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
             raise NoDaemon(
                 f"the testnet in {display_path(folder)} is starting or stopping (process {holder})",
                 why="it responds once all of its nodes are running",
-                fix=f"try again in a minute    or stop it: kill {holder}",
+                fix=["try again in a minute", f"or stop it: kill {holder}"],
             ) from error
         raise NoDaemon(
             f"no testnet is running in {display_path(folder)}",
             why="its supervisor is not responding",
-            fix="start one: gossamer testnet up    or name its folder: --dir FOLDER",
+            fix=["start one: gossamer testnet up", "or name its folder: --dir FOLDER"],
         ) from error
 
 

@@ -169,8 +169,11 @@ def lock_folder(folder: Path) -> Iterator[None]:
             raise AlreadyRunning(
                 f"a testnet is already running in {display_path(folder)}",
                 why="its nodes are using the folder",
-                fix="show it: gossamer testnet status    stop it: gossamer testnet down"
-                "    or use another folder: --dir FOLDER",
+                fix=[
+                    "show it: gossamer testnet status",
+                    "stop it: gossamer testnet down",
+                    "or use another folder: --dir FOLDER",
+                ],
             ) from error
         yield
 
@@ -212,7 +215,7 @@ def claim_folder(plan: LaunchPlan) -> None:
         raise TestnetError(
             f"{plan.folder} holds another testnet",
             why="its nodes cannot resume with this run spec and number of nodes",
-            fix="delete it and start over: --fresh    or name another folder: --dir PATH",
+            fix=["delete it and start over: --fresh", "or name another folder: --dir PATH"],
         )
     marker.write_text(json.dumps(claim) + "\n")
 

@@ -2,15 +2,23 @@
 
 from __future__ import annotations
 
+Fix = str | list[str]
+"""What to type or do next: one instruction, or several steps and alternatives."""
+
 
 class GossamerError(Exception):
-    """A user-facing error: ``what`` happened, ``why`` it matters, and the ``fix`` to type or do next."""
+    """A user-facing error: ``what`` happened, ``why`` it matters, and the ``fixes`` to try."""
 
-    def __init__(self, what: str, *, why: str = "", fix: str = "") -> None:
+    def __init__(self, what: str, *, why: str = "", fix: Fix = "") -> None:
         super().__init__(what)
         self.what = what
         self.why = why
-        self.fix = fix
+        self.fixes = [fix] if isinstance(fix, str) else list(fix)
+
+    @property
+    def fix(self) -> str:
+        """The fixes on one line, as the terminal, ``--json`` and the control socket give them."""
+        return "    ".join(filter(None, self.fixes))
 
 
 class IdentityError(GossamerError):

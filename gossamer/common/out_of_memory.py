@@ -43,5 +43,5 @@ def explain_out_of_memory(activity: str, *, remedy: str) -> Iterator[None]:
         raise OutOfMemory(
             f"out of memory while {activity}",
             why="another program is using memory too, or the model needs more than estimated",
-            fix=f"{FREE_MEMORY}    or {remedy}",
+            fix=[FREE_MEMORY, f"or {remedy}"],
         ) from error

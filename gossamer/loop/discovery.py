@@ -145,5 +145,5 @@ def _differs(run: str, difference: str) -> ModelError:
     return ModelError(
         f"this is not the model of the run {run}: {difference}",
         why="members merge their tensors by name, so all need the same names, shapes and requires_grad",
-        fix="build the model as the other members do    or start a new run, under another name",
+        fix=["build the model as the other members do", "or start a new run, under another name"],
     )

@@ -46,8 +46,10 @@ def check_frozen(frozen: Sequence[FoundTensor], own: Sequence[str], theirs: Sequ
     raise ModelError(
         f"the frozen parameters are not those of the run {run}: {where}",
         why="what the members learn fits only the weights that they have in common",
-        fix="load the same checkpoint as the other members    or, if they may differ, let all members"
-        " exclude them with local=[...] in a new run",
+        fix=[
+            "load the same checkpoint as the other members",
+            "or, if they may differ, let all members exclude them with local=[...] in a new run",
+        ],
     )
 
 

@@ -89,7 +89,7 @@ class NodeLauncher:
             raise InviteError(
                 f"{self._where[:80]!r} is not an invite, a run id or a name for a run",
                 why="a name has up to 48 lowercase letters, digits, dots, dashes and underscores",
-                fix='use a name such as "my-run"    or the line that a member gets from: gossamer invite',
+                fix=['use a name such as "my-run"', "or the line that a member gets from: gossamer invite"],
             )
 
     def _store(self, spec: RunSpec) -> bytes:
@@ -141,7 +141,7 @@ class NodeLauncher:
             raise AlreadyRunning(
                 f"the node in this home is in another run, {status['run_name']}",
                 why="a home is one member of one run at a time",
-                fix='stop it: gossamer stop    or use another home: gossamer.Swarm(..., home="PATH")',
+                fix=["stop it: gossamer stop", 'or use another home: gossamer.Swarm(..., home="PATH")'],
             )
         return False
 

@@ -99,8 +99,10 @@ class Ranks:
         raise RankLost(
             f"rank {self.rank} has lost contact with another rank",
             why=self._reason,
-            fix="look for an error of that rank    and check that all ranks take the same steps, and call"
-            " merge() and close() together",
+            fix=[
+                "look for an error of that rank",
+                "and check that all ranks take the same steps, and call merge() and close() together",
+            ],
         )
 
 

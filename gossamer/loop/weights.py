@@ -186,5 +186,5 @@ def _changed(what: str) -> ModelError:
     return ModelError(
         f"{what} while the model was in the swarm",
         why="the swarm merges the tensors that the model had when it joined",
-        fix="change the model before it joins    or change values in place, as load_state_dict does",
+        fix=["change the model before it joins", "or change values in place, as load_state_dict does"],
     )

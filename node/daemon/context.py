@@ -225,8 +225,10 @@ def _swarm_key(file: Path) -> SwarmKey | None:
         raise SwarmKeyError(
             f"{file} is missing",
             why="this swarm is private, and running without its key would let any peer connect",
-            fix="restore it from a backup, or join again: gossamer join 'INVITE'"
-            f"    or open the swarm: rm {shlex.quote(str(mark))}",
+            fix=[
+                "restore it from a backup, or join again: gossamer join 'INVITE'",
+                f"or open the swarm: rm {shlex.quote(str(mark))}",
+            ],
         )
     return key
 

@@ -92,7 +92,7 @@ def _check_started_by(started_by: StartedBy, spec: RunSpec) -> None:
         check_custom(spec)
     elif started_by == "join" and spec.is_custom:
         rendezvous = "or only introduce its members to each other: gossamer join 'INVITE' --bootstrap-only"
-        raise needs_program(spec, "needs its training program", fix=f"{JOIN_WITH_PROGRAM}    {rendezvous}")
+        raise needs_program(spec, "needs its training program", fix=[JOIN_WITH_PROGRAM, rendezvous])
 
 
 async def serve_node(context: DaemonContext, *, linger: bool, started_by: StartedBy = "run") -> bool:

@@ -132,7 +132,7 @@ class Startup:
             raise GossamerError(
                 "this node has no dashboard",
                 why="dashboard_port is 0, or no port was free when the node started",
-                fix="set dashboard_port = 4180 in config.toml and restart the node    or use: gossamer top",
+                fix=["set dashboard_port = 4180 in config.toml and restart the node", "or use: gossamer top"],
             )
         return {"url": self.page_url}
 
@@ -147,5 +147,5 @@ def _not_yet() -> NoDaemon:
     return NoDaemon(
         "the node is still starting",
         why=ACTIVITY.text or "it is fetching the base model",
-        fix="check its progress: gossamer status    then try again",
+        fix=["check its progress: gossamer status", "then try again"],
     )

@@ -103,7 +103,7 @@ class TrainerProcess:
             return GossamerError(
                 "the trainer was killed",
                 why="the operating system does that when it runs out of memory",
-                fix="close other programs    or lower memory_bytes_max in config.toml",
+                fix=["close other programs", "or lower memory_bytes_max in config.toml"],
             )
         return GossamerError(
             f"the trainer crashed ({signal.strsignal(-code) if code < 0 else f'exit code {code}'})",

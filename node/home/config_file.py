@@ -61,7 +61,7 @@ def load_config(
                 raise ConfigError(
                     f"{origin} is empty",
                     why="the command may use a shell variable that is not set",
-                    fix=f"give it a value: {origin} VALUE    or leave {origin} out",
+                    fix=[f"give it a value: {origin} VALUE", f"or leave {origin} out"],
                 )
             if origin in environ or SETTING_TYPES[key].__origin__ in _OPTIONAL:
                 continue

@@ -131,8 +131,10 @@ class Home:
             raise GossamerError(
                 "no run to take part in",
                 why="this home has not joined one yet",
-                fix="join one: gossamer join 'INVITE'    or write one and start it: gossamer train new run.toml"
-                " && gossamer run --run run.toml",
+                fix=[
+                    "join one: gossamer join 'INVITE'",
+                    "or write one and start it: gossamer train new run.toml && gossamer run --run run.toml",
+                ],
             )
         return run
 
@@ -220,8 +222,11 @@ class Home:
                 raise AlreadyRunning(
                     f"a node is already running in {self.data_folder} (process {_read_pid(descriptor)})",
                     why="two nodes in one home would share a key and overwrite each other's weights",
-                    fix="see it: gossamer status    stop it: gossamer stop"
-                    "    or give this node its own home: --home PATH",
+                    fix=[
+                        "see it: gossamer status",
+                        "stop it: gossamer stop",
+                        "or give this node its own home: --home PATH",
+                    ],
                 ) from error
             with self.translate_errors():
                 os.ftruncate(descriptor, 0)

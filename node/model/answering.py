@@ -20,10 +20,10 @@ from gossamer.training.spec.run_spec import RunSpec, needs_program
 T = TypeVar("T")
 
 OUT_OF_MEMORY_REMEDY = "shorten the conversation: gossamer chat --context 1024"
-_ALTERNATIVES = (
-    "let a running node continue a text: gossamer sample TEXT"
-    "    or fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE"
-)
+_ALTERNATIVES = [
+    "let a running node continue a text: gossamer sample TEXT",
+    "or fine-tune on conversations: gossamer train new run.toml --model NAME --lora --data FILE",
+]
 
 
 def check_model_kind(spec: RunSpec) -> None:

@@ -108,7 +108,10 @@ async def spec_based_on(
             raise PretrainedError(
                 "this run starts from adapters, but their folder was not given",
                 why="its spec sets model.lora.from_adapter",
-                fix="pass the folder that `train new` printed: --base DIRECTORY    or remove that key to start afresh",
+                fix=[
+                    "pass the folder that `train new` printed: --base DIRECTORY",
+                    "or remove that key to start afresh",
+                ],
             )
         if folder is None:
             model, folder = await _from_hub(spec, spec.model)
@@ -205,11 +208,11 @@ def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggi
         if isinstance(spec.one_byte, OneByteSpec):
             check_one_byte_size(sized)
     except ValueError as error:
-        adapters = "train adapters: add a section [model.lora] to the run spec    or "
+        adapters = ["train adapters: add a section [model.lora] to the run spec", "or choose a smaller model"]
         raise PretrainedError(
             f"this {info.architecture} is too large: {error}",
             why="all trained parameters are sent to every member",
-            fix=f"{'' if isinstance(spec.one_byte, OneByteSpec) else adapters}choose a smaller model",
+            fix="choose a smaller model" if isinstance(spec.one_byte, OneByteSpec) else adapters,
         ) from error
     if isinstance(spec.one_byte, OneByteSpec):
         info.check_one_byte(freeze_towers=model.freeze_towers)
@@ -251,7 +254,7 @@ async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceS
         raise GossamerError(
             "the run spec does not say which Hugging Face model it starts from",
             why="a model is identified by its name on the hub or by a local directory",
-            fix='set name = "distilbert/distilgpt2" under [model]    or pass a directory: --base DIRECTORY',
+            fix=['set name = "distilbert/distilgpt2" under [model]', "or pass a directory: --base DIRECTORY"],
         )
     revision = None if model.revision is UNSET else model.revision
     try:
@@ -291,9 +294,12 @@ async def download_metadata(
         raise PretrainedError(
             f"{name} has no {TOKENIZER} on the Hugging Face hub",
             why="all nodes must tokenize identically, and only this tokenizer format guarantees that",
-            fix=f"download the model: hf download {name} --local-dir DIRECTORY    then convert its tokenizer, in "
-            f'Python: AutoTokenizer.from_pretrained("{name}").save_pretrained(DIRECTORY)    '
-            "then pass that directory: --base DIRECTORY",
+            fix=[
+                f"download the model: hf download {name} --local-dir DIRECTORY",
+                "then convert its tokenizer, in "
+                f'Python: AutoTokenizer.from_pretrained("{name}").save_pretrained(DIRECTORY)',
+                "then pass that directory: --base DIRECTORY",
+            ],
         )
     wanted = {
         TOKENIZER,

@@ -125,7 +125,7 @@ def _locate(name: str) -> Path:
         raise PretrainedError(
             f"{name} is a GGUF file",
             why="gossamer chats with Hugging Face folders; GGUF files are for llama.cpp and Ollama",
-            fix="export a folder: gossamer export --out FOLDER    then: gossamer chat --model FOLDER",
+            fix=["export a folder: gossamer export --out FOLDER", "then: gossamer chat --model FOLDER"],
         )
     if path.exists() or not _is_hub_name(name):
         raise PretrainedError(
@@ -138,7 +138,7 @@ def _locate(name: str) -> Path:
     except AdaptersOnHub as adapters:
         return trio.run(adapters.download)
     except hub.HubError as error:
-        error.fix = error.fix.replace("--base DIRECTORY", "--model DIRECTORY")
+        error.fixes = [fix.replace("--base DIRECTORY", "--model DIRECTORY") for fix in error.fixes]
         raise
 
 

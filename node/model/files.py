@@ -84,7 +84,7 @@ def check_weight_files(folder: Path, pretrained: Pretrained) -> None:
             raise BaseError(
                 f"the base model's file {path.resolve()} {problem}",
                 why="the trained weights are intact, but they apply only to the exact model that the run started from",
-                fix=f"put the original file back    or {RESTORE_BASE}",
+                fix=["put the original file back", f"or {RESTORE_BASE}"],
             )
 
 
@@ -180,7 +180,7 @@ class ModelFolder:
             raise BaseError(
                 f"not enough disk space for the model: {format_bytes(needed)} needed, {format_bytes(free)} free",
                 why=f"every member stores a copy, in {self.path}",
-                fix="free some space    or choose another folder: --home PATH",
+                fix=["free some space", "or choose another folder: --home PATH"],
             )
         if needed:
             warn_if_export_would_not_fit(sum(file.size for file in self._files.values()), free - needed)

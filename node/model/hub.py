@@ -115,7 +115,11 @@ def _check_disk_space(name: str, folder: Path, size: int) -> None:
         raise HubError(
             f"not enough disk space for {name}: {format_bytes(size)} needed, {format_bytes(free)} free",
             why=f"its weights are downloaded to {cache_folder()}",
-            fix="free some space    or set HF_HOME to a folder on another disk    or choose a checkpoint in 4 bits",
+            fix=[
+                "free some space",
+                "or set HF_HOME to a folder on another disk",
+                "or choose a checkpoint in 4 bits",
+            ],
         )
     warn_if_export_would_not_fit(size, free - size)
 
@@ -229,49 +233,62 @@ def _to_hub_error(name: str, error: Exception) -> HubError:
         return HubSilent(
             f"{name} is not on this machine, and access to the Hugging Face hub is disabled",
             why="HF_HUB_OFFLINE is set",
-            fix="unset HF_HUB_OFFLINE    or pass the model's directory: --base DIRECTORY",
+            fix=["unset HF_HUB_OFFLINE", "or pass the model's directory: --base DIRECTORY"],
         )
     if status == 401 and "Invalid credentials" in f"{getattr(error, 'server_message', '')} {error}":
         return HubError(
             "the Hugging Face hub rejected your token",
             why="it is wrong, or it has expired",
-            fix="log in again: hf auth login    or, if HF_TOKEN is set (it takes precedence): unset HF_TOKEN",
+            fix=[
+                "log in again: hf auth login",
+                "or, if HF_TOKEN is set (it takes precedence): unset HF_TOKEN",
+            ],
         )
     if status == 429:
         return HubSilent(
             f"the Hugging Face hub is limiting your requests: {name} cannot be downloaded now",
             why="too many requests came from your address or account, and the limit is lower without a login",
-            fix="log in: hf auth login    or wait five minutes    or pass the model's directory: --base DIRECTORY",
+            fix=[
+                "log in: hf auth login",
+                "or wait five minutes",
+                "or pass the model's directory: --base DIRECTORY",
+            ],
         )
     if status == 403 and "fine-grained" in f"{getattr(error, 'server_message', '')} {error}":
         return HubError(
             f"the Hugging Face hub denied access to {name}",
             why="your fine-grained token may not read gated repositories",
-            fix="allow that at https://huggingface.co/settings/tokens    or log in with another: hf auth login",
+            fix=[
+                "allow that at https://huggingface.co/settings/tokens",
+                "or log in with another: hf auth login",
+            ],
         )
     if isinstance(error, errors.GatedRepoError) or status == 403:
         return HubError(
             f"the Hugging Face hub denied access to {name}",
             why="you must accept the model's terms first, or your token lacks read access",
-            fix=f"accept the terms at https://huggingface.co/{name} and log in: hf auth login    or set HF_TOKEN",
+            fix=[
+                f"accept the terms at https://huggingface.co/{name} and log in: hf auth login",
+                "or set HF_TOKEN",
+            ],
         )
     if isinstance(error, errors.RevisionNotFoundError):
         return HubError(
             f"{name} has no such revision on the Hugging Face hub",
             why="a revision is a branch, a tag or a commit of its repository",
-            fix=f"choose an existing one: https://huggingface.co/{name}/commits/main    or leave it out",
+            fix=[f"choose an existing one: https://huggingface.co/{name}/commits/main", "or leave it out"],
         )
     if isinstance(error, errors.EntryNotFoundError) and status == 404:
         return HubError(
             f"a file of {name} is missing on the Hugging Face hub",
             why=str(error).splitlines()[0],
-            fix="choose another revision    or pass the model's directory: --base DIRECTORY",
+            fix=["choose another revision", "or pass the model's directory: --base DIRECTORY"],
         )
     if isinstance(error, errors.RepositoryNotFoundError | errors.HFValidationError) or status in (401, 404):
         return HubError(
             f"there is no model {name} on the Hugging Face hub, or it is private",
             why="a model's name has two parts, such as distilbert/distilgpt2",
-            fix="check the name    or, if the model is yours, log in: hf auth login    or set HF_TOKEN",
+            fix=["check the name", "or, if the model is yours, log in: hf auth login", "or set HF_TOKEN"],
         )
     cause = error.__cause__ or error
     return _unavailable(name, f"{type(cause).__name__}: {cause}".splitlines()[0])
@@ -281,5 +298,5 @@ def _unavailable(name: str, reason: str) -> HubSilent:
     return HubSilent(
         f"the Hugging Face hub is not responding: {name} cannot be downloaded",
         why=reason,
-        fix="try again later    or pass the model's directory: --base DIRECTORY",
+        fix=["try again later", "or pass the model's directory: --base DIRECTORY"],
     )

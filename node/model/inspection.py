@@ -65,7 +65,7 @@ async def _inspect_adapter(adapter: AdapterFolder) -> ModelInfo:
             name, revision = adapter.base, (await _inspect_on_hub(adapter.base, adapter.revision)).revision
         except hub.HubError as error:
             error.why += "; the adapters name it as their base model"
-            error.fix += f"    or {adapter.base_not_found().fix}"
+            error.fixes.append(f"or {adapter.base_not_found().fix}")
             raise
     section = await trio.to_thread.run_sync(lambda: AdapterStart(adapter.path).lora_spec())
     info = await _inspect_folder(adapter.path, name=name, revision=revision)

@@ -81,8 +81,10 @@ async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, s
         raise GossamerError(
             missing,
             why="in one-byte mode the weights are rebuilt from the probe logs",
-            fix="export them from a running node: gossamer run, and then gossamer export --out base.safetensors"
-            "    then start the new run with: --base base.safetensors",
+            fix=[
+                "export them from a running node: gossamer run, and then gossamer export --out base.safetensors",
+                "then start the new run with: --base base.safetensors",
+            ],
         )
     tensors, metadata = read_safetensors(checkpoint.state)
     return tensors["weights"], metadata
@@ -169,7 +171,7 @@ async def _global_weights(home: Home, run: PastRun, chain: MergeChain, layout: P
             raise GossamerError(
                 "the last merged model is incomplete in this home",
                 why="the node was fetching it when it stopped",
-                fix="start it again: gossamer run    or export its own weights: --which live",
+                fix=["start it again: gossamer run", "or export its own weights: --which live"],
             )
         partitions.cut(values, partition).copy_(part.global_weights)
     return values

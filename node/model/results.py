@@ -169,8 +169,10 @@ def _write_file(
         raise ModelFolderError(
             "adapters cannot be exported as a single file",
             why="they are unusable without their config, which lists the layers that they apply to",
-            fix=f"export to a folder: gossamer export --out {folder}    or, for the whole model: gossamer export"
-            f" --merged --out {folder}",
+            fix=[
+                f"export to a folder: gossamer export --out {folder}",
+                f"or, for the whole model: gossamer export --merged --out {folder}",
+            ],
         )
     if isinstance(model, TunedModel):
         check_base_not_overwritten(out, model)

@@ -109,7 +109,7 @@ class OtherRank:
         except queue.Empty:
             raise RankError(
                 f"the trainer's process for {self.device} did not answer within {timeout_s:.0f} s",
-                fix=f"test the device: gossamer doctor    or {USE_ONE_DEVICE}",
+                fix=["test the device: gossamer doctor", f"or {USE_ONE_DEVICE}"],
             ) from None
         if isinstance(answer, GossamerError):
             raise answer
@@ -145,7 +145,7 @@ class OtherRank:
         return RankError(
             f"the trainer's process for {self.device} died ({how})",
             why="the system may have run out of memory, or the device or its driver may be faulty",
-            fix=f"test them: gossamer doctor    or {USE_ONE_DEVICE}",
+            fix=["test them: gossamer doctor", f"or {USE_ONE_DEVICE}"],
         )
 
 

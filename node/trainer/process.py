@@ -34,7 +34,7 @@ def explained(error: Exception) -> GossamerError:
     return GossamerError(
         f"unexpected {type(error).__name__} in the trainer: {error}",
         why="this is a bug in gossamer or a fault of the device, not something you did",
-        fix="test the device: gossamer doctor    or report it with the node's log",
+        fix=["test the device: gossamer doctor", "or report it with the node's log"],
     )
 
 

@@ -48,7 +48,7 @@ def buffer_file(count: int, fallback: Path) -> Iterator[Path]:
         raise DiskFull(
             f"there is no room for {format_bytes(size)} in shared memory or in {fallback}",
             why="the node and the trainer pass the weights through one buffer of this size",
-            fix="free some disk space    or, in Docker, raise --shm-size",
+            fix=["free some disk space", "or, in Docker, raise --shm-size"],
         )
     try:
         yield path

@@ -231,7 +231,7 @@ class WeightsMode:
             raise GossamerError(
                 "there is no merged model yet",
                 why="no global merge has been committed in this run",
-                fix="start one: gossamer merge now    or use this node's own weights: --which live",
+                fix=["start one: gossamer merge now", "or use this node's own weights: --which live"],
             )
         if values is None:
             await self.merges.wait_recovered(RECOVERY_WAIT_S)
@@ -241,7 +241,7 @@ class WeightsMode:
                 f"the last merged model was not loaded within {RECOVERY_WAIT_S:.0f} s",
                 why=self.merges.problem
                 or "the node is still reading it, or downloading it from other members",
-                fix="try again later    or use this node's own weights: --which live",
+                fix=["try again later", "or use this node's own weights: --which live"],
             )
         return values
 

@@ -222,7 +222,7 @@ class ProgramSessions:
                 raise GossamerError(
                     f"the swarm's weights have not arrived for {duration(WEIGHTS_S)}",
                     why=self._node.current_problem() or "no member that has them is reachable",
-                    fix="check that a member is running: gossamer peers    then start the program again",
+                    fix=["check that a member is running: gossamer peers", "then start the program again"],
                 )
 
     # --- merging on request -------------------------------------------------------------------------------------------

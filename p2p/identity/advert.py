@@ -146,17 +146,20 @@ def adverts_named(adverts: Sequence[Advert], name: str) -> list[Advert]:
         raise AdvertError(
             f"no swarm called {name} is on the lists",
             why="names are looked up in your lists and among the adverts that the running node has received",
-            fix="list the known swarms: gossamer swarms    or join by an invite or a run id",
+            fix=["list the known swarms: gossamer swarms", "or join by an invite or a run id"],
         )
     if len(runs) > 1:
+        first, *others = (
+            f"gossamer join {run} --bootstrap {_address_of(named, run)}" for run in runs[:CHOICES_MAX]
+        )
         raise AdvertError(
             f"{len(runs)} swarms are called {name}",
             why="run names are not unique; only run ids are",
-            fix="join one by its id: "
-            + "    or ".join(
-                f"gossamer join {run} --bootstrap {_address_of(named, run)}" for run in runs[:CHOICES_MAX]
-            )
-            + "    or see what each is for: gossamer swarms --json",
+            fix=[
+                f"join one by its id: {first}",
+                *(f"or {other}" for other in others),
+                "or see what each is for: gossamer swarms --json",
+            ],
         )
     return named
 

@@ -31,7 +31,10 @@ TEXT_CHARS_MAX = 1 << 16
 """Maximum length of the text, such as an email, that is searched for an invite."""
 
 _WHY = "a run can only be joined with a complete, unmodified invite"
-_FIX = f"copy it again, from {SCHEME} to the 8 characters after check=    or ask for a new one; there: gossamer invite"
+_FIX = [
+    f"copy it again, from {SCHEME} to the 8 characters after check=",
+    "or ask for a new one; there: gossamer invite",
+]
 _INVALID_CHARS = re.compile(r"[^A-Za-z0-9:/.~_%?&=-]+")
 _BEGINNING = re.compile(re.escape(SCHEME), re.IGNORECASE)
 _CHECKED = re.compile(
@@ -100,8 +103,10 @@ class Invite:
             raise InviteError(
                 f"the invite expired on {utc_text(invite.expires_unix_s)}; the time is now {utc_text(int(now_unix_s))}",
                 why="it was created with an expiry time",
-                fix="ask for a new one; there: gossamer invite"
-                "    or, if the time is wrong, set this machine's clock",
+                fix=[
+                    "ask for a new one; there: gossamer invite",
+                    "or, if the time is wrong, set this machine's clock",
+                ],
             )
         return invite
 

@@ -64,7 +64,7 @@ class Identity:
             raise IdentityError(
                 f"{path} already holds a key",
                 why="overwriting it would change this node's peer id permanently",
-                fix="use that one: gossamer keys show    or move it away first",
+                fix=["use that one: gossamer keys show", "or move it away first"],
             ) from error
         return identity
 
@@ -153,6 +153,6 @@ def _signed_bytes(purpose: str, payload: bytes) -> bytes:
     return purpose.encode() + b"\x00" + payload
 
 
-def _replace_key_hint(path: Path) -> str:
+def _replace_key_hint(path: Path) -> list[str]:
     file = shlex.quote(str(path))
-    return f"restore it from a backup    or take a new identity: mv {file} {file}.old && gossamer init"
+    return ["restore it from a backup", f"or take a new identity: mv {file} {file}.old && gossamer init"]

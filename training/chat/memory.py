@@ -83,7 +83,7 @@ def _streaming(
         raise ChatError(
             f"the model does not fit in the memory of {machine.device}",
             why=f"even with streamed layers it needs {needed / 1e9:.3g} GB, and {machine.memory / 1e9:.3g} GB are free",
-            fix="close other programs" + ("" if machine.device == "cpu" else "    or pass --device cpu"),
+            fix=["close other programs", "" if machine.device == "cpu" else "or pass --device cpu"],
         )
     streamed = (info.layers - resident) * layer
     in_ram = _fits_in_ram(streamed, machine)

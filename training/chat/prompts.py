@@ -90,7 +90,7 @@ class ChatFormat:
             raise ChatError(
                 f"the message is too long: the prompt has {len(tokens):,} tokens",
                 why=f"the prompt and the answer must fit in a context of {context:,} tokens",
-                fix="shorten it" + ("    or pass a larger --context" if can_grow else ""),
+                fix=["shorten it", "or pass a larger --context" if can_grow else ""],
             )
         return Prompt(tokens, stop_tokens, context, dropped)
 

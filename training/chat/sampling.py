@@ -47,7 +47,10 @@ class Sampling:
             raise GossamerError(
                 "the model's output is not a number",
                 why="its training has diverged, or its weights overflow on this device",
-                fix="try an earlier merge: gossamer chat --which best    or train with a lower learning rate",
+                fix=[
+                    "try an earlier merge: gossamer chat --which best",
+                    "or train with a lower learning rate",
+                ],
             )
         if self.repetition_penalty != 1:
             seen = torch.tensor(previous)

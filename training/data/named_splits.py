@@ -81,7 +81,10 @@ def find_splits(files: list[DataFile], holds_records: Callable[[DataFile], bool]
         raise DataError(
             f"there is no training split, only {printable_name(validation[0].name)} and {printable_name(test[0].name)}",
             why="validation and test data are never learned",
-            fix="add a train file to the folder    or pass the file to learn from directly: --data FOLDER/FILE",
+            fix=[
+                "add a train file to the folder",
+                "or pass the file to learn from directly: --data FOLDER/FILE",
+            ],
         )
     return NamedSplits(files, [], [])  # A single split is what the user asked to learn.
 

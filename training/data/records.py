@@ -377,8 +377,10 @@ def _refuse_pairs(layout: Layout, record: Record) -> None:
     raise ComparedAnswers(
         f"this is preference data: it has chosen and rejected answers ({printable_name(layout.rejected)})",
         why="Gossamer does supervised fine-tuning, which cannot learn from a comparison",
-        fix=f"train it with DPO, for example with TRL's DPOTrainer"
-        f"    or learn only the chosen answers: --columns {printable_name(mapping)}",
+        fix=[
+            "train it with DPO, for example with TRL's DPOTrainer",
+            f"or learn only the chosen answers: --columns {printable_name(mapping)}",
+        ],
     )
 
 
@@ -395,6 +397,9 @@ def _refuse_bad_label(format: Format, layout: Layout, record: Record) -> None:
         raise BadAnswer(
             f"this is preference data in the KTO format: {name} marks an answer as bad",
             why="Gossamer does supervised fine-tuning, which would learn the bad answers too",
-            fix="train it with TRL's KTOTrainer    or remove the bad answers from the file"
-            f"    or, if {name} means something else: --columns {IGNORE}={name}",
+            fix=[
+                "train it with TRL's KTOTrainer",
+                "or remove the bad answers from the file",
+                f"or, if {name} means something else: --columns {IGNORE}={name}",
+            ],
         )

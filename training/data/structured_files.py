@@ -18,6 +18,7 @@ from itertools import chain, count, islice, zip_longest
 from pathlib import Path
 from typing import Any, BinaryIO, Literal, NamedTuple, TextIO, TypeAlias
 
+from gossamer.common.errors import Fix
 from gossamer.training.data.columns import EXAMPLE, NO_COLUMNS, Columns
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document
 from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
@@ -161,7 +162,7 @@ class StructuredFiles(FileSource):
         names = (file.name.lower() for file in self._files)
         advice = (fix for name in names for suffixes, fix in FORMAT_ADVICE if name.endswith(suffixes))
         if reason.needs_mapping:
-            fix = f"name your columns: --columns {EXAMPLE}    or --columns text=COLUMN"
+            fix: Fix = [f"name your columns: --columns {EXAMPLE}", "or --columns text=COLUMN"]
         elif reason.has_media:
             fix = "pass records that consist of text only: Gossamer does not train on images, audio or video"
         elif any(format_of(file.name) for file in self._files):

@@ -81,7 +81,7 @@ def measure_gpus() -> dict[str, DeviceCapabilities]:
         raise GossamerError(
             "cannot measure the free memory of this machine's GPUs",
             why=str(error),
-            fix="check them: gossamer doctor    or train on the CPU: --device cpu",
+            fix=["check them: gossamer doctor", "or train on the CPU: --device cpu"],
         ) from error
     return msgspec.json.decode(output.splitlines()[-1], type=dict[str, DeviceCapabilities])
 

@@ -182,5 +182,5 @@ def cannot_communicate(error: Exception) -> RankError:
     return RankError(
         "the trainer's ranks cannot communicate",
         why=" ".join(str(error).split())[:400],
-        fix=f"in Docker, raise --shm-size    or {USE_ONE_DEVICE}",
+        fix=["in Docker, raise --shm-size", f"or {USE_ONE_DEVICE}"],
     )

@@ -74,8 +74,11 @@ def disk_too_slow(cost: StepCost, bytes_per_s: float, folder: object) -> FitErro
         f" instead of {_rounded(cost.compute_s)} s",
         why=f"the model does not fit in memory, so each pass reads its layers twice from {folder},"
         f" at {_rate(bytes_per_s)}",
-        fix="put the model on an NVMe disk and pass --base DIRECTORY    or choose a checkpoint in 4 bits"
-        "    or accept the cost: set base_streaming = disk in config.toml",
+        fix=[
+            "put the model on an NVMe disk and pass --base DIRECTORY",
+            "or choose a checkpoint in 4 bits",
+            "or accept the cost: set base_streaming = disk in config.toml",
+        ],
     )
 
 

@@ -461,7 +461,7 @@ def resolve_device(name: str) -> torch.device:
             raise DeviceError(
                 f"cannot train on {name}",
                 why=f"{available}; {unused.what}: {unused.why}",
-                fix=f"{unused.fix}    or pass --device cpu" if unused.fix else "pass --device cpu",
+                fix=[unused.fix, "or pass --device cpu"] if unused.fix else "pass --device cpu",
             )
     if not exists:
         raise DeviceError(
@@ -480,7 +480,7 @@ def _first_of_list(names: Sequence[str]) -> torch.device:
         raise DeviceError(
             f"cannot train on the devices {','.join(names)[:80]}",
             why=f"a list names up to {DEVICES_MAX} different CUDA or ROCm GPUs by number, or only the CPU",
-            fix="pass a list such as --device cuda:0,cuda:1    or --device auto",
+            fix=["pass a list such as --device cuda:0,cuda:1", "or --device auto"],
         )
     first, *_ = map(resolve_device, names)
     return first

@@ -158,8 +158,11 @@ class AdapterStart:
         return PretrainedError(
             f"a run cannot start from the adapters in {self._folder}",
             why=why,
-            fix="merge them into their base model, in Python: AutoPeftModelForCausalLM.from_pretrained(ADAPTERS)"
-            '.merge_and_unload().save_pretrained("merged")    then save the tokenizer there, and pass: --model merged',
+            fix=[
+                "merge them into their base model, in Python: AutoPeftModelForCausalLM.from_pretrained(ADAPTERS)"
+                '.merge_and_unload().save_pretrained("merged")',
+                "then save the tokenizer there, and pass: --model merged",
+            ],
         )
 
     def _other_spec(self, why: str) -> PretrainedError:

@@ -38,7 +38,7 @@ from gossamer.training.models.pretrained_config import (
 from gossamer.training.models.towers import TRAINED_BY_DEFAULT, is_multimodal
 from gossamer.training.spec.models import LoraSpec
 
-NEWER_LIBRARY = "update gossamer    or try an untested version: pip install --upgrade transformers"
+NEWER_LIBRARY = ["update gossamer", "or try an untested version: pip install --upgrade transformers"]
 OTHER_MODEL = "choose another model"
 
 LAYERS_MAX = 512
@@ -79,7 +79,7 @@ class ModelInfo:
         raise PretrainedError(
             f"one-byte mode cannot train this {self.architecture}: {reason}",
             why="that mode changes all of a model's weights, and stores nothing else",
-            fix=f"remove the section [one_byte] from the run spec    or {OTHER_MODEL}",
+            fix=["remove the section [one_byte] from the run spec", f"or {OTHER_MODEL}"],
         )
 
 
@@ -135,7 +135,7 @@ def build(config: str, device: torch.device) -> Any:
         raise PretrainedError(
             f"transformers {transformers.__version__} does not support {fields['model_type']}",
             why="that is the architecture of this model, and code that comes with a model is never run",
-            fix=f"{NEWER_LIBRARY}    or {OTHER_MODEL}",
+            fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"],
         )
     try:
         model_config = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
@@ -154,7 +154,7 @@ def build(config: str, device: torch.device) -> Any:
     except ImportError as error:
         raise _needs_library(architectures, error) from error
     except Exception as error:  # A bad config can make transformers raise anything.
-        raise unusable("the config", first_line(error), fix=f"{NEWER_LIBRARY}    or {OTHER_MODEL}") from error
+        raise unusable("the config", first_line(error), fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"]) from error
 
 
 def _auto_class(config: Any) -> Any:
@@ -272,7 +272,7 @@ def _needs_library(architectures: str, error: ImportError) -> PretrainedError:
     return PretrainedError(
         f"{architectures} needs {library or 'a library'}, which is not installed",
         why=first_line(error),
-        fix=f"pip install {library}    or {OTHER_MODEL}" if library else OTHER_MODEL,
+        fix=[f"pip install {library}", f"or {OTHER_MODEL}"] if library else OTHER_MODEL,
     )
 
 

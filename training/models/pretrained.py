@@ -246,7 +246,7 @@ class Pretrained:
             raise PretrainedError(
                 f"the model has no token {tokens[ids.index(None)][:80]!r}",
                 why="model.lora.train_tokens lists tokens that are both in the tokenizer and in the embeddings",
-                fix=f"spell it as in {TOKENIZER}    or, if you added it, {RESIZE}",
+                fix=[f"spell it as in {TOKENIZER}", f"or, if you added it, {RESIZE}"],
             )
         return ids
 
@@ -281,7 +281,10 @@ class Pretrained:
             raise PretrainedError(
                 f"the tokenizer has token ids up to {largest:,}, but the model's vocabulary is {vocabulary:,}",
                 why="the tokenizer must belong to the model",
-                fix=f"put the model's own {TOKENIZER} beside its {CONFIG}    or, if you added tokens, {RESIZE}",
+                fix=[
+                    f"put the model's own {TOKENIZER} beside its {CONFIG}",
+                    f"or, if you added tokens, {RESIZE}",
+                ],
             )
 
     def build_model(self) -> nn.Module:

@@ -7,13 +7,13 @@ import shlex
 from pathlib import Path
 from typing import Any
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import Fix, GossamerError
 
 CONFIG = "config.json"
 
 SAVE_AGAIN = "save the model again with the installed transformers, and pass that directory: --base DIRECTORY"
 COPY_AGAIN = "copy or download the model again, and pass its directory: --base DIRECTORY"
-ASK_MEMBERS = "ask the members of the run which model it is    or for an invite to another run"
+ASK_MEMBERS = ["ask the members of the run which model it is", "or for an invite to another run"]
 """The fix for a model that came from peers instead of a local directory."""
 
 _RUNTIME_KEYS = {
@@ -117,7 +117,7 @@ def without_float_tags(config: str) -> str:
     return as_json(json.loads(config, object_hook=lambda value: {} if _is_float_tag(value) else value))
 
 
-def unusable(what: str, reason: str, *, fix: str = SAVE_AGAIN) -> PretrainedError:
+def unusable(what: str, reason: str, *, fix: Fix = SAVE_AGAIN) -> PretrainedError:
     return PretrainedError(
         f"cannot use {what}: {reason}",
         why="all nodes of a run must build the same model with identical weights",

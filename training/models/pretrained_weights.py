@@ -146,7 +146,7 @@ def load(
                 raise
             if "automatic conversion" in str(error):  # transformers hides the original error.
                 reason = "fusing their experts failed, usually for lack of memory"
-                raise unusable(where, reason, fix=f"{FREE_MEMORY}    or {SAVE_AGAIN}") from error
+                raise unusable(where, reason, fix=[FREE_MEMORY, f"or {SAVE_AGAIN}"]) from error
             raise unusable(where, huggingface.first_line(error)) from error
     for name in sorted(info["missing_keys"]):
         raise unusable(where, f"{name} is missing, or not fp32, bf16 or fp16")

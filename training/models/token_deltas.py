@@ -49,7 +49,7 @@ def add_deltas(model: Any, ids: Sequence[int]) -> None:
         raise PretrainedError(
             f"single tokens of {type(model).__name__} cannot be trained",
             why="its embeddings or its output head are not plain layers",
-            fix="remove model.lora.train_tokens from the run spec    or train without LoRA",
+            fix=["remove model.lora.train_tokens from the run spec", "or train without LoRA"],
         )
     embeddings, head = model.get_input_embeddings(), model.get_output_embeddings()
     for layer, forward in ((embeddings, _embed), (head, _project)):

@@ -32,7 +32,7 @@ def disk_full(out: Path, detail: str) -> DiskFull:
     return DiskFull(
         f"not enough disk space for {out}: {detail}",
         why="an earlier export stays as it is until the new one is complete, so both must fit",
-        fix="free some space    or choose another disk: gossamer export --out PATH",
+        fix=["free some space", "or choose another disk: gossamer export --out PATH"],
     )
 
 
@@ -141,7 +141,7 @@ def _locked(path: Path, flags: int, out: Path) -> Iterator[None]:
             raise GossamerError(
                 f"another export is writing {out}",
                 why="a node finishes an export even if the command that requested it was interrupted",
-                fix="wait until it is complete    or choose another path: gossamer export --out PATH",
+                fix=["wait until it is complete", "or choose another path: gossamer export --out PATH"],
             ) from error
         except OSError:
             pass  # Some network file systems have no locks.

@@ -15,7 +15,7 @@ from blake3 import blake3
 from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.common import cbor
-from gossamer.common.errors import GossamerError, MalformedMessage
+from gossamer.common.errors import Fix, GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
@@ -295,7 +295,7 @@ def check_custom(spec: RunSpec) -> CustomSpec:
     return spec.model
 
 
-def needs_program(spec: RunSpec, what: str, *, fix: str = "") -> SpecError:
+def needs_program(spec: RunSpec, what: str, *, fix: Fix = "") -> SpecError:
     """Return the error for something that only the program of a custom run can do. ``what`` follows the run's name."""
     return SpecError(
         f"the run {spec.name} {what}",

@@ -82,7 +82,7 @@ def _check_answered(answered: Sequence[PeerInfo], bootstrap_peers: Sequence[str]
         raise PeerUnreachable(
             "no node of the public DHT answers",
             why=f"tried: {', '.join(bootstrap_peers[:3])}",
-            fix="check this machine's internet connection: gossamer doctor    or join with an invite",
+            fix=["check this machine's internet connection: gossamer doctor", "or join with an invite"],
         )
 
 

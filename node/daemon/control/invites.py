@@ -86,7 +86,7 @@ def parse_public_address(text: str, own: OwnAddresses) -> str:
         raise AddressError(
             f"{text!r} is not an address that others can dial",
             why="--address takes an IP address or a host name, with an optional port",
-            fix="for example: gossamer invite --address 203.0.113.7    or --address home.example.org:4100",
+            fix=["for example: gossamer invite --address 203.0.113.7", "or --address home.example.org:4100"],
         ) from error
 
 

@@ -29,7 +29,7 @@ import structlog
 import trio
 from msgspec import Meta
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.limits import Limits
 from gossamer.node.model.chat_request import Chat
 from gossamer.node.model.export_request import Export
@@ -47,7 +47,7 @@ class NoDaemon(GossamerError):
 class ControlError(GossamerError):
     """The daemon rejected a request. ``code`` is the class name of the error that it raised."""
 
-    def __init__(self, code: str, what: str, *, why: str = "", fix: str = "") -> None:
+    def __init__(self, code: str, what: str, *, why: str = "", fix: Fix = "") -> None:
         super().__init__(what, why=why, fix=fix)
         self.code = code
 
@@ -350,7 +350,7 @@ async def ask(
             "Timeout",
             f"the node did not answer {method} within {timeout_s:g} s",
             why="it is overloaded or stuck",
-            fix="wait and check its log    or stop it immediately: gossamer stop --now",
+            fix=["wait and check its log", "or stop it immediately: gossamer stop --now"],
         ) from error
     except trio.BrokenResourceError:
         line = b""
@@ -379,7 +379,7 @@ async def _connect(path: Path) -> trio.SocketStream:
         raise NoDaemon(
             "no node is running in this home",
             why=f"nothing is listening on {path}",
-            fix="start one: gossamer run    or pass the home that it runs in: --home PATH",
+            fix=["start one: gossamer run", "or pass the home that it runs in: --home PATH"],
         ) from error
 
 

@@ -78,7 +78,7 @@ def _open_log(path: Path) -> IO[str]:
         raise ConfigError(
             f"cannot open the log file {path}: {error.strerror}",
             why="Gossamer does not start without a writable log",
-            fix=f"mkdir -p {shlex.quote(str(path.parent))}    or set another log_file in config.toml",
+            fix=[f"mkdir -p {shlex.quote(str(path.parent))}", "or set another log_file in config.toml"],
         ) from error
 
 

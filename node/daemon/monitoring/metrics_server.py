@@ -33,7 +33,10 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
             raise PortInUse(
                 f"cannot serve metrics: port {port} on {host} is in use",
                 why="another program, or another node, is listening there",
-                fix=f"see what it is: {port_owner_command(port)}    or choose another port: --metrics-listen IP:PORT",
+                fix=[
+                    f"see what it is: {port_owner_command(port)}",
+                    "or choose another port: --metrics-listen IP:PORT",
+                ],
             ) from error
         raise AddressError(
             f"cannot serve metrics on {address}: {error.strerror}",

@@ -153,7 +153,7 @@ class MergeTracker:
         raise GossamerError(
             f"no merge was committed within {timeout_s:.0f} s",
             why=self._merger.waiting or self._merger.problem or "too few members answered",
-            fix="list the members: gossamer peers    training continues",
+            fix=["list the members: gossamer peers", "training continues"],
         )
 
     def resume(self, checkpoint: Checkpoint | None) -> None:

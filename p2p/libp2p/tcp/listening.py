@@ -29,8 +29,10 @@ async def listen_on(address: str) -> trio.SocketListener:
             raise PortInUse(
                 f"port {port} on {host} is taken",
                 why="another program, or another node, is listening there",
-                fix=f"see what it is: {port_owner_command(port)}    or take another port:"
-                f" --listen {_with_adjacent_port(address, port)}",
+                fix=[
+                    f"see what it is: {port_owner_command(port)}",
+                    f"or take another port: --listen {_with_adjacent_port(address, port)}",
+                ],
             ) from error
         raise AddressError(
             f"cannot listen on {address}: {error.strerror}",

@@ -66,7 +66,7 @@ def write_gguf(
         raise GgufError(
             f"{out} is a folder",
             why="a GGUF model is a single file",
-            fix="remove the folder    or choose another name: gossamer export --out PATH",
+            fix=["remove the folder", "or choose another name: gossamer export --out PATH"],
         )
     conversion = _Conversion(task.pretrained, chats=task.chats)
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
