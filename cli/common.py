@@ -43,6 +43,10 @@ def parse_path(text: str | Path) -> Path:
         raise typer.BadParameter(f"there is no user {str(text)[1:].split('/')[0]}") from error
 
 
+def path_option(flag: str, metavar: str, help: str) -> Any:
+    return typer.Option(flag, metavar=metavar, help=help, parser=parse_path)
+
+
 def parse_duration_s(text: str) -> int:
     """Convert a duration such as ``90s``, ``30m``, ``12h`` or ``7d`` to seconds."""
     match = re.fullmatch(r"(\d{1,9})([smhd]?)", text)

@@ -41,7 +41,7 @@ from gossamer.cli.sim.commands import sim_app
 from gossamer.cli.sim.compare import compare
 from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import GossamerError, leaves
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.node.heap import use_large_pages
 from gossamer.node.home.folder import Home
@@ -167,7 +167,7 @@ def _command_in(arguments: Sequence[str]) -> Iterator[str]:
 
 def _explain(error: BaseException, arguments: Sequence[str]) -> ExitCode:
     """Print ``error``, which may be an exception group, and return its exit code."""
-    causes = list(_causes(error))
+    causes = list(leaves(error))
     if any(isinstance(cause, KeyboardInterrupt) for cause in causes):
         return ExitCode.INTERRUPTED
     if "--debug" in arguments:
@@ -206,7 +206,7 @@ def _command_target(arguments: Sequence[str]) -> CommandTarget:
 
 
 def _unexpected(error: BaseException) -> GossamerError:
-    if any(map(is_out_of_memory, _causes(error))):
+    if any(map(is_out_of_memory, leaves(error))):
         return GossamerError(
             "out of memory",
             why="another program is using memory too, or the model needs more than estimated",
@@ -225,12 +225,3 @@ def _unexpected(error: BaseException) -> GossamerError:
         why="this is a bug in gossamer, not something you did",
         fix=f"please report it with {report}",
     )
-
-
-def _causes(error: BaseException) -> Iterator[BaseException]:
-    """Yield the leaves of an exception group, or ``error`` itself if it is not a group."""
-    if isinstance(error, BaseExceptionGroup):
-        for inner in error.exceptions:
-            yield from _causes(inner)
-    else:
-        yield error

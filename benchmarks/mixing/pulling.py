@@ -14,7 +14,8 @@ from collections.abc import Mapping, Sequence
 import trio
 
 from benchmarks.mixing.lockstep import Member, MemberContext, MixingMessage, Model, Vector, mean_with, unpack
-from gossamer.netsim.world.topology import Topology, Weights
+from benchmarks.mixing.matrices import Weights, mixing_row
+from gossamer.netsim.world.topology import Topology
 
 
 class Want(MixingMessage, frozen=True, kw_only=True):
@@ -69,7 +70,7 @@ class GraphGossip(Puller):
         return self._topology.at(self.round).neighbours(self.context.index)
 
     def mix(self, received: Mapping[int, Vector]) -> Vector:
-        row = self._topology.row(self.context.index, self._weights, self.round)
+        row = mixing_row(self._topology, self.context.index, self._weights, self.round)
         return self.values + sum(row[other] * (received[other] - self.values) for other in sorted(received))
 
 

@@ -28,6 +28,7 @@ from numpy.typing import NDArray
 
 from benchmarks.mixing.epidemic import ELLocal, ELOracle
 from benchmarks.mixing.lockstep import LockstepResult, MemberFactory, run_lockstep
+from benchmarks.mixing.matrices import mixing_matrix, spectral_gap
 from benchmarks.mixing.pairs import RandomMatching
 from benchmarks.mixing.pulling import GraphGossip, RandomPull
 from benchmarks.mixing.push_sum import PushSum
@@ -154,12 +155,12 @@ def measure(scheme: Scheme, members: int, *, rounds: int, seeds: int) -> Rate:
 def on_graph(topology: Topology) -> Scheme:
     """Return gossip with Metropolis weights on a fixed graph, whose rate is |lambda_2|."""
     factory = functools.partial(GraphGossip, topology=topology, weights="metropolis")
-    return Scheme(topology.text, factory, 1 - topology.spectral_gap("metropolis"), topology)
+    return Scheme(topology.text, factory, 1 - spectral_gap(topology, "metropolis"), topology)
 
 
 def on_graph_from_random_start(topology: Topology, rounds: int) -> Scheme:
     """Like ``on_graph``, but from independent values, where r rounds leave a variance of |W^r - J|_F^2 / (n - 1)."""
-    matrix = np.linalg.matrix_power(topology.mixing_matrix("metropolis"), rounds)
+    matrix = np.linalg.matrix_power(mixing_matrix(topology, "metropolis"), rounds)
     variance = np.square(matrix - 1 / len(matrix)).sum() / (len(matrix) - 1)
     factory = functools.partial(GraphGossip, topology=topology, weights="metropolis")
     return Scheme(f"fixed {topology.text}", factory, float(variance ** (1 / (2 * rounds))))
@@ -168,9 +169,9 @@ def on_graph_from_random_start(topology: Topology, rounds: int) -> Scheme:
 def one_peer_exponential(members: int) -> Scheme:
     """Return one-peer exponential averaging, which is exact if ``members`` is a power of two."""
     topology = draw_topology("one-peer-exponential", members, random.Random(0))
-    exact = np.abs(topology.mixing_matrix("uniform") - 1 / members).max() < EXACT
+    exact = np.abs(mixing_matrix(topology, "uniform") - 1 / members).max() < EXACT
     factory = functools.partial(GraphGossip, topology=topology, weights="uniform")
-    return Scheme(topology.text, factory, 0.0 if exact else 1 - topology.spectral_gap("uniform"))
+    return Scheme(topology.text, factory, 0.0 if exact else 1 - spectral_gap(topology, "uniform"))
 
 
 def matching(members: int) -> Scheme:
@@ -205,7 +206,7 @@ def _random_start(members: int, seed: int) -> NDArray[np.float64]:
 
 def _slowest_start(topology: Topology, seed: int) -> NDArray[np.float64]:
     """Return values along the eigenvector of |lambda_2|, with a random scale and offset for each element."""
-    values, vectors = np.linalg.eig(topology.mixing_matrix("metropolis"))
+    values, vectors = np.linalg.eig(mixing_matrix(topology, "metropolis"))
     mode = vectors[:, np.argsort(np.abs(values))[-2]].real
     lengths, means = np.random.default_rng([topology.members, seed]).normal(size=(2, DIMENSION))
     return np.asarray(np.outer(mode, lengths) + means)

@@ -17,7 +17,7 @@ from msgspec.structs import replace
 
 from gossamer.cli.commands.control import WEIGHTS_NAMES
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
-from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
 from gossamer.cli.views.model_text import model_text
@@ -62,11 +62,10 @@ class ModelOptions:
     ] = None
     base: Annotated[
         Path | None,
-        typer.Option(
+        path_option(
             "--base",
-            metavar="DIRECTORY",
+            "DIRECTORY",
             help="Base model for the adapters in --model. Defaults to the one that they name.",
-            parser=parse_path,
         ),
     ] = None
     which: Annotated[

@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Annotated
 import typer
 
 from gossamer.cli.commands.train import new_run_for
-from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
@@ -32,20 +32,16 @@ def show(
     common: CommandContext,
     data: Annotated[
         Path | None,
-        typer.Option(
-            "--data",
-            metavar="PATH",
-            help="File, folder or Hub data set to show. Defaults to the data_path setting.",
-            parser=parse_path,
+        path_option(
+            "--data", "PATH", help="File, folder or Hub data set to show. Defaults to the data_path setting."
         ),
     ] = None,
     run: Annotated[
         Path | None,
-        typer.Option(
+        path_option(
             "--run",
-            metavar="FILE",
+            "FILE",
             help="Run spec that reads the data. Without it or --model, the last run of this home is used.",
-            parser=parse_path,
         ),
     ] = None,
     model: Annotated[
@@ -55,8 +51,7 @@ def show(
         ),
     ] = None,
     base: Annotated[
-        Path | None,
-        typer.Option("--base", metavar="PATH", help="Directory of the model of --run.", parser=parse_path),
+        Path | None, path_option("--base", "PATH", help="Directory of the model of --run.")
     ] = None,
     columns: ColumnsOption = None,
     count: Annotated[

@@ -14,7 +14,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.control import Which
-from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.advice import display_path
@@ -42,12 +42,11 @@ def export(
     common: CommandContext,
     out: Annotated[
         Path,
-        typer.Option(
+        path_option(
             "--out",
-            metavar="PATH",
+            "PATH",
             help="Output path: a folder for a Hugging Face model, NAME.gguf for llama.cpp and Ollama, or"
             " NAME.safetensors for the weights alone.",
-            parser=parse_path,
         ),
     ],
     dtype: Annotated[

@@ -14,7 +14,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.train_continue import continue_last
-from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
     DataSummary,
@@ -73,12 +73,11 @@ def new(
     ] = False,
     data: Annotated[
         Path | None,
-        typer.Option(
+        path_option(
             "--data",
-            metavar="PATH",
+            "PATH",
             help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz,"
             " or the name of a data set on the Hugging Face Hub.",
-            parser=parse_path,
         ),
     ] = None,
     columns: ColumnsOption = None,

@@ -13,7 +13,7 @@ import typer
 from msgspec.structs import asdict, replace
 from rich.markup import escape
 
-from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
     detect_source,
@@ -48,12 +48,11 @@ def continue_last(
     usage: DataOptions,
     data: Annotated[
         Path | None,
-        typer.Option(
+        path_option(
             "--data",
-            metavar="PATH",
+            "PATH",
             help="Data that the new run will train on, which may be of another kind than before. Defaults"
             " to the setting data_path.",
-            parser=parse_path,
         ),
     ] = None,
     columns: ColumnsOption = None,

@@ -14,7 +14,7 @@ import typer
 from rich.progress import BarColumn, MofNCompleteColumn, Progress, TextColumn, TimeRemainingColumn
 from rich.table import Table
 
-from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
 from gossamer.cli.views.status import duration, plain_table
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -45,10 +45,7 @@ def compare(
         ),
     ],
     data: Annotated[
-        Path | None,
-        typer.Option(
-            "--data", metavar="PATH", help="File or folder with the training data.", parser=parse_path
-        ),
+        Path | None, path_option("--data", "PATH", help="File or folder with the training data.")
     ] = None,
     columns: ColumnsOption = None,
     base: Annotated[

@@ -19,7 +19,7 @@ from rich.markup import escape
 
 from gossamer.cli.commands.dashboard import show_page
 from gossamer.cli.commands.node import resolve_base_model
-from gossamer.cli.common import CommandContext, command, parse_path
+from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
     data_spec,
@@ -54,10 +54,7 @@ DOWN_S_MAX = 30.0
 testnet_app = typer.Typer(help="Run a swarm of real nodes on this machine.", no_args_is_help=True)
 
 Folder = Annotated[
-    Path,
-    typer.Option(
-        "--dir", metavar="FOLDER", help="Folder for the testnet's homes, logs and report.", parser=parse_path
-    ),
+    Path, path_option("--dir", "FOLDER", help="Folder for the testnet's homes, logs and report.")
 ]
 Number = Annotated[
     int, typer.Argument(min=1, metavar="NODE", help="Number of the node, such as 2 for node-2.")
@@ -109,11 +106,8 @@ def up(
     ] = None,
     data: Annotated[
         Path | None,
-        typer.Option(
-            "--data",
-            metavar="PATH",
-            help="File or folder with the training data. Each node trains on its own part.",
-            parser=parse_path,
+        path_option(
+            "--data", "PATH", help="File or folder with the training data. Each node trains on its own part."
         ),
     ] = None,
     device: Annotated[

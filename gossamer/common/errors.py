@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterator
+
 Fix = str | list[str]
 """What to type or do next: one instruction, or several steps and alternatives."""
 
@@ -87,3 +89,12 @@ class CallRefused(TransportError):
     def __init__(self, code: str, what: str) -> None:
         super().__init__(what)
         self.code = code
+
+
+def leaves(error: BaseException) -> Iterator[BaseException]:
+    """Yield the leaves of an exception group, or ``error`` itself if it is not a group."""
+    if isinstance(error, BaseExceptionGroup):
+        for inner in error.exceptions:
+            yield from leaves(inner)
+    else:
+        yield error

@@ -23,6 +23,7 @@ from gossamer.netsim.results import METRICS
 from gossamer.netsim.scenario import NODES_MAX, Attack, ExperimentSpec, Fault, Join, Range, Scenario, Throttle
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.topology import draw_topology
+from gossamer.node.home.config import format_bytes
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import SpecError
 from gossamer.training.spec.schedules import check_fan_out
@@ -72,8 +73,8 @@ def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | N
     nodes = f"{scenario.nodes:,} nodes" + (f" in each of {processes} processes" if processes > 1 else "")
     fewer = _nodes_that_fit(scenario, int(available * MEMORY_SHARE))
     raise ScenarioError(
-        f"{nodes} need about {_gib(memory_bytes(scenario) * processes)} of memory",
-        why=f"{_gib(available)} are available, and swapping would make the simulation far too slow",
+        f"{nodes} need about {format_bytes(memory_bytes(scenario) * processes)} of memory",
+        why=f"{format_bytes(available)} are available, and swapping would make the simulation far too slow",
         fix=f"run fewer at once: -j {fitting}" if fitting else f"--nodes {fewer}, or a smaller model",
     )
 
@@ -297,7 +298,3 @@ def _nodes_that_fit(scenario: Scenario, allowed_bytes: int) -> int:
         return memory_bytes(msgspec.structs.replace(scenario, nodes=nodes))
 
     return max(1, bisect_right(range(1, scenario.nodes + 1), allowed_bytes, key=needed_bytes))
-
-
-def _gib(count: int) -> str:
-    return f"{count / (1 << 30):.1f} GiB"

@@ -13,7 +13,6 @@ import multiprocessing
 import os
 import signal
 import time
-import traceback
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
 from multiprocessing import resource_tracker
@@ -27,6 +26,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.netsim.plan.registry import ScenarioError
 from gossamer.netsim.results import Event, Failure, Header, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import Scenario
+from gossamer.netsim.world.node_errors import describe_error
 
 RUNNER = "gossamer.netsim.run.runner"
 
@@ -299,7 +299,7 @@ def _simulate(job: Job, runner: Runner, pipe: Connection) -> _Done | _Refused:
         if isinstance(error, GossamerError) and not lines and not reached_s:
             return _Refused(error.what, error.why, error.fix)
         failed = _failed(
-            job, "simulator", _describe_error(error), drawn, reached_s, time.perf_counter() - began_s
+            job, "simulator", describe_error(error), drawn, reached_s, time.perf_counter() - began_s
         )
         return _Done(bytes(lines) + failed.lines, failed.result)
     return _Done(bytes(lines), result)
@@ -321,13 +321,6 @@ def _failed(
         summary={},
     )
     return _Done(encode_line(result), result)
-
-
-def _describe_error(error: BaseException) -> str:
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    where = traceback.extract_tb(error.__traceback__)[-1]
-    return f"{type(error).__name__}: {error} ({Path(where.filename).name}:{where.lineno})"
 
 
 def _describe_exit(exit_code: int | None) -> str:

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 import errno
 import math
-import os
 import random
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
@@ -86,18 +86,6 @@ class _Folder:
         self.unsynced = {path: _NoRollback.MARKER for path in self.unsynced if path in self.files}
 
 
-@dataclass(slots=True)
-class _InjectedError:
-    code: int
-    count: float
-    until_s: float
-
-    def check(self, path: str) -> None:
-        if self.count > 0 and trio.current_time() < self.until_s:
-            self.count -= 1
-            raise OSError(self.code, os.strerror(self.code), path)
-
-
 class SimDisk:
     """One machine's disk. Implements ``gossip.disk.Disk``. ``rng`` decides what survives a power cut."""
 
@@ -120,21 +108,9 @@ class SimDisk:
         self._used_bytes = 0
         self._free_at_s = -math.inf
         self._power_cuts = 0
-        self._failing_reads: _InjectedError | None = None
-        self._failing_writes: _InjectedError | None = None
 
     async def read(self, path: str) -> bytes:
-        folder = self._folder(path)
-        number = await self._begin("read", path, len(folder.files.get(path, b"")))
-        if self._failing_reads is not None:
-            self._failing_reads.check(path)
-        try:
-            data = folder.files[path]
-        except KeyError:
-            raise FileNotFoundError(errno.ENOENT, "No such file or directory", path) from None
-        if self.on_effect is not None:
-            await self._run_effect_hook(number, "read", path)
-        return data
+        return await self.read_part(path, 0, sys.maxsize)
 
     async def view(self, path: str) -> bytes:
         return await self.read(path)
@@ -142,20 +118,15 @@ class SimDisk:
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         files = self._folder(path).files
         number = await self._begin("read", path, len(files.get(path, b"")[start : start + size]))
-        if self._failing_reads is not None:
-            self._failing_reads.check(path)
         if path not in files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         part = files[path][start : start + size]
-        if self.on_effect is not None:
-            await self._run_effect_hook(number, "read", path)
+        await self._run_effect_hook(number, "read", path)
         return part
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
         """Replace ``path``. Raises ENOSPC unless the new contents fit alongside the old ones."""
         number = await self._begin("write", path, len(data))
-        if self._failing_writes is not None:
-            self._failing_writes.check(path)
         if len(data) > self.capacity_bytes - self._used_bytes:
             raise OSError(errno.ENOSPC, "No space left on device", path)
         folder = self._folder(path)
@@ -163,8 +134,7 @@ class SimDisk:
         folder.write(path, bytes(data), sync=sync)
         if sync:  # otherwise a power cut may restore the damaged contents
             self.damaged.discard(path)
-        if self.on_effect is not None:
-            await self._run_effect_hook(number, "write", path)
+        await self._run_effect_hook(number, "write", path)
 
     async def write_parts(self, folder: str, parts: PartReader, name: Callable[[], str]) -> None:
         data = b""
@@ -180,8 +150,7 @@ class SimDisk:
             if path in folder.files:
                 self._used_bytes -= len(folder.files[path])
                 folder.delete(path)
-            if self.on_effect is not None:
-                await self._run_effect_hook(number, "delete", path)
+            await self._run_effect_hook(number, "delete", path)
 
     async def list(self, folder: str) -> _Listing:
         """Return the sorted (path, size) pairs of the files directly in ``folder``."""
@@ -190,8 +159,7 @@ class SimDisk:
         listing = (
             [] if directory is None else sorted((path, len(data)) for path, data in directory.files.items())
         )
-        if self.on_effect is not None:
-            await self._run_effect_hook(number, "list", folder)
+        await self._run_effect_hook(number, "list", folder)
         return listing
 
     def power_cut(self) -> None:
@@ -206,16 +174,6 @@ class SimDisk:
         self._used_bytes = sum(
             len(data) for folder in self._folders.values() for data in folder.files.values()
         )
-
-    def fail_writes(self, code: int, *, count: int | None = None, until_s: float = math.inf) -> None:
-        """Fail the next ``count`` writes (None: all) before ``until_s`` with errno ``code``. Replaces earlier calls."""
-        self._failing_writes = _InjectedError(code, math.inf if count is None else count, until_s)
-
-    def fail_reads(
-        self, code: int = errno.EIO, *, count: int | None = None, until_s: float = math.inf
-    ) -> None:
-        """Like ``fail_writes``, for reads of both existing and missing files."""
-        self._failing_reads = _InjectedError(code, math.inf if count is None else count, until_s)
 
     def flip_bit(self, path: str, byte: int, bit: int = 0) -> None:
         folder = self._folder(path)
@@ -269,7 +227,8 @@ class SimDisk:
         return number
 
     async def _run_effect_hook(self, number: int, verb: str, path: str) -> None:
-        assert self.on_effect is not None
+        if self.on_effect is None:
+            return
         power_cuts = self._power_cuts
         self.on_effect(number, verb, path)
         if power_cuts != self._power_cuts:

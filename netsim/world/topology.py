@@ -1,4 +1,4 @@
-"""Named graphs that restrict which members may mix (but not which may connect), and their mixing matrices.
+"""Named graphs that restrict which members may mix (but not which may connect).
 
 Every graph is connected, and is determined by its name, its size and the RNG state. In a directed graph, a
 member pulls from its ``neighbours``.
@@ -10,11 +10,9 @@ import math
 import random
 from collections.abc import Callable
 from dataclasses import dataclass
-from typing import Any, Literal, NoReturn, TypeAlias
+from typing import Any, NoReturn, TypeAlias
 
 import networkx as nx
-import numpy as np
-from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
 
@@ -22,9 +20,6 @@ DRAWS_MAX = 100
 
 Graph: TypeAlias = tuple[tuple[int, ...], ...]
 """The neighbours of each member, in ascending order."""
-
-Weights: TypeAlias = Literal["metropolis", "uniform"]
-"""A neighbour's weight is 1/(1 + d). d is the larger of the two degrees, or for ``uniform`` the member's own."""
 
 
 class TopologyError(GossamerError):
@@ -50,37 +45,6 @@ class Topology:
 
     def at(self, round_number: int) -> Topology:
         return Topology(self.text, (self.phases[round_number % len(self.phases)],))
-
-    def row(self, index: int, weights: Weights, round_number: int = 0) -> dict[int, float]:
-        """Return the weight that ``index`` gives each neighbour in one round, followed by its own weight."""
-        graph = self.phases[round_number % len(self.phases)]
-        degree = len(graph[index])
-        row = {
-            other: 1 / (1 + (degree if weights == "uniform" else max(degree, len(graph[other]))))
-            for other in graph[index]
-        }
-        row[index] = 1 - math.fsum(row.values())
-        return row
-
-    def mixing_matrix(self, weights: Weights) -> NDArray[np.float64]:
-        """Return the (n, n) matrix W such that ``x <- W x`` applies every phase once.
-
-        Rows sum to 1. Columns do too, which preserves the mean, for ``metropolis`` on an undirected graph and
-        for any graph whose in- and out-degrees are all equal.
-        """
-        product = np.eye(self.members)
-        for number in range(len(self.phases)):
-            matrix = np.zeros_like(product)
-            for index in range(self.members):
-                for other, weight in self.row(index, weights, number).items():
-                    matrix[index, other] = weight
-            product = matrix @ product
-        return product
-
-    def spectral_gap(self, weights: Weights) -> float:
-        """Return 1 - |lambda_2| of W, using the geometric mean per phase."""
-        moduli = np.sort(np.abs(np.linalg.eigvals(self.mixing_matrix(weights))))
-        return float(1.0 - moduli[-2] ** (1 / len(self.phases)))
 
 
 def draw_topology(text: str, members: int, rng: random.Random) -> Topology:

@@ -16,10 +16,11 @@ import shlex
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
+from typing import cast
 
 import platformdirs
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import GossamerError, leaves
 from gossamer.common.private_file import permission_fix
 
 SOCKET_PATH_BYTES_MAX = 100
@@ -190,7 +191,7 @@ class Home:
             disk_errors, others = group.split(_is_disk_error)
             if disk_errors is None:
                 raise
-            explained = self._to_home_error(_first_error(disk_errors))
+            explained = self._to_home_error(cast(OSError, next(leaves(disk_errors))))
             if others is None:
                 raise explained from group
             raise BaseExceptionGroup(group.message, [explained, others]) from group
@@ -259,14 +260,6 @@ def _is_disk_error(error: BaseException) -> bool:
     if not isinstance(error, OSError):
         return False
     return error.errno in (*_FULL, errno.EROFS) or (error.errno in _DENIED and error.filename is not None)
-
-
-def _first_error(group: BaseExceptionGroup[BaseException]) -> OSError:
-    error: BaseException = group
-    while isinstance(error, BaseExceptionGroup):
-        error = error.exceptions[0]
-    assert isinstance(error, OSError)
-    return error
 
 
 def _read_pid(lock: int) -> str:

@@ -6,7 +6,6 @@ reduces precision only within that block.
 
 from __future__ import annotations
 
-import abc
 from dataclasses import dataclass
 from typing import ClassVar
 
@@ -15,6 +14,7 @@ from torch import Tensor
 
 from gossamer.training import kernels
 from gossamer.training.codecs.codec import (
+    BlockCodec,
     bytes_of,
     check_finite,
     check_scales,
@@ -44,7 +44,7 @@ def _inverse(scales: Tensor) -> Tensor:
 
 
 @dataclass(frozen=True, slots=True)
-class Int8:
+class Int8(BlockCodec):
     """Integers from -127 to 127, times a step of 1/127 of the block's largest magnitude.
 
     The error is at most half a step, or 1/254 of that magnitude. Block-wise quantization follows Dettmers et
@@ -52,16 +52,9 @@ class Int8:
     """
 
     block: int = 1024
-    lossless = False
 
     def sections(self, count: int) -> tuple[int, ...]:
         return 4 * -(-count // self.block), count
-
-    def packed(self, data: bytes | memoryview, count: int) -> None:
-        return None
-
-    def size_bytes(self, count: int) -> int:
-        return sum(self.sections(count))
 
     def encode(self, values: Tensor) -> bytes:
         """Round to the nearest code, ties to even. Raises NotFinite."""
@@ -83,11 +76,10 @@ class Int8:
 
 
 @dataclass(frozen=True, slots=True)
-class SubByteCodec(abc.ABC):
+class SubByteCodec(BlockCodec):
     """Base class of the codecs that pack several values into each byte. Subclasses implement ``encode``."""
 
     block: int = 256
-    lossless = False
     per_byte: ClassVar[int]
     scale_max: ClassVar[float]
     table: ClassVar[Tensor]
@@ -95,9 +87,6 @@ class SubByteCodec(abc.ABC):
 
     def sections(self, count: int) -> tuple[int, ...]:
         return 4 * -(-count // self.block), -(-count // self.per_byte)
-
-    def size_bytes(self, count: int) -> int:
-        return sum(self.sections(count))
 
     def decode(self, data: bytes | memoryview, count: int) -> Tensor:
         if (quantized := self.packed(data, count)) is not None:
@@ -129,9 +118,6 @@ class SubByteCodec(abc.ABC):
 
     def _scale(self, levels: Tensor, scales: Tensor) -> None:
         levels.mul_(scales[:, None])
-
-    @abc.abstractmethod
-    def encode(self, values: Tensor) -> bytes: ...
 
 
 class E3M0(SubByteCodec):

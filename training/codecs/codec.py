@@ -30,6 +30,7 @@ class Codec(Protocol):
     @property
     def lossless(self) -> bool:
         """True if decoding restores the input bit for bit."""
+        return False
 
     def size_bytes(self, count: int) -> int:
         """Return the exact encoded size of any ``count`` values."""
@@ -42,6 +43,7 @@ class Codec(Protocol):
 
     def packed(self, data: bytes | memoryview, count: int) -> PackedValues | None:
         """Wrap the bytes for the compiled kernels, or return None if they cannot read them. Raises like ``decode``."""
+        return None
 
 
 class BlockCodec(Codec, Protocol):
@@ -49,6 +51,9 @@ class BlockCodec(Codec, Protocol):
 
     def sections(self, count: int) -> tuple[int, ...]:
         """Return the size in bytes of each consecutive section (such as scales and codes) for ``count`` values."""
+
+    def size_bytes(self, count: int) -> int:
+        return sum(self.sections(count))
 
 
 def check_finite(values: Tensor) -> None:

@@ -7,11 +7,11 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.training.codecs.codec import bytes_of, check_finite, check_size, tensor_of
+from gossamer.training.codecs.codec import BlockCodec, bytes_of, check_finite, check_size, tensor_of
 
 
 @dataclass(frozen=True, slots=True)
-class Plain:
+class Plain(BlockCodec):
     dtype: torch.dtype
 
     @property
@@ -20,12 +20,6 @@ class Plain:
 
     def sections(self, count: int) -> tuple[int, ...]:
         return (count * self.dtype.itemsize,)
-
-    def packed(self, data: bytes | memoryview, count: int) -> None:
-        return None
-
-    def size_bytes(self, count: int) -> int:
-        return count * self.dtype.itemsize
 
     def encode(self, values: Tensor) -> bytes:
         """Never raises: non-finite values are encoded as they are, and the decoder rejects them."""

@@ -12,7 +12,14 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.training.codecs.codec import bytes_of, check_finite, check_scales, check_size, tensor_of
+from gossamer.training.codecs.codec import (
+    BlockCodec,
+    bytes_of,
+    check_finite,
+    check_scales,
+    check_size,
+    tensor_of,
+)
 
 BLOCK = 4096
 """The number of values that a 12-bit index can address."""
@@ -24,7 +31,7 @@ _FP32_MAX = torch.finfo(torch.float32).max
 
 
 @dataclass(frozen=True, slots=True)
-class TopK:
+class TopK(BlockCodec):
     """Keeps one in ``one_in`` values of each block: those of largest magnitude, with ties going to the earliest.
 
     Blocks are 4096 consecutive values, and a value takes four bits. SparseLoCo (arXiv 2508.15706) instead
@@ -32,7 +39,6 @@ class TopK:
     """
 
     one_in: int = 64
-    lossless = False
 
     def _entry_count(self, count: int) -> int:
         return -(-count // self.one_in)
@@ -40,12 +46,6 @@ class TopK:
     def sections(self, count: int) -> tuple[int, ...]:
         full, rest = divmod(count, BLOCK)
         return 4 * -(-count // BLOCK), 2 * (full * self._entry_count(BLOCK) + self._entry_count(rest))
-
-    def packed(self, data: bytes | memoryview, count: int) -> None:
-        return None
-
-    def size_bytes(self, count: int) -> int:
-        return sum(self.sections(count))
 
     def encode(self, values: Tensor) -> bytes:
         full = len(values) // BLOCK * BLOCK

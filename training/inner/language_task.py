@@ -71,7 +71,6 @@ class LanguageTask(TunedModel):
             frozen=frozen,
             has_conversations=data.has_chats,
         )
-        self.encoder = encoder
         self.trains_conversations = data.has_chats
         """True if some of this node's training data is in the format of the chat template."""
         self.trains_plain_completions = data.has_plain_completions and encoder.template.is_own

@@ -11,11 +11,12 @@ for each conversation.
 from __future__ import annotations
 
 import functools
+import resource
 import sys
 from datetime import datetime, tzinfo
-from pathlib import Path
 
 import msgspec
+import psutil
 
 from gossamer.training.data.documents import Conversation
 from gossamer.training.models.conversation_text import ConversationFormatter, Refusal, Rendered, RenderJinja
@@ -66,14 +67,9 @@ class FixedDate(datetime):
 
 
 def _bound_memory() -> None:
-    try:
-        import resource
-
-        pages = int(Path("/proc/self/statm").read_text().split()[0])
-    except (ImportError, OSError):
-        return
-    limit = pages * resource.getpagesize() + MEMORY_BYTES
-    resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
+    if sys.platform == "linux":
+        limit = psutil.Process().memory_info().vms + MEMORY_BYTES
+        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 
 
 def _answer(request: RenderRequest, render: RenderJinja) -> list[Rendered | Refusal]:

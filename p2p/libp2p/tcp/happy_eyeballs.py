@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 import trio
 
-from gossamer.common.errors import GossamerError, PeerUnreachable
+from gossamer.common.errors import GossamerError, PeerUnreachable, leaves
 from gossamer.p2p.transport import PeerId
 
 STAGGER_S = 0.25
@@ -55,9 +55,7 @@ def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> 
 
 
 def _reason(error: BaseException) -> str:
-    cause = error.__cause__
-    while isinstance(cause, BaseExceptionGroup):  # One exception per address that a host name resolved to.
-        cause = cause.exceptions[0]
+    cause = next(leaves(error.__cause__ or error))  # A group has one for each address of a host name.
     if isinstance(error, OSError) and isinstance(cause, OSError):
         error = cause
     if isinstance(error, OSError) and error.errno is not None and error.errno > 0:

@@ -23,12 +23,13 @@ from benchmarks.mixing.lockstep import (
     lockstep,
     run_lockstep,
 )
+from benchmarks.mixing.matrices import Weights, mixing_matrix
 from benchmarks.mixing.pairs import RandomMatching
 from benchmarks.mixing.pulling import GraphGossip, RandomPull
 from benchmarks.mixing.push_sum import PushSum
 from gossamer.common.errors import CallRefused
 from gossamer.netsim.world.determinism import SimClock
-from gossamer.netsim.world.topology import Weights, draw_topology
+from gossamer.netsim.world.topology import draw_topology
 from gossamer.p2p.transport import Transport
 
 
@@ -78,7 +79,7 @@ def test_one_peer_exponential_is_exact_after_log2_n_rounds_and_not_before(member
 def test_gossip_on_a_graph_is_multiplication_by_its_matrix(text: str) -> None:
     topology = draw_topology(text, 16, random.Random(1))
     outcome = run(functools.partial(GraphGossip, topology=topology, weights="metropolis"), rounds=3)
-    expected = np.linalg.matrix_power(topology.mixing_matrix("metropolis"), 3) @ start(16)
+    expected = np.linalg.matrix_power(mixing_matrix(topology, "metropolis"), 3) @ start(16)
     assert np.abs(outcome.estimates[3] - expected).max() < 1e-12
     assert outcome.models_sent == sum(len(topology.neighbours(index)) for index in range(16)) / 16
     assert outcome.drift[3] < 1e-12

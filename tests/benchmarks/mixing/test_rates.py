@@ -7,6 +7,7 @@ import random
 import pytest
 
 from benchmarks.mixing import rates
+from benchmarks.mixing.matrices import spectral_gap
 from gossamer.netsim.world.topology import draw_topology
 
 
@@ -46,7 +47,7 @@ def test_fixed_graphs_contract_by_their_second_eigenvalue(
 def test_a_fixed_graph_slows_down_with_the_rounds() -> None:
     topology = draw_topology("k-regular:4", 32, random.Random(1))
     few, many = (rates.on_graph_from_random_start(topology, rounds) for rounds in (2, 12))
-    assert few.rho < many.rho < 1 - topology.spectral_gap("metropolis")
+    assert few.rho < many.rho < 1 - spectral_gap(topology, "metropolis")
     for scheme, rounds in ((few, 2), (many, 12)):
         assert rates.measure(scheme, 32, rounds=rounds, seeds=1).rho == pytest.approx(scheme.rho, rel=0.05)
 

@@ -216,27 +216,6 @@ async def test_operations_of_a_slow_disk_queue(autojump_clock: SimClock) -> None
     assert trio.current_time() == pytest.approx(4.0)
 
 
-async def test_injected_errors_end_after_a_count_or_deadline(autojump_clock: SimClock) -> None:
-    disk = SimDisk()
-    disk.fail_writes(errno.EDQUOT, count=2)
-    for _ in range(2):
-        with pytest.raises(OSError) as raised:
-            await disk.write_atomic("file", NEW)
-        assert raised.value.errno == errno.EDQUOT
-    await disk.write_atomic("file", OLD)
-    disk.fail_writes(errno.ENOSPC, until_s=5.0)
-    with pytest.raises(OSError, match="No space"):
-        await disk.write_atomic("file", NEW)
-    assert await disk.read("file") == OLD
-    await trio.sleep(5)
-    await disk.write_atomic("file", NEW)
-    disk.fail_reads(count=1)
-    with pytest.raises(OSError) as raised:
-        await disk.read("file")
-    assert raised.value.errno == errno.EIO
-    assert await disk.read("file") == NEW
-
-
 async def test_flipped_bit_survives_a_power_cut() -> None:
     disk = SimDisk(rng=random.Random(1))
     assert disk.flip_random_bit(random.Random(1)) is None

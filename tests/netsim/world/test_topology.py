@@ -14,7 +14,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from gossamer.netsim.world.topology import Topology, TopologyError, Weights, draw_topology
+from benchmarks.mixing.matrices import Weights, mixing_matrix, spectral_gap
+from gossamer.netsim.world.topology import Topology, TopologyError, draw_topology
 
 
 def draw(text: str, members: int, seed: int = 1) -> Topology:
@@ -74,7 +75,7 @@ def test_a_torus_is_as_square_as_possible() -> None:
 )
 @pytest.mark.parametrize("weights", ["metropolis", "uniform"])
 def test_spectral_gaps_of_deterministic_graphs(text: str, members: int, gap: float, weights: Weights) -> None:
-    assert draw(text, members).spectral_gap(weights) == pytest.approx(gap, abs=1e-9)
+    assert spectral_gap(draw(text, members), weights) == pytest.approx(gap, abs=1e-9)
 
 
 @pytest.mark.parametrize(
@@ -88,18 +89,18 @@ def test_spectral_gaps_of_deterministic_graphs(text: str, members: int, gap: flo
     ],
 )
 def test_spectral_gaps_of_random_graphs_match_known_values(text: str, members: int, gap: float) -> None:
-    gaps = [draw(text, members, seed).spectral_gap("metropolis") for seed in range(5)]
+    gaps = [spectral_gap(draw(text, members, seed), "metropolis") for seed in range(5)]
     assert min(gaps) * 0.8 < gap < max(gaps) * 1.2
 
 
 def test_one_period_of_the_one_peer_graph_averages_exactly_for_powers_of_two_only() -> None:
     for members, exact in ((16, True), (64, True), (12, False)):
-        product = draw("one-peer-exponential", members).mixing_matrix("uniform")
+        product = mixing_matrix(draw("one-peer-exponential", members), "uniform")
         assert (np.abs(product - 1 / members).max() < 1e-12) == exact
     one_round_early = np.eye(16)
     for number in range(3):
         one_round_early = (
-            draw("one-peer-exponential", 16).at(number).mixing_matrix("uniform") @ one_round_early
+            mixing_matrix(draw("one-peer-exponential", 16).at(number), "uniform") @ one_round_early
         )
     assert np.abs(one_round_early - 1 / 16).max() > 1e-3
 
@@ -107,7 +108,7 @@ def test_one_period_of_the_one_peer_graph_averages_exactly_for_powers_of_two_onl
 def test_metropolis_preserves_the_mean_where_uniform_weights_do_not() -> None:
     hubs = draw("barabasi-albert:2", 30)
     for weights, preserved in (("metropolis", True), ("uniform", False)):
-        matrix = hubs.mixing_matrix(weights)
+        matrix = mixing_matrix(hubs, weights)
         assert matrix.min() >= 0
         assert np.allclose(matrix.sum(axis=1), 1, atol=1e-12)
         assert np.allclose(matrix.sum(axis=0), 1, atol=1e-12) == preserved
