@@ -341,8 +341,7 @@ class NodeMergeHost:
         """
         record = committed.record
         holders = [PeerId(c.peer) for c in record.contributors if c.peer != self.local]
-        own = await self._live.in_background(self._trainer.read)
-        await self._results.restore(record, find, own)
+        await self._results.restore(record, find)
         try:
             for ref in record.results:
                 await self.fetch(ref, holders, RESULT_TIMEOUT_S, volatile=False)

@@ -14,7 +14,6 @@ from functools import partial
 
 import outcome
 import trio
-from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.store import BlobStore
@@ -168,12 +167,10 @@ class ResultRetention:
         """Make the last adopted merge recoverable. Raises BlobMissing, StoreFull or OSError."""
         await self._recovery.write(record, record_hash)
 
-    async def restore(
-        self, record: MergeRecord, find: Callable[[bytes], CommittedRecord | None], own: Tensor
-    ) -> None:
+    async def restore(self, record: MergeRecord, find: Callable[[bytes], CommittedRecord | None]) -> None:
         """Recompute, if possible, the results of ``record`` that an earlier incarnation did not write.
 
-        ``find`` looks up a committed record by hash. ``own`` is this node's flat weights, the reference for validation.
+        ``find`` looks up a committed record by hash.
         """
         records: list[MergeRecord] = []
         before: MergeRecord | None = record
@@ -186,18 +183,16 @@ class ResultRetention:
         if records:
             with contextlib.suppress(GossamerError, OSError):  # The caller then fetches the results.
                 base = self._initial if records[-1].height == 1 else await self._state_after(before)
-                await self._replay(base, records[::-1], own)
+                await self._replay(base, records[::-1])
 
-    async def _replay(
-        self, base: ModelOuterState | None, records: Sequence[MergeRecord], own: Tensor
-    ) -> None:
+    async def _replay(self, base: ModelOuterState | None, records: Sequence[MergeRecord]) -> None:
         """Apply the updates of ``records`` in order, and retain only the last results."""
         for index, record in enumerate(records):
             if base is None:
                 return
             for partition, update in zip(record.moved, record.updates, strict=True):
-                own_partition = partial(self._values.measure, own, partition)
-                await self._values.apply(base, partition, update, own_partition, warming_up=False)
+                reference = partial(self._values.measure_global, base, partition)
+                await self._values.apply(base, partition, update, reference, warming_up=False)
             if index + 1 < len(records):
                 base = await self._state_after(record)
                 for ref in record.results:

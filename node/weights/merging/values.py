@@ -165,15 +165,16 @@ class MergeValues:
     def reference(self, pending: PendingContribution | None, partition: int) -> MeasuredValues:
         """Measure this node's weights in one partition, as it contributed them if it did. May block."""
         if pending is not None and (snapshot := pending.values) is not None:
-            return self.measure(snapshot, partition)
+            return MeasuredValues.of(
+                self.partitions.cut(snapshot, partition), self.partitions.spans(partition)
+            )
         if pending is not None and partition in pending.measured:
             return pending.measured[partition]
         weights = self._live.trainer.peek(self.partitions.slice_of(partition))
         return MeasuredValues.of(weights, self.partitions.spans(partition))
 
-    def measure(self, weights: Tensor, partition: int) -> MeasuredValues:
-        """Measure one partition of the flat ``weights``."""
-        return MeasuredValues.of(self.partitions.cut(weights, partition), self.partitions.spans(partition))
+    def measure_global(self, state: ModelOuterState, partition: int) -> MeasuredValues:
+        return MeasuredValues.of(state.partition(partition).global_weights, self.partitions.spans(partition))
 
     async def offer(
         self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
