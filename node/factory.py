@@ -12,12 +12,13 @@ from gossamer.node.node import Node
 from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.drivers import BuiltinDriver, ProgramDriver
 from gossamer.node.weights.exchanges.plugin import PeerExchanges
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
@@ -29,7 +30,7 @@ def build_node(
     *,
     spec: RunSpec,
     state: NodeState,
-    learner: Learner | ProbeLearner,
+    learner: TrainerHandle | ProbeLearner,
     eligible: Callable[[PeerId], bool] = lambda peer: True,
     blobs: BlobServer | None = None,
 ) -> Node[Mode]:
@@ -38,12 +39,15 @@ def build_node(
     if isinstance(spec.one_byte, OneByteSpec):
         build_mode, pace = partial(OneByteMode, learner=cast(ProbeLearner, learner)), ONE_BYTE_PACE
     else:
+        assert isinstance(learner, BuiltinHandle | ProgramHandle)
         driver = (
-            partial(ProgramDriver, program=learner) if isinstance(learner, ProgramLearner) else BuiltinDriver
+            partial(ProgramDriver, program=learner)
+            if isinstance(learner, ProgramHandle)
+            else partial(BuiltinDriver, trainer=learner)
         )
-        trainer, exchanges = cast(Learner, learner), partial(PeerExchanges, eligible=eligible)
+        exchanges = partial(PeerExchanges, eligible=eligible)
         build_mode = partial(
-            WeightsMode, trainer=trainer, state=state, build_driver=driver, build_exchanges=exchanges
+            WeightsMode, trainer=learner, state=state, build_driver=driver, build_exchanges=exchanges
         )
         pace = 1.0
     return Node(

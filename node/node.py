@@ -36,8 +36,8 @@ from gossamer.node.mode import Mode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.time_remaining import Forecast, SwarmSpeeds
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.p2p.transport import PeerId, Transport
-from gossamer.training.inner.learner import Learner
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -72,7 +72,7 @@ class Node(Generic[M]):
         *,
         spec: RunSpec,
         state: NodeState,
-        learner: Learner | ProbeLearner,
+        learner: TrainerHandle | ProbeLearner,
         build_mode: Callable[[Node[Mode]], M],
         pace: float,
         blobs: BlobServer | None = None,

@@ -116,7 +116,9 @@ def exchange_once(
         for values in pulled:
             if refused := check_peer_values(own, values, spans):
                 raise SystemExit(f"step {trainer.step}: {refused.text}")
-        trainer.add(fragment, mix(spec.exchange.rule, own, pulled, spans).values - own)
+        weights = trainer.read()
+        trainer.layout.cut(weights, fragment).add_(mix(spec.exchange.rule, own, pulled, spans).values - own)
+        trainer.write(weights)
 
 
 def with_overrides(spec: RunSpec, assignments: Sequence[str]) -> RunSpec:

@@ -63,9 +63,9 @@ class ExactAverage(BaseChecker):
         snapshots: list[Values] = []
         host.values.always_snapshots = True
 
-        def remember(read: Callable[[], Tensor] | None) -> None:
-            assert read is not None
-            snapshots.append(read().numpy().copy())
+        def remember(snapshot: Tensor | None) -> None:
+            assert snapshot is not None
+            snapshots.append(snapshot.numpy().copy())
 
         self.hook(host.snapshot).after(remember)
 

@@ -12,12 +12,13 @@ from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
-from gossamer.node.weights.merging.values import OriginReader, PendingContribution
+from gossamer.node.weights.merging.adoption import AdoptionPlan
+from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import materialize
-from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
+from gossamer.training.outer.state import outer_optimizer_of
 
 
 class Rebase(BaseChecker):
@@ -86,19 +87,17 @@ class Rebase(BaseChecker):
 
             return done
 
-        def rebase(
-            state: ModelOuterState, base: OriginReader | None, rebased: Sequence[int], _merge: bytes | None
-        ) -> Callable[[None], None]:
+        def rebase(plan: AdoptionPlan, _merge: bytes | None) -> Callable[[None], None]:
             # Read partition by partition, so that the node's state stays lazy, as it is in production.
-            sized = zip(state.partitions, partitions.sizes, strict=True)
+            sized = zip(plan.state.partitions, partitions.sizes, strict=True)
             global_weights = torch.cat(
                 [materialize(state_part.global_weights_at(slice(0, size))) for state_part, size in sized]
             )
             before = trainer.read()
             expected = before.clone()
-            for partition in rebased:
+            for partition in plan.moved:
                 at, part = partitions.slice_of(partition), slice(0, partitions.size(partition))
-                since = None if base is None else materialize(base(partition, part))
+                since = None if plan.base is None else materialize(plan.base(partition, part))
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
                     self.fail("rebased against values other than its contribution", machine.number)
                 known = None if host.state is None else host.state.partition(partition).global_weights[part]

@@ -10,9 +10,9 @@ from gossamer.gossip.blobs.manifests import FOLDER, Blob
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import blob_ref_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 
 
 class Finite(BaseChecker):
@@ -22,34 +22,23 @@ class Finite(BaseChecker):
     every_s = 5.0
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
-        trainer = node.mode.trainer
+        learner = trainer_of(node).learner
 
-        def added(_: None, fragment: int | None, delta: torch.Tensor) -> None:
-            if not all_finite(delta) or not all_finite(trainer.read(fragment)):
-                self.fail("a mix left weights that are not finite", machine.number)
-
-        def written(_: None, values: torch.Tensor) -> None:
+        def changing(values: torch.Tensor, /) -> None:
             if not all_finite(values):
-                self.fail("weights that are not finite were written", machine.number)
-
-        def rebased(
-            _: None, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None
-        ) -> None:
-            if not all_finite(trainer.read()[start : start + len(global_weights)]):
-                self.fail("a merge left weights that are not finite", machine.number)
+                self.fail("a merge or a mix produced weights that are not finite", machine.number)
 
         def adopted(_: None, adoption: Adoption) -> None:
             if not all_finite(adoption.global_weights):
                 self.fail("adopted global weights that are not finite", machine.number)
 
-        self.hook(trainer.add).after(added)
-        self.hook(trainer.write).after(written)
-        self.hook(trainer.rebase).after(rebased)
+        self.hook(learner.add_change).before(lambda change: changing(change))
+        self.hook(learner.write).before(lambda values: changing(values))
         self.hook(node.mode.merge_host.adopted).after(adopted)
 
     def check(self, now_s: float) -> None:
         for machine, node in self.running():
-            if not all_finite(node.mode.trainer.read()):
+            if not all_finite(trainer_of(node).learner.read()):
                 self.fail("the live weights are not finite", machine.number)
 
 

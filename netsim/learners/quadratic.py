@@ -18,10 +18,9 @@ members would reject each other's values.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import lru_cache
-from typing import TypeVar
 
 import numpy as np
 import torch
@@ -36,7 +35,6 @@ from gossamer.gossip.stored_file import SEALED_CBOR
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import ParameterLayout, TensorSpan
-from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.tensor_table import Kind
 
@@ -48,7 +46,6 @@ FRAGMENT_SIZE_MIN = 32
 LOSS_MIN = 1.0
 """Added to every loss, to mimic the irreducible loss of real data."""
 
-T = TypeVar("T")
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
 
@@ -96,7 +93,6 @@ class Quadratic:
         self.spec = spec
         self.problem = problem
         self.layout = quadratic_layout(problem.dimension, spec.exchange.fragments)
-        self.device = torch.device("cpu")
         self.step = 0
         self.stage = (0, spec.train.steps)
         self.swarm_gain = 1.0
@@ -169,22 +165,11 @@ class Quadratic:
     def peek(self, at: slice) -> Tensor:
         return torch.from_numpy(self._live[at])
 
-    def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        return use(torch.from_numpy(self._live))
-
-    def lazy_read(self) -> Callable[[], Tensor]:
-        values = self.read()
-        return lambda: values
-
-    def add(self, fragment: int | None, delta: Tensor) -> None:
-        slot = self._slot(fragment)
-        slot += _checked(delta, len(slot))
+    def add_change(self, change: Tensor) -> None:
+        self._live += change.numpy()
 
     def write(self, values: Tensor) -> None:
         self._live[:] = _checked(values, len(self._live))
-
-    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-        rebase(torch.from_numpy(self._live[start : start + len(global_weights)]), global_weights, base)
 
     def _slot(self, fragment: int | None) -> Floats:
         return self._live if fragment is None else self._live[self._slices[fragment]]

@@ -13,6 +13,7 @@ from dataclasses import dataclass, field
 import torch
 from torch import Tensor
 
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
@@ -92,8 +93,8 @@ class LearningMetrics:
             return None
         mean, _ = self._mean_model()
         return Losses(
-            merged=up[0].mode.trainer.evaluate(mean.float()),
-            local=statistics.fmean(node.mode.trainer.evaluate() for node in up),
+            merged=trainer_of(up[0]).learner.evaluate(mean.float()),
+            local=statistics.fmean(trainer_of(node).learner.evaluate() for node in up),
         )
 
     def summary(self) -> dict[str, float]:
@@ -123,7 +124,7 @@ class LearningMetrics:
 
     def _mean_model(self) -> tuple[Tensor, float]:
         """Return the fp64 mean of all live weights, and the RMS distance from it."""
-        models = torch.stack([node.mode.trainer.read() for node in self._up()]).double()
+        models = torch.stack([trainer_of(node).learner.read() for node in self._up()]).double()
         mean = models.mean(dim=0)
         return mean, float((models - mean).square().sum(dim=1).mean().sqrt())
 
@@ -161,16 +162,17 @@ class LearningMetrics:
 
 
 def _labelled(node: WeightsNode) -> bool:
-    return isinstance(node.mode.trainer, Trainer) and node.mode.trainer.unit == "example"
+    return isinstance(learner := trainer_of(node).learner, Trainer) and learner.unit == "example"
 
 
 def _trainer(node: WeightsNode) -> Trainer:
-    assert isinstance(node.mode.trainer, Trainer)
-    return node.mode.trainer
+    learner = trainer_of(node).learner
+    assert isinstance(learner, Trainer)
+    return learner
 
 
 def _variances(node: WeightsNode) -> list[float]:
-    weights = node.mode.trainer.read()
+    weights = trainer_of(node).learner.read()
     return [
         float(weights[span.start : span.stop].double().var(correction=0))
         for span in node.mode.trainer.layout.spans

@@ -15,6 +15,7 @@ import trio
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.netsim.report.learning import LearningMetrics
 from gossamer.netsim.results import Sample
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
@@ -175,7 +176,7 @@ class SimMetrics:
             step=[node.mode.trainer.step if node else None for node in nodes],
             loss=[self._loss(node) if node else None for node in nodes],
             merged_loss=_finite(losses.merged) if losses else None,
-            dispersion=dispersion([node.mode.trainer.read() for node in up]),
+            dispersion=dispersion([trainer_of(node).learner.read() for node in up]),
             height=[node.mode.merger.head_height if node else None for node in nodes],
             bytes_sent=[machine.bytes_sent for machine in self.world.machines],
             accuracy=accuracies.accuracy if accuracies else [],
@@ -184,14 +185,14 @@ class SimMetrics:
         )
 
     def _loss(self, node: WeightsNode) -> float | None:
-        return _finite(node.mode.trainer.evaluate() if self.exact_loss else node.loss)
+        return _finite(trainer_of(node).learner.evaluate() if self.exact_loss else node.loss)
 
     def summary(self) -> dict[str, float]:
         """Return the seed's metrics by name (see ``netsim.results.METRICS``)."""
         now_s = trio.current_time()
         up = self.world.up()
         nodes = [machine.weights_node for machine in up if machine.weights_node is not None]
-        losses = [node.mode.trainer.evaluate() for node in nodes]
+        losses = [trainer_of(node).learner.evaluate() for node in nodes]
         mixes = self._mixes + sum(exchanges_of(node).exchanger.mixes for node in nodes)
         failed = self._mixes_failed + sum(exchanges_of(node).exchanger.mixes_failed for node in nodes)
         merges = list(self._merges.values())
@@ -202,7 +203,7 @@ class SimMetrics:
         return {
             "final_loss": statistics.fmean(losses) if losses else math.nan,
             "loss_spread": max(losses) - min(losses) if losses else math.nan,
-            "dispersion": dispersion([node.mode.trainer.read() for node in nodes]),
+            "dispersion": dispersion([trainer_of(node).learner.read() for node in nodes]),
             "commits": float(len(self.commits)),
             "merges_due": float(len(merges)),
             "commit_share": len(counted) / len(merges) if merges else math.nan,

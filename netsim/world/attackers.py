@@ -26,12 +26,11 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.forgery import Forge, contributing_forged_inputs, forged_bytes, override
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.exchanges.snapshots import SnapshotServer
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.schedules import Schedule
@@ -77,24 +76,24 @@ def one_and_a_half_times(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
     return 1.5 * values
 
 
-class _ForgingLearner:
-    """The part of the Learner interface that snapshots use, returning forged weights."""
+class _ForgingTrainer:
+    """The part of ``TrainerHandle`` that snapshots use, returning forged weights."""
 
-    def __init__(self, learner: Learner, forge: Forge) -> None:
-        self.layout, self.device = learner.layout, learner.device
-        self._learner = learner
+    def __init__(self, trainer: TrainerHandle, forge: Forge) -> None:
+        self.layout, self.in_background = trainer.layout, trainer.in_background
+        self._trainer = trainer
         self._forge = forge
 
     def read(self, fragment: int) -> Tensor:
-        return self._forge(self._learner.read(fragment), self.layout.fragment_spans(fragment))
+        return self._forge(self._trainer.read(fragment), self.layout.fragment_spans(fragment))
 
 
 def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
-        forging = cast(Learner, _ForgingLearner(node.mode.trainer, forge))
+        forging = cast(TrainerHandle, _ForgingTrainer(node.mode.trainer, forge))
         exchanges_of(node).snapshots = SnapshotServer(
             node.contact.swarm,
-            LiveWeights(forging, node.runtime.compute, node.runtime.costs),
+            forging,
             store=node.store,
             peers_max=Schedule.of(node.spec).peers_max,
             wire=node.spec.exchange.wire,

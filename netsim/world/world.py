@@ -18,6 +18,7 @@ from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
+from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
@@ -309,12 +310,15 @@ class World:
     def _build(
         self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState
     ) -> Node[Mode]:
+        learner: Any = self._learners(machine)
+        if not self.spec.one_byte:
+            learner = SimTrainer(learner, machine.compute, machine.costs)
         return build_node(
             runtime,
             options,
             spec=self.spec,
             state=state,
-            learner=self._learners(machine),
+            learner=learner,
             eligible=lambda peer: self._eligible is None or self._eligible(machine.peer, peer),
         )
 

@@ -16,7 +16,8 @@ from gossamer.node.mode import Weights
 from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
 from gossamer.node.model.results import write_result
 from gossamer.node.model.service import ModelService
-from gossamer.node.trainer.builtin_learner import BuiltinLearner
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.protocol import UseModel
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 
@@ -32,14 +33,13 @@ class ModelAccess(Protocol):
 
 
 class TrainersModel:
-    def __init__(self, learner: BuiltinLearner) -> None:
-        self._learner = learner
-        self.facts = learner.facts
+    def __init__(self, trainer: BuiltinHandle, facts: ModelFacts) -> None:
+        self._trainer = trainer
+        self.facts = facts
 
     async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         flat = [memory_of(tensor.flatten()) for tensor in weights.values()]
-        use: Callable[[], T] = partial(self._learner.use_model, request, kind, flat)
-        return await in_thread(use)
+        return await in_thread(lambda: self._trainer.link().send(UseModel(request), flat).result(kind))
 
 
 class OwnModel:

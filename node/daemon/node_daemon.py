@@ -46,6 +46,7 @@ from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.weights.drivers import ProgramDriver
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.storage_needs import initial_quota, size_storage
+from gossamer.node.weights.supervisor import supervise
 from gossamer.training.spec.run_spec import JOIN_WITH_PROGRAM, RunSpec, check_custom, needs_program, run_id
 
 log = structlog.get_logger()
@@ -216,8 +217,8 @@ async def _run(
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
-    if training.supervisor is not None and isinstance(node.mode, WeightsMode):
-        background.append(partial(training.supervisor.run, node.mode))
+    if training.launcher is not None and isinstance(node.mode, WeightsMode):
+        background.append(partial(supervise, node.mode, training.launcher))
     if isinstance(node.mode, WeightsMode) and isinstance(node.mode.driver, ProgramDriver):
         await gateway.open(node.mode.driver.programs, commands.snapshot)
     handed_over = await serve_daemon(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import random
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass
 from functools import partial
@@ -16,6 +16,7 @@ import trio
 from torch import Tensor
 
 from gossamer.common.background import in_thread
+from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.gossip.blobs.store import BlobStore
@@ -27,7 +28,7 @@ from gossamer.node.contact import parse_bootstrap
 from gossamer.node.daemon.context import AGENT, DaemonContext
 from gossamer.node.daemon.model_access import ModelAccess, OwnModel, ProgramsModel, TrainersModel
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
-from gossamer.node.daemon.trainer_process import TrainerProcess, TrainerSupervisor
+from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_location import remember_base
 from gossamer.node.model.base_source import BaseSource
@@ -36,9 +37,10 @@ from gossamer.node.model.providers import BaseProviders
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import rate_limiter_for
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
-from gossamer.node.trainer.builtin_learner import BuiltinLearner
-from gossamer.node.trainer.program_learner import ProgramLearner
-from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare
+from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
+from gossamer.node.trainer.link import Link
+from gossamer.node.trainer.program_handle import ProgramHandle
+from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare, Progress, Restore, Skip
 from gossamer.training.inner.tasks import Task, load_data
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.base_weights import BaseError, shapes_of
@@ -58,9 +60,9 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    learner: BuiltinLearner | ProgramLearner | OneByteLearner
+    learner: BuiltinHandle | ProgramHandle | OneByteLearner
     model: ModelAccess
-    supervisor: TrainerSupervisor | None = None
+    launcher: TrainerLauncher | None = None
 
 
 @asynccontextmanager
@@ -73,7 +75,7 @@ async def open_training(
     """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     spec, config = context.spec, context.config
     if spec.is_custom:
-        program = ProgramLearner(spec, context.home.run_folder(run_id(spec)))
+        program = ProgramHandle(spec, compute, context.home.run_folder(run_id(spec)))
         yield Training(program, ProgramsModel(spec, lambda: program.program_device))
         return
     source = BaseSource(
@@ -84,17 +86,55 @@ async def open_training(
             learner = await _build_one_byte(context, source)
             training = Training(learner, OwnModel(ModelService(spec, learner.task), compute))
         else:
-            supervisor = TrainerSupervisor(
-                context,
-                load=partial(_load_model, context, source),
-                initial_weights=partial(_initial_weights, context, source),
-            )
-            stack.callback(supervisor.close)
-            trainer = await supervisor.start()
-            training = Training(trainer, TrainersModel(trainer), supervisor)
+            launcher = TrainerLauncher(context, source)
+            stack.callback(launcher.close)
+            training = await launcher.start(compute)
         await remember_base(context.disk, spec, config.base_path)
         await log_model_notes(training.model.facts, context.disk)
         yield training
+
+
+class TrainerLauncher:
+    """Implements ``node.weights.supervisor.Launcher`` with real processes."""
+
+    def __init__(self, context: DaemonContext, source: BaseSource) -> None:
+        self._context = context
+        self._source = source
+        self._process = TrainerProcess(context.home.adapt_commands)
+
+    async def start(self, compute: Compute) -> Training:
+        context, run = self._context, run_id(self._context.spec)
+        built = await _load_model(context, self._source, self._process)
+        trainer = self._trainer = BuiltinHandle(
+            context.spec, built.layout, compute, context.home.run_folder(run)
+        )
+        if built.sequences is not None:
+            trainer.reader = MirroredReader(built.sequences, run=run, peer=context.identity.peer)
+        await trainer.between_steps(partial(trainer.attach, self._process.link))
+        await self.begin_afresh()
+        return Training(trainer, TrainersModel(trainer, built.facts), self)
+
+    async def begin_afresh(self) -> None:
+        trainer = self._trainer
+        weights = await _initial_weights(self._context, self._source, trainer.layout)
+        await trainer.between_steps(
+            trainer.keep_trainers_weights if weights is None else partial(trainer.write, weights)
+        )
+
+    async def wait_ended(self) -> GossamerError:
+        return await self._process.wait_ended()
+
+    async def relaunch(self) -> Link:
+        self.close()
+        self._process = TrainerProcess(self._context.home.adapt_commands)
+        await _load_model(self._context, self._source, self._process)
+        return self._process.link
+
+    async def move(self, command: Restore | Skip, payload: Sequence[Data] = ()) -> None:
+        await self._process.ask(command, Progress, payload)
+
+    def close(self) -> None:
+        self._process.kill()
 
 
 async def _load_model(context: DaemonContext, source: BaseSource, process: TrainerProcess) -> Built:
@@ -103,6 +143,7 @@ async def _load_model(context: DaemonContext, source: BaseSource, process: Train
     setup = Prepare(
         canonical_bytes(spec), context.config, home.data_folder, home.run_folder(run_id(spec)), peer
     )
+    await process.connect()
     await process.ask(setup, NoneType)
     if (files := files_ref(spec)) is None:
         await process.ask(Plan(), NoneType)

@@ -3,16 +3,13 @@
 from __future__ import annotations
 
 import time
-from collections.abc import Iterator
 from concurrent.futures import ThreadPoolExecutor
-from functools import cached_property
 from typing import NoReturn
 
 import msgspec
 import torch
-from torch import Tensor
 
-from gossamer.common.buffers import Data, release_unused, use_scratch_folder
+from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
 from gossamer.node.heap import keep_freed_memory
 from gossamer.node.model.execution_plan import plan_execution
@@ -20,12 +17,12 @@ from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
 from gossamer.node.trainer.channel import Channel
+from gossamer.node.trainer.commands import LearnerCommands
 from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
 from gossamer.node.trainer.process import exit_now, explained, forward_logs, freeze_heap
-from gossamer.training.codecs.codec import memory_of
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.inner.data_parallel import RankError
-from gossamer.training.inner.learner import NO_STEPS, HeldOutSample, SliceReport
+from gossamer.training.inner.learner import NO_STEPS, SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import spec_from_bytes
@@ -46,6 +43,7 @@ def serve(port: int, token: bytes) -> NoReturn:
 class TrainerServer:
     _builder: TrainerBuilder
     _service: ModelService
+    _commands: LearnerCommands
     trainer: Trainer
 
     def __init__(self, channel: Channel) -> None:
@@ -55,7 +53,6 @@ class TrainerServer:
         """Separate from the background threads, so that a merge never waits for an export or a chat."""
         self._unreported = NO_STEPS
         self._stepped_s = 0.0
-        self._parts: Iterator[Data] = iter(())
         self._schedule: tuple[tuple[int, int], float] | None = None
 
     def run(self) -> NoReturn:
@@ -192,45 +189,22 @@ class TrainerServer:
                 self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
             case protocol.Build(folder=folder):
                 return self._start(self._builder.build(folder))
-            case protocol.Write():
-                self.trainer.write(endpoint.buffer)
-            case protocol.Add():
-                self.trainer.add_change(endpoint.buffer)
-            case protocol.Peek(start=start, stop=stop):
-                return memory_of(self.trainer.peek(slice(start, stop)))
             case protocol.Pause():
                 endpoint.limit = 0
                 endpoint.report()
                 return endpoint.take_progress()
-            case protocol.Skip(step=step, tokens=tokens):
-                self.trainer.skip_steps(max(0, step - self.trainer.step))
-                self.trainer.tokens = max(tokens, self.trainer.tokens)
-                return self._moved()
-            case protocol.Restore():
-                self.trainer.load(payload)
-                return self._moved()
-            case protocol.Evaluate(bytes_max=bytes_max):
-                return self.trainer.evaluate(self._values(command.uses_buffer), bytes_max=bytes_max)
-            case protocol.ChooseSample():
-                sample = self._sample
-                return protocol.SampleFacts(sample.digest, sample.size, len(sample.pieces), sample.share)
-            case protocol.EvaluatePiece(piece=piece):
-                return self._sample.pieces[piece](self._values(command.uses_buffer)).tolist()
-            case protocol.BeginCheckpoint():
-                release_unused()
-                self._parts = iter(self.trainer.snapshot())
-                return self.trainer.step
-            case protocol.NextPart():
-                return memoryview(next(self._parts, b""))
             case protocol.UseModel(request=request):
                 weights = torch.frombuffer(payload, dtype=torch.float32) if len(payload) else None
                 return self._service.answer(
                     request, {} if weights is None else self.trainer.layout.views(weights)
                 )
+            case _:
+                return self._commands.execute(command, payload)
         return None
 
     def _start(self, trainer: Trainer) -> protocol.Built:
         self.trainer, self._service = trainer, ModelService(self._builder.spec, trainer.task)
+        self._commands = LearnerCommands(trainer, lambda: self._endpoint.buffer, self._moved)
         trainer.should_yield = self._should_yield
         freeze_heap()
         sequences = trainer.task.sequences if trainer.reader else None
@@ -247,10 +221,3 @@ class TrainerServer:
             self._endpoint.limit = 0
             self._publish_counters()
             return self._endpoint.take_progress()
-
-    def _values(self, uses_buffer: bool) -> Tensor | None:
-        return self._endpoint.buffer if uses_buffer else None
-
-    @cached_property
-    def _sample(self) -> HeldOutSample:
-        return self.trainer.held_out_sample()

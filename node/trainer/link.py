@@ -7,11 +7,15 @@ import itertools
 import threading
 from collections.abc import Callable, Sequence
 from concurrent.futures import Future
-from typing import NamedTuple, TypeVar
+from pathlib import Path
+from typing import NamedTuple, Protocol, TypeVar
+
+from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.node.trainer.channel import Channel, ChannelClosed, decode
-from gossamer.node.trainer.protocol import Command, Event, Reply, Request, Withdraw, Withdrawn
+from gossamer.node.trainer.protocol import Command, Event, MapBuffer, Reply, Request, Withdraw, Withdrawn
+from gossamer.node.trainer.shared_buffer import buffer_file, map_buffer
 from gossamer.training.inner.learner import WeightsUnavailable
 
 T = TypeVar("T")
@@ -53,6 +57,16 @@ class Call(NamedTuple):
         return decode(self.wait()[0].result, kind)
 
 
+class Link(Protocol):
+    """The part of ``TrainerLink`` that the simulator implements too."""
+
+    is_closed: bool
+
+    def share_buffer(self, count: int, folder: Path) -> Tensor: ...
+    def send(self, command: Command, payload: Sequence[Data] = ()) -> Call: ...
+    def withdraw(self, call: Call) -> bool: ...
+
+
 class TrainerLink:
     """``on_event`` is called on the link's own thread, and with None once the connection has ended."""
 
@@ -77,6 +91,15 @@ class TrainerLink:
         except ChannelClosed:
             self.close()
         return call
+
+    def share_buffer(self, count: int, folder: Path) -> Tensor:
+        """Return ``count`` values that the trainer has mapped too. Raises GossamerError."""
+        with buffer_file(count, folder) as path:
+            try:
+                self.send(MapBuffer(path, count)).wait(ANSWER_S)
+            except TimeoutError:
+                raise TrainerGone from None
+            return map_buffer(path, count)
 
     def notify(self, command: Command) -> None:
         """Send a command that has no reply."""

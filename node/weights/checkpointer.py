@@ -14,7 +14,7 @@ import trio
 from gossamer.common.buffers import release_unused
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.weights.live import LiveWeights
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.recovery import LARGE_BYTES
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
@@ -37,14 +37,13 @@ class Checkpointer:
         self,
         checkpoints: Checkpoints,
         *,
-        live: LiveWeights,
+        trainer: TrainerHandle,
         based_on: Callable[[], bytes],
         on_saved: Callable[[bytes], Awaitable[None]],
         free_space: Callable[[], Awaitable[bool]],
     ) -> None:
         self._checkpoints = checkpoints
-        self._live = live
-        self._trainer = live.trainer
+        self._trainer = trainer
         self._based_on = based_on
         self._on_saved = on_saved
         self._free_space = free_space
@@ -66,7 +65,7 @@ class Checkpointer:
         checkpoint = await self._checkpoints.load()
         while checkpoint is not None:
             try:
-                await self._live.between_steps(partial(self._trainer.load, checkpoint.state))
+                await self._trainer.restore(checkpoint.state)
                 self.resumed = replace(checkpoint, state=b"")
                 return True
             except CheckpointError as error:
@@ -125,10 +124,10 @@ class Checkpointer:
 
     async def _write(self) -> bytes:
         """Write a checkpoint and return the merge that it is based on."""
-        based_on, (step, state) = await self._live.between_steps(
-            lambda: (self._based_on(), self._live.checkpoint())
+        based_on, (step, state) = await self._trainer.between_steps(
+            lambda: (self._based_on(), self._trainer.checkpoint())
         )
         # The wait for the running step does not count toward the cost of the checkpoint.
         self._begun_s = trio.current_time()
-        await self._checkpoints.save(step, state, based_on, partial(self._live.in_background, cost_s=0.0))
+        await self._checkpoints.save(step, state, based_on, partial(self._trainer.in_background, cost_s=0.0))
         return based_on

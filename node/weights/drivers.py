@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import trio
 from msgspec.structs import replace
 
@@ -13,7 +11,8 @@ from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.status import MergeReport, NodeStatus, duration
-from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S
 from gossamer.node.weights.pacing.schedule import AwaitFinalMerge, Finished, Train
@@ -34,8 +33,9 @@ class BuiltinDriver:
         " new run: gossamer run --run SPEC.toml"
     )
 
-    def __init__(self, mode: WeightsMode) -> None:
+    def __init__(self, mode: WeightsMode, trainer: BuiltinHandle) -> None:
         self._mode = mode
+        self._trainer = trainer
         self._node = mode.node
 
     async def restore(self) -> None:
@@ -65,22 +65,22 @@ class BuiltinDriver:
                     slice_steps = await train_slice(self._mode, slice_steps, slice_steps)
                 case Train() | AwaitFinalMerge():
                     self._node.phase = "merging"
-                    await self._mode.live.pause()
+                    await self._trainer.pause()
                     with trio.move_on_after(IDLE_WAIT_S):
                         await self._node.changed.wait()
                 case Finished():
                     self._node.phase = "finished"
-                    await self._mode.live.pause()
+                    await self._trainer.pause()
                     await self._node.changed.wait()
 
     async def withdraw(self) -> None:
-        await self._mode.merge_last_steps(pause=True)
+        await self._mode.merge_last_steps(self._trainer.pause)
 
     async def persist(self) -> None:
         # The running step cannot be interrupted.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
         with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
-            await self._mode.live.pause()
+            await self._trainer.pause()
             await self._mode.checkpointer.take()
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
@@ -105,7 +105,7 @@ class ProgramDriver:
 
     left_out_advice = ""
 
-    def __init__(self, mode: WeightsMode, program: ProgramLearner) -> None:
+    def __init__(self, mode: WeightsMode, program: ProgramHandle) -> None:
         self._mode = mode
         self._node = mode.node
         self._program = program
@@ -143,7 +143,7 @@ class ProgramDriver:
 
     async def withdraw(self) -> None:
         if self.programs.has_steps_to_merge:
-            await self._mode.merge_last_steps(pause=False)
+            await self._mode.merge_last_steps()
         self.programs.say_goodbye()
 
     async def persist(self) -> None:
@@ -209,17 +209,17 @@ async def train_slice(mode: WeightsMode, steps: int, steps_max: int) -> int:
 async def _take_steps(mode: WeightsMode, steps: int, steps_max: int) -> int:
     """Take about ``steps`` steps and return their number. A node with little data skips most of them."""
     began_s, node = trio.current_time(), mode.node
-    if mode.sharing:
+    if mode.sharing and isinstance(mode.trainer, BuiltinHandle):
         mode.sharing.rebalance()
         if node.steps_per_s and (skipped := mode.sharing.skip(steps)):
-            await mode.live.between_steps(partial(mode.trainer.skip_steps, skipped))
+            await mode.trainer.skip_steps(skipped)
             await trio.sleep_until(began_s + skipped / node.steps_per_s)
             node.stepped_s = trio.current_time()
             mode.recorder.trained(node.stepped_s - began_s)
             return skipped
         if mode.sharing.step_share < 1:
             steps = steps_max = 1
-    report = await mode.live.train(steps, steps_max)
+    report = await mode.trainer.advance(steps, steps_max)
     if report.steps:
         elapsed_s = report.seconds or max(trio.current_time() - began_s, 1e-6)
         node.record_steps(report.steps, report.tokens, report.loss, elapsed_s)

@@ -5,7 +5,7 @@ This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the `
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
 
@@ -32,8 +32,10 @@ from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.recipe import Recipe
 from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus, duration
-from gossamer.node.trainer.program_learner import ProgramLearner
-from gossamer.node.weights.attached_weights import live_weights_of
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.data_sharing import DataSharing
 from gossamer.node.weights.defense.defense import build_defense
@@ -50,7 +52,6 @@ from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
 from gossamer.node.weights.status import build_status, list_problems
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -106,7 +107,7 @@ class WeightsMode:
         self,
         node: Node[Mode],
         *,
-        trainer: Learner,
+        trainer: TrainerHandle,
         state: NodeState,
         build_driver: Callable[[WeightsMode], Driver],
         build_exchanges: Callable[[WeightsMode], Exchanges],
@@ -120,8 +121,10 @@ class WeightsMode:
         runtime, spec = node.runtime, node.spec
         self.recipe = Recipe.of(spec)
         self.trainer = trainer
-        self.live = live_weights_of(trainer, runtime.compute, runtime.costs, node.options.measures)
-        self.recorder = CurveRecorder(self.live, runtime)
+        self.evaluator = (
+            Evaluator(trainer, node.options.measures) if isinstance(trainer, BuiltinHandle) else None
+        )
+        self.recorder = CurveRecorder(trainer, self.evaluator, runtime)
         self.sharing = (
             DataSharing(self._contact, trainer.reader, spec.train, node.options.small_data_epochs)
             if trainer.reader
@@ -141,7 +144,7 @@ class WeightsMode:
         self._build_merges(state)
         self.checkpointer = Checkpointer(
             node.checkpoints,
-            live=self.live,
+            trainer=trainer,
             based_on=lambda: self.merge_host.based_on,
             on_saved=self.merges.remember,
             free_space=self._free_space,
@@ -153,11 +156,12 @@ class WeightsMode:
 
     def _build_merges(self, state: NodeState) -> None:
         values = MergeValues(
-            self.live, self.recipe, store=self.node.store, reputation=self._contact.reputation
+            self.trainer, self.recipe, store=self.node.store, reputation=self._contact.reputation
         )
         self.merge_host = NodeMergeHost(
             self._contact.swarm,
-            self.live,
+            self.trainer,
+            self.evaluator,
             store=self.node.store,
             fetcher=self.node.fetcher,
             values=values,
@@ -179,7 +183,8 @@ class WeightsMode:
         )
         self.defense = build_defense(self.node, self.merger, self.merge_host.backstop)
         self.merges = MergeTracker(
-            self.live,
+            self.trainer,
+            self.evaluator,
             schedule=self.schedule,
             merger=self.merger,
             host=self.merge_host,
@@ -190,7 +195,7 @@ class WeightsMode:
         )
 
     def _build_pace(self, shape: MergeShape) -> Pace:
-        if isinstance(self.trainer, ProgramLearner):
+        if isinstance(self.trainer, ProgramHandle):
             return OpenEndedPace(self.node, self.trainer, self.schedule, shape)
         if self.recipe.adaptive:
             return AdaptivePace(self.node, self.trainer, self.schedule, shape)
@@ -215,18 +220,18 @@ class WeightsMode:
 
     async def weights(self, which: WeightsKind) -> Weights:
         if which == "live":
-            values = await self.live.between_steps(self.live.copy)
+            values = await self.trainer.between_steps(self.trainer.copy)
         elif which == "best":
             _, values = await self.recorder.best_weights()
         else:
             values = await self._global_weights()
         return Weights(
-            self.trainer.layout.views(values), await self.live.in_background(partial(weights_hash, values))
+            self.trainer.layout.views(values), await self.trainer.in_background(partial(weights_hash, values))
         )
 
     async def _global_weights(self) -> Tensor:
         """Return the last merge's weights. After a restart, wait until they have been recovered."""
-        values = await self.live.in_background(lambda: self.merge_host.global_weights)
+        values = await self.trainer.in_background(lambda: self.merge_host.global_weights)
         if values is None and self.merger.head_record is None:
             raise GossamerError(
                 "there is no merged model yet",
@@ -235,7 +240,7 @@ class WeightsMode:
             )
         if values is None:
             await self.merges.wait_recovered(RECOVERY_WAIT_S)
-            values = await self.live.in_background(lambda: self.merge_host.global_weights)
+            values = await self.trainer.in_background(lambda: self.merge_host.global_weights)
         if values is None:
             raise GossamerError(
                 f"the last merged model was not loaded within {RECOVERY_WAIT_S:.0f} s",
@@ -266,8 +271,8 @@ class WeightsMode:
 
     async def initial_loss(self) -> float | None:
         loss = self.merges.loss_at_start
-        if loss is None and self._initial_weights is not None:
-            loss = await self.live.held_out_loss(self._initial_weights)
+        if loss is None and self._initial_weights is not None and self.evaluator:
+            loss = await self.evaluator.loss(self._initial_weights)
             if self.is_pretrained():
                 await self.merges.record_loss_at_start(loss)
         return loss
@@ -294,7 +299,7 @@ class WeightsMode:
 
     async def restore(self) -> None:
         if self.node.options.keep_initial_weights and self.trainer.layout.total <= INITIAL_WEIGHTS_MAX:
-            self._initial_weights = await self.live.between_steps(self.trainer.read)
+            self._initial_weights = await self.trainer.between_steps(self.trainer.read)
         for ref in (files_ref(self.node.spec), start_ref(self.node.spec, self.trainer.layout.total)):
             if ref is not None:
                 self.node.store.pin(ref, "base")  # Newcomers fetch it.
@@ -335,7 +340,7 @@ class WeightsMode:
         with trio.move_on_at(deadline_s):
             await self.merges.wait_settled()
 
-    async def merge_last_steps(self, *, pause: bool) -> None:
+    async def merge_last_steps(self, pause: Callable[[], Awaitable[None]] | None = None) -> None:
         host = self.merge_host
         may_merge = not (self._contact.reputation.pause_reason or self.node.is_handing_over)
         if not (host.shape.closing and host.has_unmerged_progress and may_merge) or self.has_final_merge():
@@ -346,7 +351,7 @@ class WeightsMode:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._checkpoint_soon)
                 if pause:
-                    await self.live.pause()
+                    await pause()
                 is_merged = await self.closing.merge_rest(self.merger, gives_up=True)
                 nursery.cancel_scope.cancel()
         if not is_merged:

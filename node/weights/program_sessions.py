@@ -20,7 +20,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
-from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
@@ -61,10 +61,10 @@ class Program:
 
 
 class ProgramSessions:
-    def __init__(self, mode: WeightsMode, learner: ProgramLearner) -> None:
+    def __init__(self, mode: WeightsMode, trainer: ProgramHandle) -> None:
         assert isinstance(mode.pace, OpenEndedPace)
         self._node = mode.node
-        self._learner = learner
+        self._trainer = trainer
         self._merger = mode.merger
         self._merges = mode.merges
         self._host = mode.merge_host
@@ -79,7 +79,7 @@ class ProgramSessions:
     @property
     def based_on(self) -> bytes | None:
         """The merge that the program's weights are based on, if it has applied every change."""
-        return self._host.based_on if self.is_training and self._learner.is_up_to_date else None
+        return self._host.based_on if self.is_training and self._trainer.is_up_to_date else None
 
     @property
     def has_steps_to_merge(self) -> bool:
@@ -146,17 +146,17 @@ class ProgramSessions:
             await self._resume(program, await self._flush(program))
 
     def _count_steps(self, request: WantMerge | Leave) -> None:
-        learner = self._learner
-        learner.step, learner.tokens = max(learner.step, request.step), max(learner.tokens, request.tokens)
+        trainer = self._trainer
+        trainer.step, trainer.tokens = max(trainer.step, request.step), max(trainer.tokens, request.tokens)
 
     # --- beginning ----------------------------------------------------------------------------------------------------
 
     async def _attach(self, program: Program, based_on: bytes) -> None:
-        learner, continues = self._learner, self._is_continued_by(program.based_on, based_on)
-        await trio.to_thread.run_sync(learner.attach, program.link, continues)
+        trainer, continues = self._trainer, self._is_continued_by(program.based_on, based_on)
+        await trio.to_thread.run_sync(trainer.attach, program.link, continues)
         if continues:
-            learner.step, self._host.based_on = program.step, based_on
-        learner.program_device, program.continues, self._pace.is_idle = program.device, continues, False
+            trainer.step, self._host.based_on = program.step, based_on
+        trainer.program_device, program.continues, self._pace.is_idle = program.device, continues, False
 
     def _is_continued_by(self, older: bytes, head: bytes) -> bool:
         """Return whether weights that are based on ``older`` are based on ``head``: a merge alone changes nothing."""
@@ -167,7 +167,7 @@ class ProgramSessions:
         return head == older
 
     async def _begin(self, program: Program) -> None:
-        node, learner = self._node, self._learner
+        node, trainer = self._node, self._trainer
         if program.continues is None:
             await self._attach(program, self._host.based_on)
         log.info("a program has attached", device=program.device)
@@ -176,7 +176,7 @@ class ProgramSessions:
             await self._found_run(program)
         await self._catch_up(program)
         step = (
-            learner.step
+            trainer.step
         )  # Members that wait for each other start at the same step, whichever is released first.
         if not program.continues:
             step = max(step, program.step, self._swarm_step())
@@ -184,9 +184,9 @@ class ProgramSessions:
             program.waiting = ""
             await node.wait_for_release()
             await self._catch_up(program)
-        if not learner.has_weights:
+        if not trainer.has_weights:
             await self._host.discard_progress()
-        learner.step = step
+        trainer.step = step
         node.stepped_s = trio.current_time()
         self._set_phase("training")
         await self._resume(program)
@@ -199,7 +199,7 @@ class ProgramSessions:
 
     async def _found_run(self, program: Program) -> None:
         """Make the program's weights the first merge."""
-        await trio.to_thread.run_sync(self._learner.keep_trainers_weights)
+        await trio.to_thread.run_sync(self._trainer.keep_trainers_weights)
         if failure := await self._flush(program):
             raise failure
 
@@ -244,7 +244,7 @@ class ProgramSessions:
                 self._node.publish_heartbeat()
                 self._pace.advance_point(self._merger)
                 report = await self._merges.merge_now(deadline_s - trio.current_time())
-                if report.contributed and self._host.tokens_at_last_merge >= self._learner.tokens:
+                if report.contributed and self._host.tokens_at_last_merge >= self._trainer.tokens:
                     return None
         except GossamerError as error:
             return _not_merged(self._merger.member.problem or error.why)
@@ -265,7 +265,7 @@ class ProgramSessions:
                 if program.has_company:
                     await self._host.discard_progress()
         with contextlib.suppress(GossamerError):
-            await trio.to_thread.run_sync(self._learner.detach)
+            await trio.to_thread.run_sync(self._trainer.detach)
         is_stopping = self.stops_node and not leave.interrupted
         try:
             await self._resume(program, failure, is_node_stopping=is_stopping)
@@ -310,7 +310,7 @@ class ProgramSessions:
         """Replace the weights of a program that died, or merge the last steps of one that was interrupted."""
         self.is_training = False
         self._set_phase("idle")
-        if not self._learner.has_weights:
+        if not self._trainer.has_weights:
             log.warning("the program has ended without leaving: continuing from the last merge")
             await self._host.discard_progress()
         elif self._host.has_unmerged_progress and not self._node.is_stopping:
@@ -338,10 +338,10 @@ class ProgramSessions:
     async def _resume(
         self, program: Program, failure: GossamerError | None = None, *, is_node_stopping: bool = False
     ) -> None:
-        learner, program.waiting = self._learner, ""
+        trainer, program.waiting = self._trainer, ""
         sent = None if failure is None else Failure.of(failure)
         program.link.notify(program.news())
-        call = program.link.send(Resume(learner.step, learner.tokens, sent, is_node_stopping))
+        call = program.link.send(Resume(trainer.step, trainer.tokens, sent, is_node_stopping))
         with contextlib.suppress(GossamerError, TimeoutError):
             await in_thread(call.wait, ANSWER_S)
 

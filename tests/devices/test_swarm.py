@@ -70,10 +70,10 @@ async def simulate(run, device, out):
                 await node.mode.wait_finished()
         weights, others = [await node.mode.weights("anchor") for node in (first, second)]
         assert weights.hash == others.hash
-        write_model(out, second.mode.trainer.task, weights.tensors, merged=True, card=CARD)
+        write_model(out, second.mode.trainer.learner.task, weights.tensors, merged=True, card=CARD)
         last = first.mode.merges.last
         nursery.cancel_scope.cancel()
-    assert second.mode.trainer.device.type == device
+    assert second.mode.trainer.learner.device.type == device
     events = (
         last.height,
         len(last.contributors),

@@ -8,7 +8,6 @@ from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.self_test import self_test
 from gossamer.training.inner.trainer import Trainer, resolve_device
 from gossamer.training.models.packed_inputs import packs_documents
-from gossamer.training.outer.rebasing import Difference
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.devices.runs import relative_error
 
@@ -32,9 +31,10 @@ def progress_of(trainer: Trainer) -> tuple[float, torch.Tensor]:
     """Take steps around a merge. Return the held-out loss and the change of the weights."""
     initial = trainer.read()
     trainer.run_slice(1)
-    read = trainer.lazy_read()
+    finish = trainer.lazy_read_into(sent := torch.empty_like(initial))
     trainer.run_slice(1)
-    trainer.rebase(0, (initial + read()) / 2, Difference(read(), torch.zeros_like(initial)))
+    finish()
+    trainer.add_change((initial - sent) / 2)
     trainer.run_slice(1)
     return trainer.evaluate(bytes_max=256), trainer.read() - initial
 

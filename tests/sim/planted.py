@@ -42,15 +42,14 @@ from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.weights.merging import values as merge_values
+from gossamer.node.weights.merging.adoption import AdoptionPlan
 from gossamer.node.weights.merging.host import NodeMergeHost
-from gossamer.node.weights.merging.values import OriginReader
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
 from gossamer.training.outer.mixing import MeasuredValues
 from gossamer.training.outer.partition_sums import ErrorFeedbackResidual
 from gossamer.training.outer.rebasing import materialize
-from gossamer.training.outer.state import ModelOuterState
 
 Plant = Callable[[], contextlib.AbstractContextManager[object]]
 
@@ -258,8 +257,9 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     """A merge subtracts a node's own contribution from its live weights twice."""
     original = NodeMergeHost.rebase
 
-    def rebase(host: NodeMergeHost, state: ModelOuterState, base: OriginReader | None, *rest: Any) -> None:
-        original(host, state, None if base is None else lambda *at: 2 * materialize(base(*at)), *rest)
+    def rebase(host: NodeMergeHost, plan: AdoptionPlan, merge: bytes | None) -> None:
+        doubled = plan.base and (lambda *at: 2 * materialize(plan.base(*at)))
+        original(host, AdoptionPlan(plan.state, plan.moved, doubled), None)
 
     return patch.object(NodeMergeHost, "rebase", rebase)
 

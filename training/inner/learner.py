@@ -1,19 +1,16 @@
-"""The interface between a node and the model that it trains.
+"""A model in training, as the trainer's process or the simulator calls it on behalf of a node.
 
-``training.inner.trainer.Trainer`` implements it. A real node reaches that class, or a user's program, in another
-process through ``node.trainer``. Simulations call it directly, or substitute anything whose weights are a flat
-vector. A learner does not deal with peers. It is not thread-safe: the node calls one method at a time. The
-exceptions are ``read`` and the objects returned by ``lazy_read`` and ``snapshot``, which may be used
-concurrently with training.
+``training.inner.trainer.Trainer`` implements it, and simulations may substitute anything whose weights are a flat
+vector. A learner does not deal with peers. It is not thread-safe, except that ``peek`` and the stream from
+``snapshot`` may be used concurrently with training.
 """
 
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass
-from typing import Protocol, TypeVar
+from typing import Protocol
 
-import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
@@ -21,10 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.training.codecs.codec import all_finite
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin
 from gossamer.training.spec.run_spec import RunSpec
-
-T = TypeVar("T")
 
 Snapshot = Iterable[Data]
 """A checkpoint as a one-shot stream of parts. Each part is valid only until the next is requested."""
@@ -70,6 +64,9 @@ class HeldOutSample:
 class Learner(Protocol):
     """One node's model in training. Weights are flat fp32 CPU tensors in the order of ``layout``."""
 
+    tokens: int
+    """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
+
     stage: tuple[int, int]
     """The range of steps that the swarm is in. It clamps the learning-rate schedule of a faster or slower learner."""
 
@@ -88,18 +85,11 @@ class Learner(Protocol):
         """How many of those steps were skipped by ``skip_steps``."""
 
     @property
-    def tokens(self) -> int:
-        """Tokens trained on since the start of the run. They determine this learner's weight in a merge."""
-
-    @property
     def reader(self) -> SharedReader | None:
         """Chooses the sequences to train on, if the run divides data among its members."""
 
     @property
     def layout(self) -> ParameterLayout: ...
-
-    @property
-    def device(self) -> torch.device: ...
 
     def run_slice(self, steps: int) -> SliceReport:
         """Take ``steps`` inner steps."""
@@ -113,29 +103,11 @@ class Learner(Protocol):
     def peek(self, at: slice) -> Tensor:
         """Return part of the live weights on the CPU, from any thread. It may be a view that later steps change."""
 
-    def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        """Return ``use(weights)``, from any thread, without copying the live weights if possible.
-
-        They are on the CPU, valid only during the call, and may change during it.
-        """
-
-    def lazy_read(self) -> Callable[[], Tensor]:
-        """Start a lazy copy of the live weights. Returns a thread-safe, repeatable callable that completes it.
-
-        Parts of the copy may include steps taken before the first call returns.
-        """
-
-    def add(self, fragment: int | None, delta: Tensor) -> None:
-        """Add ``delta`` to the live weights, or to one fragment. Raises ValueError unless every element is finite."""
+    def add_change(self, change: Tensor) -> None:
+        """Add a change to all weights that is known to be finite."""
 
     def write(self, values: Tensor) -> None:
         """Replace the live weights. Raises ValueError unless every element is finite."""
-
-    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-        """Set ``live <- global_weights + (live - base)`` for the slice at ``start`` that ``global_weights`` covers.
-
-        If ``base`` is None, local progress is discarded. All inputs must be finite.
-        """
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss of the live weights, or of ``values``, on at most about ``bytes_max`` of data."""

@@ -49,7 +49,6 @@ from gossamer.training.models.packed_inputs import probe_packing
 from gossamer.training.models.pretrained_weights import typical_matrix
 from gossamer.training.models.tuned_checkpoint import decoder_keys
 from gossamer.training.models.tuned_model import TunedModel
-from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
 from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.serialization import read_safetensors, safetensors_parts
@@ -270,15 +269,12 @@ class Trainer:
             self._gradient.mul_(clip_norm / value)
 
     def read(self, fragment: int | None = None) -> Tensor:
-        slot = self._slot(fragment)
+        slot = self._live if fragment is None else self.layout.cut(self._live, fragment)
         return pooled_empty(len(slot)).copy_(slot)
 
     def peek(self, at: slice) -> Tensor:
         part = self._live[at]
         return part if part.is_cpu else pooled_empty(len(part)).copy_(part)
-
-    def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        return use(self.peek(slice(None)))
 
     def lazy_read_into(self, out: Tensor) -> Callable[[], None]:
         """Start copying the weights as they are now. The result completes the copy, and any thread may call it."""
@@ -292,34 +288,10 @@ class Trainer:
         ):
             live.add_(part.to(self.device))
 
-    def lazy_read(self) -> Callable[[], Tensor]:
-        """Start a lazy copy. For a large model, each block includes the steps taken before that block was copied."""
-        values = pooled_empty(self.layout.total)
-        copy = self._pending_copies.begin([(values, self._live)])
-
-        def read() -> Tensor:
-            copy.finish()
-            return values
-
-        return read
-
-    def add(self, fragment: int | None, delta: Tensor) -> None:
-        slot = self._slot(fragment)
-        check_values(delta, slot.numel())
-        self._pending_copies.finish()
-        slot.add_(delta.to(self.device))
-
     def write(self, values: Tensor) -> None:
         check_values(values, self.layout.total)
         self._pending_copies.finish()
         self._live.copy_(values)
-
-    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-        self._pending_copies.finish()
-        rebase(self._live[start : start + len(global_weights)], global_weights, base)
-
-    def _slot(self, fragment: int | None) -> Tensor:
-        return self._live if fragment is None else self.layout.cut(self._live, fragment)
 
     def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
         """Return the held-out loss per ``unit``. Nodes with the same held-out data evaluate on the same subset."""

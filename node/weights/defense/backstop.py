@@ -21,10 +21,11 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.live import LiveWeights
+from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.protocol import SampleFacts
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
@@ -55,12 +56,14 @@ class _Check:
 class Backstop:
     """Evaluations take place in ``run``, so that one continues if the request that started it times out."""
 
-    def __init__(self, live: LiveWeights, values: MergeValues, local: PeerId) -> None:
+    def __init__(
+        self, trainer: TrainerHandle, evaluator: Evaluator | None, values: MergeValues, local: PeerId
+    ) -> None:
         self._local = local
-        self._live = live
+        self._trainer = trainer
         self._values = values
-        self._is_enabled = "curve" in live.measures and not live.trainer.spec.is_custom
-        self._sample: HeldOutSample | None = None
+        self._evaluator = evaluator if evaluator and "curve" in evaluator.measures else None
+        self._sample: SampleFacts | None = None
         self._checks: dict[tuple[BlobRef, ...], _Check] = {}
         self._norms: dict[tuple[BlobRef, ...], dict[int, float]] = {}
         self._recent: dict[int, deque[float]] = {}
@@ -80,7 +83,7 @@ class Backstop:
         """Return whether ``record`` is clearly worse than both its parent ``before`` and the live weights."""
         key = tuple(record.results)
         if key not in self._checks:
-            if not self._is_enabled or not await self._is_due(record):
+            if not self._evaluator or not await self._is_due(record):
                 return False
             if len(self._checks) >= CHECKS_MAX:
                 return True
@@ -159,12 +162,14 @@ class Backstop:
 
     async def _loss(self, state: ModelOuterState | None) -> float:
         """Return the loss of the global weights of ``state``, or of the live weights."""
+        assert self._evaluator is not None
         if self._sample is None:
-            self._sample = await self._live.between_steps(self._live.trainer.held_out_sample)
+            self._sample = await self._evaluator.sample()
         weights: Tensor | None = None
         if state is not None:
-            weights = await self._live.in_background(partial(self._values.flat_weights, state))
-        losses = [await self._live.evaluate_piece(piece, weights) for piece in self._sample.pieces[:PIECES]]
+            weights = await self._trainer.in_background(partial(self._values.flat_weights, state))
+        pieces = range(min(self._sample.pieces, PIECES))
+        losses = [await self._evaluator.piece_losses(piece, weights) for piece in pieces]
         return torch.cat(losses).double().mean().nan_to_num(nan=math.inf).item()
 
     def _report(self, record: MergeRecord, reference: float, merged: float, *, keep_own: bool) -> None:

@@ -11,8 +11,8 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord, Verdict
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.defense.backstop import Backstop
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.robust import could_include
@@ -27,13 +27,13 @@ class NodeMergeJudge:
 
     def __init__(
         self,
-        live: LiveWeights,
+        trainer: TrainerHandle,
         store: BlobStore,
         values: MergeValues,
         backstop: Backstop,
         state_after: Callable[[bytes], ModelOuterState | None],
     ) -> None:
-        self._live = live
+        self._trainer = trainer
         self._store = store
         self._values = values
         self._backstop = backstop
@@ -52,7 +52,7 @@ class NodeMergeJudge:
                 raise GossamerError(f"the inputs have no sum: {error}") from error
             return Blob.of(total.data).ref, verdict
 
-        return await self._live.in_background(compute, cost_s=self._live.costs.mix_s)
+        return await self._trainer.in_background(compute, cost_s=self._trainer.costs.mix_s)
 
     async def release_inputs(self, refs: Sequence[BlobRef], *, are_evidence: bool) -> None:
         self._serial += are_evidence
@@ -70,7 +70,7 @@ class NodeMergeJudge:
             values = (self._values.read_update(partition, data) for data in payloads)
             return could_include(*values, count=self._values.partitions.size(partition), seed=update.root)
 
-        return await self._live.in_background(compare, cost_s=0.0)
+        return await self._trainer.in_background(compare, cost_s=0.0)
 
     async def worsens_loss(self, record: MergeRecord, *, keep_own: bool) -> bool:
         before = self._state_after(record.parent)

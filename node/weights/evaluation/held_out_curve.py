@@ -25,8 +25,9 @@ from gossamer.node.curve.storage import best_of, read_best, read_curve, write_be
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.runtime import Runtime
 from gossamer.node.status import CurvePoint, MergeReport
-from gossamer.node.weights.live import LiveWeights
-from gossamer.training.inner.learner import HeldOutSample
+from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.protocol import SampleFacts
 from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
@@ -72,11 +73,11 @@ class AdoptedMerge:
 class CurveRecorder:
     """Maintains ``curve``. If the ``measure`` setting lacks ``curve``, it only serves what is already stored."""
 
-    def __init__(self, live: LiveWeights, runtime: Runtime) -> None:
-        self._live = live
+    def __init__(self, trainer: TrainerHandle, evaluator: Evaluator | None, runtime: Runtime) -> None:
+        self._trainer = trainer
         self._disk = runtime.disk
-        self._is_enabled = "curve" in live.measures
-        self._sample: HeldOutSample | None = None
+        self._evaluator = evaluator if evaluator and "curve" in evaluator.measures else None
+        self._sample: SampleFacts | None = None
         self._lock = trio.Lock()
         """Held while measuring or using the files."""
         self._merges_in, self._merges_out = trio.open_memory_channel[AdoptedMerge](0)
@@ -92,11 +93,11 @@ class CurveRecorder:
 
     async def begin(self, is_untrained: Callable[[], bool]) -> None:
         """Choose the sample and measure the initial model, if the live weights still are that. Call before training."""
-        if not self._is_enabled:
+        if not self._evaluator:
             return
         async with self._lock:
             await self._prepare()
-            if "start" in self._live.measures and is_untrained() and not self.curve.points:
+            if "start" in self._evaluator.measures and is_untrained() and not self.curve.points:
                 measurement, seconds = await self._measure(None, step=0, height=0)
                 self.budget.expect(seconds)
                 if is_untrained():  # A merge may have arrived in the meantime.
@@ -119,7 +120,7 @@ class CurveRecorder:
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
         is_due = merge.step >= (1 + GAP_SHARE) * self.curve.last_step and self.budget.allows_measurement()
-        if self._is_enabled and is_due and self._merges_in.statistics().tasks_waiting_receive:
+        if self._evaluator and is_due and self._merges_in.statistics().tasks_waiting_receive:
             self._merges_in.send_nowait(merge)
 
     async def run(self) -> None:
@@ -128,22 +129,22 @@ class CurveRecorder:
 
     async def finish(self, merge: AdoptedMerge) -> None:
         """Measure the final merge. If an earlier one is better, also measure that on all of the held-out data."""
-        if not self._is_enabled:
+        if not self._evaluator:
             return
         await self._add(merge, is_final=True)
-        if self.curve.better_merge() and "merged" in self._live.measures:
+        if self.curve.better_merge() and "merged" in self._evaluator.measures:
             try:
                 best, weights = await self.best_weights()
             except GossamerError as error:
                 self._report_problem(f"{error.what}: {error.why}")
             else:
-                await self.record_loss(best.report.weights_hash, await self._live.held_out_loss(weights))
+                await self.record_loss(best.report.weights_hash, await self._evaluator.loss(weights))
 
     async def best_weights(self) -> tuple[BestMerge, Tensor]:
         """Return the best merge and its flat weights. Raises GossamerError."""
         async with self._lock:
             best = best_of(self.curve)
-            return best, await read_best(self._disk, best, self._live.in_background)
+            return best, await read_best(self._disk, best, self._trainer.in_background)
 
     async def record_loss(self, weights_hash: str, loss: float) -> None:
         """Store a loss on all of the held-out data, if it belongs to the weights of the best merge."""
@@ -161,7 +162,7 @@ class CurveRecorder:
         report, step, tokens = merge.report, merge.step, merge.tokens
         async with self._lock:
             await self._prepare()
-            weights = await self._live.in_background(partial(_flat_weights, merge.state))
+            weights = await self._trainer.in_background(partial(_flat_weights, merge.state))
             del merge  # The next merge replaces the outer state, which is twice the size of the weights.
             # After a restart, the step may be lower than at the last point.
             step = max(step, self.curve.last_step)
@@ -179,9 +180,9 @@ class CurveRecorder:
 
     async def _prepare(self) -> None:
         """Choose the sample. If the held-out data has changed, start a new curve from the best merge."""
-        if self._sample is not None:
+        if self._sample is not None or not self._evaluator:
             return
-        sample = self._sample = await self._live.between_steps(self._live.trainer.held_out_sample)
+        sample = self._sample = await self._evaluator.sample()
         old = self.curve
         new = Curve(sample=sample.digest.hex(), sample_size=sample.size, stopped_early=old.stopped_early)
         if old.sample == new.sample:
@@ -194,7 +195,7 @@ class CurveRecorder:
 
     async def _carry_over(self, best: BestMerge, curve: Curve) -> Curve:
         try:
-            weights = await read_best(self._disk, best, self._live.in_background)
+            weights = await read_best(self._disk, best, self._trainer.in_background)
         except GossamerError as error:
             log.warning(error.what, reason=error.why)
             return curve
@@ -205,10 +206,11 @@ class CurveRecorder:
     async def _measure(self, weights: Tensor | None, *, step: int, height: int) -> tuple[Measurement, float]:
         """Evaluate ``weights`` or the live weights, and also return for how long that occupied the training worker."""
         assert self._sample is not None
+        assert self._evaluator is not None
         seconds, parts = 0.0, []
-        for piece in self._sample.pieces:
+        for piece in range(self._sample.pieces):
             asked_s = trio.current_time()
-            parts.append(await self._live.evaluate_piece(piece, weights))
+            parts.append(await self._evaluator.piece_losses(piece, weights))
             # Waiting for the running slice of inner steps costs no training time.
             seconds += trio.current_time() - max(asked_s, self._slice_ended_s)
         losses = torch.cat(parts).double().nan_to_num(nan=LOSS_MAX).clamp(max=LOSS_MAX)
@@ -217,7 +219,7 @@ class CurveRecorder:
 
     async def _save_with_best(self, curve: Curve, best: BestMerge, weights: Tensor) -> None:
         try:
-            await write_best(self._disk, best, weights, partial(self._live.in_background, cost_s=0.0))
+            await write_best(self._disk, best, weights, partial(self._trainer.in_background, cost_s=0.0))
         except OSError as error:
             await self._save(curve)
             kept = "" if curve.best is None else f"; --which best still uses merge {curve.best.point.height}"

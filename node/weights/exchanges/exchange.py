@@ -14,9 +14,9 @@ import trio
 
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.node.status import MixReport
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.exchanges.partners import Partners
 from gossamer.node.weights.exchanges.snapshots import SnapshotPuller
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.mixing import MeasuredValues, MixResult, mix_measured
@@ -35,7 +35,7 @@ class Exchanger:
     def __init__(
         self,
         swarm: Swarm,
-        live: LiveWeights,
+        trainer: TrainerHandle,
         *,
         spec: RunSpec,
         puller: SnapshotPuller,
@@ -43,8 +43,7 @@ class Exchanger:
         is_far_ahead: Callable[[PeerId], bool],
     ) -> None:
         self._swarm = swarm
-        self._live = live
-        self._trainer = live.trainer
+        self._trainer = trainer
         self._rule = spec.exchange.rule
         self._outliers = spec.outliers
         self._schedule = Schedule.of(spec)
@@ -75,7 +74,7 @@ class Exchanger:
         if not chosen:
             return
         spans = self._trainer.layout.fragment_spans(due.fragment)
-        own = await self._live.in_background(
+        own = await self._trainer.in_background(
             lambda: MeasuredValues.of(self._trainer.read(due.fragment), spans)
         )
         pulled = await self._pull(chosen, due.fragment, own)
@@ -93,13 +92,13 @@ class Exchanger:
             inliers = [theirs for index, (_, theirs) in enumerate(pulled) if index not in judgement.excluded]
             return judgement, mix_measured(rule, own, *inliers) if inliers else None
 
-        judgement, result = await self._live.in_background(mixed, cost_s=self._live.costs.mix_s)
+        judgement, result = await self._trainer.in_background(mixed, cost_s=self._trainer.costs.mix_s)
         for index, refused in judgement.opposed.items():
             self._swarm.report(pulled[index][0], refused.code, refused.text)
         if result is None:
             self.mixes_failed += 1
             return
-        applied = await self._live.between_steps(
+        applied = await self._trainer.between_steps(
             lambda: self._apply(epoch, due.fragment, result.values - own.values)
         )
         if not applied:

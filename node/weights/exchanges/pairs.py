@@ -13,6 +13,7 @@ Merges must call ``cancel_mixes`` when they change the weights.
 
 from __future__ import annotations
 
+import contextlib
 import dataclasses
 from collections.abc import Callable
 from dataclasses import dataclass, field
@@ -29,6 +30,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.status import MixReport
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.exchanges.messages import (
     PAIR_PROTOCOL,
     PairAccept,
@@ -40,10 +42,10 @@ from gossamer.node.weights.exchanges.messages import (
     PairRequest,
 )
 from gossamer.node.weights.exchanges.partners import Partners
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.pacing.schedule import Exchange
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.registry import WEIGHT_CODECS
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.mixing import RejectedValues, check_peer_values, decode_or_reject
 from gossamer.training.outer.optimizers import PairSide, pair_step
 from gossamer.training.spec.run_spec import RunSpec
@@ -84,7 +86,7 @@ class PairExchanger:
     def __init__(
         self,
         swarm: Swarm,
-        live: LiveWeights,
+        trainer: TrainerHandle,
         *,
         spec: RunSpec,
         store: BlobStore,
@@ -99,8 +101,7 @@ class PairExchanger:
         self._every_steps = spec.exchange.every_steps
         self._schedule = Schedule.of(spec)
         self._swarm = swarm
-        self._live = live
-        self._trainer = live.trainer
+        self._trainer = trainer
         self._store = store
         self._fetcher = fetcher
         self._partners = partners
@@ -123,14 +124,15 @@ class PairExchanger:
     def serve(self, nursery: trio.Nursery) -> None:
         """Start answering requests. Call this once, after the initial weights or the checkpoint are loaded."""
         self._nursery = nursery
-        self._reset_outer_state()
+        self.cancel_mixes()
         limits = dataclasses.replace(self._swarm.limits, call_timeout_s=MEETING_S_MAX)
         self._swarm.serve(PAIR_PROTOCOL, PairRequest, self._answer, limits=limits)
 
     def cancel_mixes(self) -> None:
         """Invalidate any meeting in progress, because a merge took or rebased its weights. Training worker only."""
         self._epoch += 1
-        self._reset_outer_state()
+        with contextlib.suppress(WeightsUnavailable):  # This is called again for the next trainer.
+            self._reset_outer_state()
 
     def _reset_outer_state(self) -> None:
         self._start, self._start_step = self._trainer.read(), self._trainer.step
@@ -285,12 +287,12 @@ class PairExchanger:
 
     async def _snapshot_side(self) -> PairSide:
         start = self._start
-        end = await self._live.in_background(self._trainer.read)
+        end = await self._trainer.in_background(self._trainer.read)
         return PairSide(start, end)
 
     async def _store_side(self, own: PairSide) -> tuple[str, BlobRef]:
         """Store and pin ``own`` for the partner. Return the pin's owner and the blob reference."""
-        data = await self._live.in_background(lambda: self._codec.encode(torch.cat([own.start, own.end])))
+        data = await self._trainer.in_background(lambda: self._codec.encode(torch.cat([own.start, own.end])))
         self._serial += 1
         owner = f"pair/{self._serial}"
         return owner, await self._store.put(data, owner=owner, volatile=True)
@@ -306,7 +308,7 @@ class PairExchanger:
         except GossamerError as error:
             log.info("pull failed", peer=meeting.peer, reason=error.what)
             return meeting.pulled.set()
-        side = await self._live.in_background(lambda: self._checked(meeting, data))
+        side = await self._trainer.in_background(lambda: self._checked(meeting, data))
         if isinstance(side, RejectedValues):
             self._swarm.report(meeting.peer, side.code, side.text)
         else:
@@ -341,13 +343,13 @@ class PairExchanger:
         assert side is not None
         # Both members must sum in the same order.
         group = [meeting.own, side] if self._swarm.signer.peer < meeting.peer else [side, meeting.own]
-        start, momentum = await self._live.in_background(
+        start, momentum = await self._trainer.in_background(
             lambda: pair_step(
                 meeting.own, group, momentum, rate=self._outer.rate, momentum_factor=self._outer.momentum
             ),
-            cost_s=self._live.costs.mix_s,
+            cost_s=self._trainer.costs.mix_s,
         )
-        applied = await self._live.between_steps(lambda: self._apply(meeting, start, momentum))
+        applied = await self._trainer.between_steps(lambda: self._apply(meeting, start, momentum))
         self.mixes += applied
         return applied
 

@@ -38,7 +38,7 @@ class PeerExchanges:
     """Implements ``Exchanges``. ``eligible`` restricts the members that this node may mix with."""
 
     def __init__(self, mode: WeightsMode, eligible: Callable[[PeerId], bool]) -> None:
-        node, live, spec, swarm = mode.node, mode.live, mode.node.spec, mode.node.contact.swarm
+        node, trainer, spec, swarm = mode.node, mode.trainer, mode.node.spec, mode.node.contact.swarm
         self._mode = mode
         self._contact = node.contact
         self._eligible = eligible
@@ -46,9 +46,9 @@ class PeerExchanges:
         self.due, self._due = trio.open_memory_channel[Exchange](1)
         wire, limiter = spec.exchange.wire, rate_limiter_for(node.options.download_bytes_per_s_max)
         peers_max = Schedule.of(spec).peers_max
-        self.snapshots = SnapshotServer(swarm, live, store=node.store, peers_max=peers_max, wire=wire)
+        self.snapshots = SnapshotServer(swarm, trainer, store=node.store, peers_max=peers_max, wire=wire)
         self._puller = SnapshotPuller(
-            swarm, live, fetcher=node.fetcher, codec=WEIGHT_CODECS[wire], limiter=limiter
+            swarm, trainer, fetcher=node.fetcher, codec=WEIGHT_CODECS[wire], limiter=limiter
         )
         partners = Partners(
             spec.exchange.partners,
@@ -61,10 +61,11 @@ class PeerExchanges:
             if isinstance(spec.outer, PairsSpec)
             else partial(Exchanger, puller=self._puller)
         )
-        self.exchanger = build(swarm, live, spec=spec, partners=partners, is_far_ahead=mode.is_far_ahead)
+        self.exchanger = build(swarm, trainer, spec=spec, partners=partners, is_far_ahead=mode.is_far_ahead)
 
     def start(self, nursery: trio.Nursery) -> None:
-        self.snapshots.serve()
+        if not self._mode.node.spec.is_custom:  # Reading its weights pauses a program.
+            self.snapshots.serve()
         if isinstance(self.exchanger, PairExchanger):
             self.exchanger.serve(nursery)
         nursery.start_soon(self._exchange)
@@ -78,10 +79,9 @@ class PeerExchanges:
         This shows that members have drifted too far apart long before a merge would ruin the model (mergeability,
         arXiv 2507.06542). Raises GossamerError if no peer's model is available.
         """
-        if self._mode.node.spec.is_custom:
+        if (evaluator := self._mode.evaluator) is None:
             raise needs_program(self._mode.node.spec, "cannot be evaluated by the node")
-        swarm, live = self._contact.swarm, self._mode.live
-        trainer, layout = live.trainer, live.trainer.layout
+        swarm, trainer, layout = self._contact.swarm, evaluator.trainer, evaluator.trainer.layout
 
         def measure() -> tuple[torch.Tensor, list[MeasuredValues]]:
             own = trainer.read()
@@ -90,7 +90,7 @@ class PeerExchanges:
                 for fragment in range(layout.fragments)
             ]
 
-        own, fragments = await live.in_background(measure)
+        own, fragments = await trainer.in_background(measure)
         models = {swarm.local: own}
         limiter = trio.CapacityLimiter(CONCURRENT_PULLS_MAX)
 
@@ -116,12 +116,10 @@ class PeerExchanges:
             )
 
         ordered = [models[peer] for peer in sorted(models)]
-        merged = await live.held_out_loss(
+        merged = await evaluator.loss(
             weighted_average([(values, 1) for values in ordered]), bytes_max=bytes_max
         )
-        losses = {
-            peer: await live.held_out_loss(models[peer], bytes_max=bytes_max) for peer in sorted(models)
-        }
+        losses = {peer: await evaluator.loss(models[peer], bytes_max=bytes_max) for peer in sorted(models)}
         return MergePreview(
             losses={str(peer): loss for peer, loss in losses.items()},
             merged=merged,

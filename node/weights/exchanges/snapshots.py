@@ -21,11 +21,12 @@ from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
 from gossamer.gossip.blobs.store import BlobStore, StoreFull
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.exchanges.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
-from gossamer.node.weights.live import LiveWeights
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import Codec
 from gossamer.training.codecs.registry import WEIGHT_CODECS
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues, decode_or_reject
 from gossamer.training.spec.sections import Wire
 
@@ -47,11 +48,10 @@ class _PinnedSnapshot:
 
 class SnapshotServer:
     def __init__(
-        self, swarm: Swarm, live: LiveWeights, *, store: BlobStore, peers_max: int, wire: Wire
+        self, swarm: Swarm, trainer: TrainerHandle, *, store: BlobStore, peers_max: int, wire: Wire
     ) -> None:
         self._swarm = swarm
-        self._live = live
-        self._trainer = live.trainer
+        self._trainer = trainer
         self._store = store
         self._reputation = swarm.reputation
         self._codec = WEIGHT_CODECS[wire]
@@ -91,7 +91,10 @@ class SnapshotServer:
         began_s = trio.current_time()
         # On the training worker, the requester would have to wait for the inner step. Here, each element is
         # read from either before or after a concurrent optimizer step.
-        data = await self._live.in_background(lambda: self._codec.encode(self._trainer.read(fragment)))
+        try:
+            data = await self._trainer.in_background(lambda: self._codec.encode(self._trainer.read(fragment)))
+        except WeightsUnavailable as error:
+            raise CallRefused("busy", error.what) from error
         self.taken += 1
         owner = f"snapshot/{self.taken}"
         try:
@@ -113,14 +116,14 @@ class SnapshotPuller:
     def __init__(
         self,
         swarm: Swarm,
-        live: LiveWeights,
+        trainer: TrainerHandle,
         *,
         fetcher: BlobFetcher,
         codec: Codec,
         limiter: RateLimiter | None,
     ) -> None:
         self._swarm = swarm
-        self._live = live
+        self._trainer = trainer
         self._fetcher = fetcher
         self._codec = codec
         self._limiter = limiter
@@ -148,7 +151,7 @@ class SnapshotPuller:
             values = decode_or_reject(self._codec, data, count)
             return values if isinstance(values, RejectedValues) else own.check(values, warming_up=warming_up)
 
-        checked = await self._live.in_background(check)
+        checked = await self._trainer.in_background(check)
         if isinstance(checked, RejectedValues):
             self._swarm.report(peer, checked.code, checked.text)
             return None

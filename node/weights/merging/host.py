@@ -1,13 +1,5 @@
 """The node's side of a merge: contribute a snapshot, sum partitions, and adopt the new global weights.
 
-Adoption *rebases* the live weights, which preserves the steps taken during the merge::
-
-    live <- global weights + (live - own contribution)
-
-A node left out of the average rebases against the previous global weights, so its progress carries into the
-next round. Likewise, a lossily compressed contribution counts as its decoded value. The compression error
-stays in the live weights as error feedback, until a closing merge (``node.weights.merging.closing``) delivers it.
-
 Inputs stay pinned until the commit, and results for two more merges. Before the node accepts a record, it
 makes the results recoverable from disk (``node.weights.merging.retention``), because it may become their only holder.
 Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merging.values``.
@@ -15,7 +7,7 @@ Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merging.v
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -36,22 +28,21 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.status import WeightsDownload
+from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.defense.backstop import Backstop
 from gossamer.node.weights.defense.judge import NodeMergeJudge
-from gossamer.node.weights.live import LiveWeights
+from gossamer.node.weights.merging.adoption import AdoptionPlan, plan_adoption
 from gossamer.node.weights.merging.retention import ResultRetention
 from gossamer.node.weights.merging.values import (
     MergeValues,
-    OriginReader,
     PendingContribution,
     ReferenceWeights,
     SumInputs,
 )
 from gossamer.p2p.transport import PeerId
-from gossamer.training.codecs.streaming import block_slices
 from gossamer.training.inner.learner import WeightsUnavailable
-from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, MeasuredValues, RejectedValues
-from gossamer.training.outer.rebasing import RebaseBlock
+from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE, RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
@@ -86,7 +77,8 @@ class NodeMergeHost:
     def __init__(
         self,
         swarm: Swarm,
-        live: LiveWeights,
+        trainer: TrainerHandle,
+        evaluator: Evaluator | None,
         *,
         store: BlobStore,
         fetcher: BlobFetcher,
@@ -97,8 +89,7 @@ class NodeMergeHost:
     ) -> None:
         self.local = swarm.local
         self.genesis = genesis_hash(swarm.run)
-        self._live = live
-        self._trainer = live.trainer
+        self._trainer = trainer
         self._store = store
         self._fetcher = fetcher
         self.values = values
@@ -133,9 +124,9 @@ class NodeMergeHost:
                 for partition in range(len(values.partitions))
             )
         self._results = ResultRetention(store, values, self.state)
-        self.backstop = Backstop(live, values, self.local)
+        self.backstop = Backstop(trainer, evaluator, values, self.local)
         self.judge = NodeMergeJudge(
-            live, store, values, self.backstop, lambda record: self.state if record == self._head else None
+            trainer, store, values, self.backstop, lambda record: self.state if record == self._head else None
         )
 
     @property
@@ -168,12 +159,12 @@ class NodeMergeHost:
             return None
         state = self.state
         if parent not in self.pending:
-            read = await self._live.between_steps(self.snapshot)
-            if read is None and state is None:
+            snapshot = await self._trainer.between_steps(self.snapshot)
+            if snapshot is None and state is None:
                 return None  # The first merge was adopted in the meantime.
             weight = max(1, self._trainer.tokens - self.tokens_at_last_merge)
-            last = read is not None and self._has_taken_last_step()
-            self.pending[parent] = PendingContribution(read, weight, last, precision)
+            last = snapshot is not None and self._has_taken_last_step()
+            self.pending[parent] = PendingContribution(snapshot, weight, last, precision)
         pending = self.pending[parent]
         try:
             inputs = await self.values.offer(state, pending, moved, owner=_inputs_owner(parent))
@@ -228,7 +219,7 @@ class NodeMergeHost:
         """Return whether ``record`` is an ordinary merge of the whole model that includes this node and others."""
         pending, peers = self.pending.get(record.parent), {entry.peer for entry in record.contributors}
         return (
-            self._live.prepares_rebases
+            not self._trainer.is_paused
             and self.holds_global_weights(record.parent)
             and pending is not None
             and len(pending.sent) == len(record.updates) == len(record.results)
@@ -240,8 +231,8 @@ class NodeMergeHost:
         state = self.values.applied_state(record)
         if state is not None and self._can_prepare(record):
             base = self.values.included_part(self.pending[record.parent], record, self.state)
-            blocks = self._rebase_blocks(state, base, record.moved)
-            await self._live.in_background(partial(self._live.prepare_rebase, blocks, hash_of(record)))
+            change = AdoptionPlan(state, record.moved, base).change(self.values.partitions, hash_of(record))
+            await self._trainer.in_background(partial(self._trainer.prepare, change))
 
     async def write_global_weights(self) -> None:
         """Make the last merge durable after its adoption. Raises GossamerError or OSError."""
@@ -374,23 +365,10 @@ class NodeMergeHost:
         if isinstance(state, RejectedValues):
             raise GossamerError(f"invalid merge result: {state.text}", why="it would ruin the model")
         if rebase:
-            # Partitions not averaged in this merge keep the node's progress. That does not hold during
-            # recovery, when the checkpoint may already be based on this very merge.
-            keeps_progress = (
-                self._superseded and self._head == record.parent and len(self._left_out) < LEFT_OUT_MAX
-            ) and not restored_height(record)
-            base = _base_from(self.state) if self.state is not None and keeps_progress else None
-            moved = range(len(record.results)) if base is None else record.moved
-            if pending is not None:
-                base = self.values.included_part(pending, record, self.state)
-            elif any(contribution.peer == self.local for contribution in record.contributors):
-                # An earlier incarnation contributed, and how much of the progress it covered is unknown.
-                base = None
-            # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
-            is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
-            if not is_alone and not self.backstop.keeps_own(record):
-                prepared = record_hash if pending is not None and self._can_prepare(record) else None
-                await self._rebase_partitions(state, base, moved, prepared)
+            if (plan := self._plan(record, state, pending)) is not None:
+                await self._trainer.between_steps(
+                    partial(self.rebase, plan, record_hash if pending else None)
+                )
             self.based_on = record_hash
             if pending is None:
                 log.info("caught up", height=record.height)
@@ -413,47 +391,32 @@ class NodeMergeHost:
         """Set the live weights to the global weights, if there are any."""
         async with self._taking:
             if self.state is not None:
-                await self._rebase_partitions(self.state, None, range(len(self.values.partitions)))
+                plan = AdoptionPlan(self.state, range(len(self.values.partitions)))
+                await self._trainer.between_steps(partial(self.rebase, plan, None))
                 self.based_on = self._head
 
-    async def _rebase_partitions(
-        self,
-        state: ModelOuterState,
-        base: OriginReader | None,
-        partitions: Sequence[int],
-        merge: bytes | None = None,
-    ) -> None:
-        await self._live.between_steps(partial(self.rebase, state, base, partitions, merge))
+    def _plan(
+        self, record: MergeRecord, state: ModelOuterState, pending: PendingContribution | None
+    ) -> AdoptionPlan | None:
+        """Return None if the live weights must stay as they are."""
+        # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
+        is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
+        if is_alone or self.backstop.keeps_own(record):
+            return None
+        # During recovery, the checkpoint may already be based on this very merge.
+        keeps_progress = (
+            self._superseded and self._head == record.parent and len(self._left_out) < LEFT_OUT_MAX
+        )
+        included = self.values.included_part(pending, record, self.state) if pending else None
+        before = self.state if keeps_progress else None
+        return plan_adoption(record, state, local=self.local, included=included, before=before)
 
-    def rebase(
-        self,
-        state: ModelOuterState,
-        base: OriginReader | None,
-        partitions: Sequence[int],
-        merge: bytes | None,
-        /,
-    ) -> None:
-        """Set the live weights to the global weights of ``state`` plus the progress since ``base``, if one is given.
-
-        ``merge`` is the record's hash if this rebase may have been prepared. Call this on the training worker.
-        """
-        if base is None:
+    def rebase(self, plan: AdoptionPlan, merge: bytes | None, /) -> None:
+        """Apply ``plan`` on the training worker. ``merge`` is the record's hash if the plan may have been prepared."""
+        if plan.base is None:
             self.tokens_at_last_merge = self._trainer.tokens
-        blocks = self._rebase_blocks(state, base, partitions)
-        is_whole = len(partitions) == len(self.values.partitions)
-        self._live.rebase(blocks, discards=base is None, is_whole=is_whole, merge=merge)
+        self._trainer.apply(plan.change(self.values.partitions, merge))
         self._cancel_mixes()
-
-    def _rebase_blocks(
-        self, state: ModelOuterState, base: OriginReader | None, partitions: Sequence[int]
-    ) -> Iterator[RebaseBlock]:
-        for partition in partitions:
-            for at in block_slices(self.values.partitions.size(partition)):
-                yield (
-                    self.values.partitions.bounds[partition] + at.start,
-                    state.partitions[partition].global_weights_at(at),
-                    None if base is None else base(partition, at),
-                )
 
     def _base_of(self, parent: bytes) -> ModelOuterState | None:
         """Return the state to update, or None if the round averages weights. Raises GossamerError if not held."""
@@ -465,12 +428,8 @@ class NodeMergeHost:
 
     def _reference_weights(self, parent: bytes, partition: int) -> ReferenceWeights:
         """Return a reader of this node's weights in ``partition``, against which other members' values are checked."""
-        pending, state = self.pending.get(parent), self.state
-        if pending is None and self._trainer.spec.is_custom and state is not None:
-            spans = self.values.partitions.spans(partition)
-            return lambda: MeasuredValues.of(state.partition(partition).global_weights, spans)
         # These are only a reference, so the read need not wait for the current slice of inner steps.
-        return partial(self.values.reference, pending, partition)
+        return partial(self.values.reference, self.pending.get(parent), self.state, partition)
 
     def _is_warming_up(self) -> bool:
         """Return whether this node is too little trained to check others' weights against its own."""
@@ -499,22 +458,18 @@ class NodeMergeHost:
         adoption = await self._adoptions.receive()
         self._adoption_taken.notify()
         if not self._adoptions.statistics().current_buffer_used:
-            await self._live.wait_rebased(REBASE_WAIT_S)
+            await self._trainer.wait_up_to_date(REBASE_WAIT_S)
         return adoption
 
-    def snapshot(self) -> Callable[[], torch.Tensor] | None:
-        """Start a lazy copy of the live weights if a contribution needs one. Call this on the training worker."""
+    def snapshot(self) -> torch.Tensor | None:
+        """Copy the live weights if a contribution needs one. Call this on the training worker."""
         # A mix in progress would apply on top of the merge, which averages the same weights.
         self._cancel_mixes()
         needed = self.values.needs_snapshot(self.state, is_final=self._has_taken_last_step())
-        return self._trainer.lazy_read() if needed else None
+        return self._trainer.copy() if needed else None
 
     def _has_taken_last_step(self) -> bool:
         return self._trainer.step >= self._trainer.spec.train.steps
-
-
-def _base_from(state: ModelOuterState) -> OriginReader:
-    return lambda partition, at: state.partition(partition).global_weights[at]
 
 
 def _inputs_owner(parent: bytes) -> str:

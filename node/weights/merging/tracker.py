@@ -25,7 +25,8 @@ from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.persistent_state import NodeStateStore
 from gossamer.node.recipe import Recipe
 from gossamer.node.status import MergeReport, WeightsDownload
-from gossamer.node.weights.live import LiveWeights
+from gossamer.node.trainer.evaluator import Evaluator
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
@@ -47,7 +48,8 @@ class MergeTracker:
 
     def __init__(
         self,
-        live: LiveWeights,
+        trainer: TrainerHandle,
+        evaluator: Evaluator | None,
         *,
         schedule: NodeSchedule,
         merger: Merger,
@@ -57,7 +59,8 @@ class MergeTracker:
         progress: ChangeNotifier,
         settled: Callable[[], Awaitable[None]],
     ) -> None:
-        self._live = live
+        self._trainer = trainer
+        self._evaluator = evaluator
         self._schedule = schedule
         self._merger = merger
         self._host = host
@@ -109,8 +112,9 @@ class MergeTracker:
 
     async def measure_start(self) -> None:
         """Measure the initial loss if it is wanted and training has not begun."""
-        if "start" in self._live.measures and self._live.trainer.step == 0 and self.loss_at_start is None:
-            await self.record_loss_at_start(await self._live.held_out_loss())
+        is_due = self._trainer.step == 0 and self.loss_at_start is None
+        if is_due and self._evaluator and "start" in self._evaluator.measures:
+            await self.record_loss_at_start(await self._evaluator.loss())
 
     async def record_loss_at_start(self, loss: float) -> None:
         await self._save(loss_at_start=loss)
@@ -163,7 +167,7 @@ class MergeTracker:
         if checkpoint is not None:
             host.based_on = checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis)
         if host.based_on != saved:
-            host.tokens_at_last_merge = self._live.trainer.tokens
+            host.tokens_at_last_merge = self._trainer.tokens
 
     async def _log_waits(self) -> None:
         while True:
@@ -247,7 +251,9 @@ class MergeTracker:
     async def _measure(self, adoption: Adoption) -> MergeReport:
         """Build the report of a merge. Losses are measured only after training ends, because that would delay it."""
         contributors = [contribution.peer for contribution in adoption.record.contributors]
-        weights = await self._live.in_background(lambda: weights_hash(*adoption.state.weights_by_partition()))
+        weights = await self._trainer.in_background(
+            lambda: weights_hash(*adoption.state.weights_by_partition())
+        )
         return MergeReport(
             record=adoption.record_hash.hex(),
             height=adoption.record.height,
@@ -263,7 +269,7 @@ class MergeTracker:
         return adoption.record.point >= len(self._schedule.merge_points)
 
     def _ends_training(self, adoption: Adoption) -> bool:
-        if self._host.values.recipe.adaptive or self._live.trainer.spec.train.patience:
+        if self._host.values.recipe.adaptive or self._trainer.spec.train.patience:
             # Such a run may end before this node's last step, or merge many more times after it.
             return self._is_final(adoption)
         return not isinstance(self._schedule.plan(), Train)
@@ -271,10 +277,10 @@ class MergeTracker:
     async def _final_loss(
         self, which: MeasuredLoss, adoption: Adoption, weights: Callable[[], torch.Tensor | None]
     ) -> float | None:
-        if which not in self._live.measures or not self._ends_training(adoption):
+        if not self._evaluator or which not in self._evaluator.measures or not self._ends_training(adoption):
             return None
         values = weights()
-        return None if values is None else await self._live.held_out_loss(values)
+        return None if values is None else await self._evaluator.loss(values)
 
     def _report_problem(self, text: str) -> None:
         self.problem = text

@@ -25,13 +25,14 @@ from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.recipe import Recipe
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.defense.outlier_streaks import OutlierStreaks
-from gossamer.node.weights.live import LiveWeights
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.closing import codec_for, codecs_by_precision, read_values
 from gossamer.training.codecs.codec import BlockCodec, memory_of
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues, block_slices, encode_difference
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.moments import MomentAccumulator
 from gossamer.training.outer.mixing import MeasuredValues, RejectedValues
 from gossamer.training.outer.partition_sums import (
@@ -87,8 +88,8 @@ CACHED_SUMS_MAX = 4
 class PendingContribution:
     """This node's contribution to one round. ``weight`` is the number of tokens trained since the last merge."""
 
-    read: Callable[[], Tensor] | None
-    """Returns the snapshot of the weights. None if there is none, and ``sent`` alone records what was contributed."""
+    values: Tensor | None
+    """The snapshot of the weights. None if there is none, and ``sent`` alone records what was contributed."""
     weight: int
     is_final: bool
     """True if this node has taken its last step."""
@@ -97,10 +98,6 @@ class PendingContribution:
     """The pseudo-gradient as sent, for each partition that was compressed lossily or has no snapshot."""
     measured: dict[int, MeasuredValues] = field(default_factory=dict)
     """Without a snapshot, the statistics of the weights that each partition was encoded from."""
-
-    @property
-    def values(self) -> Tensor | None:
-        return None if self.read is None else self.read()
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -125,16 +122,16 @@ class _Applied:
 
 class MergeValues:
     def __init__(
-        self, live: LiveWeights, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
+        self, trainer: TrainerHandle, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
         self.recipe = recipe
-        self.partitions = merge_partitions(live.trainer.layout, recipe.spec.outer)
-        self._live = live
+        self.partitions = merge_partitions(trainer.layout, recipe.spec.outer)
+        self._trainer = trainer
         self._store = store
         self._reputation = reputation
         self._streaks = OutlierStreaks()
         self._updates = recipe.updates
-        self._total = live.trainer.layout.total
+        self._total = trainer.layout.total
         self.always_snapshots = self._total <= SNAPSHOT_VALUES_MAX
         """The simulator's checkers set this, because they compare a contribution with its snapshot."""
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * self._total)
@@ -162,16 +159,26 @@ class MergeValues:
         is_compressed = base is not None and self._updates is not None and not self._updates.codec.lossless
         return self.always_snapshots or is_final or not is_compressed
 
-    def reference(self, pending: PendingContribution | None, partition: int) -> MeasuredValues:
-        """Measure this node's weights in one partition, as it contributed them if it did. May block."""
-        if pending is not None and (snapshot := pending.values) is not None:
-            return MeasuredValues.of(
-                self.partitions.cut(snapshot, partition), self.partitions.spans(partition)
-            )
+    def reference(
+        self, pending: PendingContribution | None, state: ModelOuterState | None, partition: int
+    ) -> MeasuredValues:
+        """Measure this node's weights in one partition, as it contributed them if it did. May block.
+
+        The global weights of ``state`` stand in for those of a user's program or of a dead trainer.
+        """
+        at, spans = self.partitions.slice_of(partition), self.partitions.spans(partition)
+        if pending is not None and pending.values is not None:
+            return MeasuredValues.of(pending.values[at], spans)
         if pending is not None and partition in pending.measured:
             return pending.measured[partition]
-        weights = self._live.trainer.peek(self.partitions.slice_of(partition))
-        return MeasuredValues.of(weights, self.partitions.spans(partition))
+        if state is not None and self.recipe.spec.is_custom:
+            return self.measure_global(state, partition)
+        try:
+            return MeasuredValues.of(self._trainer.peek(at), spans)
+        except WeightsUnavailable:
+            if state is None:
+                raise
+            return self.measure_global(state, partition)
 
     def measure_global(self, state: ModelOuterState, partition: int) -> MeasuredValues:
         return MeasuredValues.of(state.partition(partition).global_weights, self.partitions.spans(partition))
@@ -189,10 +196,10 @@ class MergeValues:
                 return [Blob.of(pending.sent[partition].data) for partition in moved]
             for partition in moved:
                 self._residuals[partition].prefetch()
-            parts = self._live.trainer.use_weights(encode) if pending.read is None else encode(pending.read())
+            parts = self._trainer.use_weights(encode) if pending.values is None else encode(pending.values)
             return list(map(Blob.of, parts))
 
-        blobs = await self._live.in_background(encode_and_hash)
+        blobs = await self._trainer.in_background(encode_and_hash)
         return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
 
     def _encode(
@@ -206,11 +213,11 @@ class MergeValues:
             return memory_of(own)
         codec = codecs_by_precision(self._optimizer(partition).codec, len(own))[pending.precision]
         spans = self.partitions.spans(partition)
-        accumulator = MomentAccumulator(spans) if pending.read is None else None
+        accumulator = MomentAccumulator(spans) if pending.values is None else None
         data = encode_difference(codec, base.partition(partition).global_weights, own, accumulator)
         if accumulator is not None:
             pending.measured[partition] = MeasuredValues(own, spans, accumulator.moments()).without_values()
-        if pending.read is None or not codec.lossless:
+        if pending.values is None or not codec.lossless:
             pending.sent[partition] = EncodedValues(codec, data, len(own))
         return data
 
@@ -233,8 +240,8 @@ class MergeValues:
 
         def part(partition: int, at: slice) -> RebaseOrigin:
             if before is None or partition not in sent:
-                assert pending.read is not None
-                return self.partitions.cut(pending.read(), partition)[at]
+                assert pending.values is not None
+                return self.partitions.cut(pending.values, partition)[at]
             return Difference(
                 before.partitions[partition].materialize().global_weights[at], sent[partition].part(at)
             )
@@ -248,8 +255,8 @@ class MergeValues:
         """
         peers = [peer for peer, _, _ in inputs.blobs]
         payloads = [await self._store.view(ref) for _, ref, _ in inputs.blobs]
-        costs = self._live.costs
-        outcome = await self._live.in_background(
+        costs = self._trainer.costs
+        outcome = await self._trainer.in_background(
             lambda: self._compute_sum(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
         )
         if isinstance(outcome, InputFault):
@@ -277,7 +284,7 @@ class MergeValues:
     def _uses_residual(self, inputs: SumInputs) -> bool:
         """Return whether a sum includes this owner's earlier compression error, and leaves its own behind."""
         is_alone = [ref.size for _, ref, _ in inputs.blobs] == [self.shape.updates[inputs.partition]]
-        if is_alone and self._live.trainer.spec.is_custom:
+        if is_alone and self._trainer.spec.is_custom:
             return (
                 False  # A program that trains alone keeps its exact weights, which hold this error already.
             )
@@ -366,7 +373,7 @@ class MergeValues:
             except ValueError:
                 return math.inf
 
-        return await self._live.in_background(
+        return await self._trainer.in_background(
             lambda: {partition: norm(partition) for partition in payloads}, cost_s=0.0
         )
 
@@ -432,7 +439,7 @@ class MergeValues:
         def compute() -> _Applied:
             return self._outer_step(base, partition, data, own(), warming_up)
 
-        return await self._store_applied(base, partition, update, await self._live.in_background(compute))
+        return await self._store_applied(base, partition, update, await self._trainer.in_background(compute))
 
     def _start_from(self, base: ModelOuterState) -> None:
         if base is not self._applied_to:
@@ -463,7 +470,7 @@ class MergeValues:
             checked = own().check(state.global_weights, warming_up=warming_up)
             return checked if isinstance(checked, RejectedValues) else None
 
-        if refused := await self._live.in_background(fault):
+        if refused := await self._trainer.in_background(fault):
             raise ResultRefused(refused.code, refused.text)
         self._mark_valid(partition, ref)
 
@@ -485,7 +492,7 @@ class MergeValues:
         for partition, ref in enumerate(record.results):
             if partition not in known or known[partition][0] != ref:
                 data = await self._store.view(ref)
-                read = await self._live.in_background(
+                read = await self._trainer.in_background(
                     partial(decode_state, data, self.partitions.size(partition))
                 )
                 if isinstance(read, RejectedValues):
@@ -509,6 +516,6 @@ class MergeValues:
 
     async def compute_residuals(self) -> None:
         """Compute the error-feedback residuals after a merge, so that the next merge need not."""
-        await self._live.in_background(
+        await self._trainer.in_background(
             lambda: [residual.values() for residual in self._residuals], cost_s=0.0
         )

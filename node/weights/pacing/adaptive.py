@@ -25,6 +25,7 @@ from gossamer.node.contact import Allowance
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
     STEPS_PER_MERGE,
@@ -37,7 +38,6 @@ from gossamer.node.weights.pacing.intervals import (
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner
 
 POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
 SLACK_S, SLACK_POINTS = 2.0, 2
@@ -49,7 +49,9 @@ ALONE_S, ALONE_SHARE = 10.0, 0.05
 class AdaptivePace:
     """Implements ``Pace``."""
 
-    def __init__(self, node: Node[Mode], trainer: Learner, schedule: NodeSchedule, shape: MergeShape) -> None:
+    def __init__(
+        self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule, shape: MergeShape
+    ) -> None:
         self._node = node
         self._contact = node.contact
         self._trainer = trainer

@@ -9,10 +9,10 @@ from gossamer.gossip.merge.host import FullParticipation
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.schedule import MemberProgress, MergeWatch, NodeSchedule, has_stragglers
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.learner import Learner
 
 POLL_MEMBERS_MAX = 64
 """Above this many members, progress is polled less often, because their heartbeats are less frequent too."""
@@ -23,7 +23,7 @@ class FixedPace(FullParticipation):
 
     pauses_between_steps = False
 
-    def __init__(self, node: Node[Mode], trainer: Learner, schedule: NodeSchedule) -> None:
+    def __init__(self, node: Node[Mode], trainer: TrainerHandle, schedule: NodeSchedule) -> None:
         self._node = node
         self._trainer = trainer
         self._schedule = schedule

@@ -20,6 +20,7 @@ from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
+from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.contact import Contact
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.socket import Handler
@@ -47,7 +48,11 @@ async def node_handlers(runtime: Runtime, spec: RunSpec) -> dict[str, Handler]:
     learner = (
         synthetic_learner(spec, run, peer)
         if spec.one_byte
-        else Quadratic(spec, QuadraticProblem(), run=run, peer=peer, part=(1, 1))
+        else SimTrainer(
+            Quadratic(spec, QuadraticProblem(), run=run, peer=peer, part=(1, 1)),
+            runtime.compute,
+            runtime.costs,
+        )
     )
     state = await begin_incarnation(runtime.disk, wall_time_s=0.0)
     node = build_node(runtime, OPTIONS, spec=spec, state=state, learner=learner)

@@ -221,10 +221,8 @@ def test_weights_are_read_added_to_and_replaced() -> None:
     before = learner.read()
     assert before.dtype == torch.float32
     learner.read().zero_()
-    learner.add(1, torch.ones(learner.layout.fragment_size(1)))
+    learner.add_change(torch.ones(64))
     assert torch.equal(learner.read(1), learner.layout.cut(before, 1) + 1)
-    assert torch.equal(learner.read(0), learner.layout.cut(before, 0))
-    learner.add(None, torch.ones(64))
     learner.write(before)
     assert torch.equal(learner.read(), before)
 
@@ -236,10 +234,7 @@ def test_non_finite_or_misshapen_values_are_rejected(bad: float) -> None:
     values[5] = bad
     for attempt in (
         lambda: learner.write(values),
-        lambda: learner.add(None, values),
-        lambda: learner.add(0, values[:32]),
         lambda: learner.write(torch.zeros(63)),
-        lambda: learner.add(1, torch.zeros(64)),
     ):
         with pytest.raises(ValueError, match=r"finite|shape"):
             attempt()

@@ -82,7 +82,7 @@ async def start(world, corrupt=None, *, faulty=1):
 
 
 def distance(node):
-    return (node.mode.merge_host.global_weights - node.mode.trainer.optimum).square().mean()
+    return (node.mode.merge_host.global_weights - node.mode.trainer.learner.optimum).square().mean()
 
 
 @pytest.mark.parametrize("name", ROBUST_RUN_ATTACKERS)
@@ -309,7 +309,7 @@ def test_one_of_two_members_keeps_its_own_copy_and_says_so():
         await until(lambda: any("keeps training its own copy" in problem for problem in node.problems()), 120)
         for _ in range(6):
             await merges([node], 1)
-            assert (node.mode.trainer.read() - node.mode.trainer.optimum).square().mean() < 0.3
+            assert (node.mode.trainer.read() - node.mode.trainer.learner.optimum).square().mean() < 0.3
 
     run(script, machines=2)
 

@@ -19,10 +19,10 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
+from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.messages import SNAPSHOT_PROTOCOL, Snapshot, WantSnapshot
 from gossamer.node.weights.exchanges.snapshots import SHARED_S, SnapshotPuller, SnapshotServer
-from gossamer.node.weights.live import LiveWeights
 from gossamer.p2p.streams.rpc import call
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.codecs.plain import FP32
@@ -51,7 +51,7 @@ class ServingNode:
         signer = SimpleNamespace(peer=host.local.peer)
         self.snapshots = SnapshotServer(
             swarm_of(host, signer, reputation=self.reputation),
-            LiveWeights(self.trainer, SimCompute(), Costs()),
+            SimTrainer(self.trainer, SimCompute(), Costs()),
             store=self.store,
             peers_max=Schedule.of(SPEC).peers_max,
             wire=SPEC.exchange.wire,
@@ -170,7 +170,7 @@ async def test_fetch_timeout_grows_with_snapshot_size() -> None:
         return Snapshot(blob=BlobRef(root=bytes(32), size=4 * 100_000_000))
 
     swarm: Any = SimpleNamespace(reach=answer, call=answer)
-    puller = SnapshotPuller(swarm, bare_instance(LiveWeights), fetcher=Fetcher(), codec=FP32, limiter=None)  # type: ignore[arg-type]
+    puller = SnapshotPuller(swarm, bare_instance(SimTrainer), fetcher=Fetcher(), codec=FP32, limiter=None)  # type: ignore[arg-type]
     own: Any = SimpleNamespace(values=torch.empty(100_000_000, device="meta"))
     assert await puller.pull(PeerId("peer"), 0, own, warming_up=False) is None
     assert timeouts_s[0] > 300

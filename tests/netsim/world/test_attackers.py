@@ -135,7 +135,9 @@ async def besieged_by(
         for node in nodes:
             assert bool(torch.isfinite(node.mode.trainer.read()).all())
             # The initial value is between 1.3 and 2.2.
-            assert (node.mode.merge_host.global_weights - node.mode.trainer.optimum).square().mean() < 0.2
+            assert (
+                node.mode.merge_host.global_weights - node.mode.trainer.learner.optimum
+            ).square().mean() < 0.2
             # Banned peers are not asked, but the attacker may itself have banned honest members and refuse them.
             blocked = (
                 mallory.node is not None

@@ -24,7 +24,8 @@ from gossamer.node.model.base import build_builtin_model, files_ref, spec_based_
 from gossamer.node.model.files import segments_of
 from gossamer.node.node import open_blobs
 from gossamer.node.runtime import NodeOptions
-from gossamer.node.trainer.builtin_learner import BuiltinLearner
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.models.pretrained import Pretrained
@@ -64,7 +65,7 @@ class Setup:
     home: Home
     address: str
     store: BlobStore
-    trainer: BuiltinLearner
+    trainer: BuiltinHandle
 
 
 @contextlib.asynccontextmanager
@@ -121,7 +122,7 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
         assert all(newcomer.store.holds(segment.ref) for segment in segments)
         weights = founder.trainer.read()
         assert torch.equal(newcomer.trainer.read(), weights)
-        assert newcomer.trainer.evaluate() == founder.trainer.evaluate()
+        assert await Evaluator(newcomer.trainer, ()).loss() == await Evaluator(founder.trainer, ()).loss()
         assert newcomer.trainer.layout.total < spec.model.parameters
     # After a restart, no peer is needed.
     async with open_setup(tmp_path / "newcomer", spec) as again:

@@ -108,12 +108,12 @@ async def the_loss_is_nan() -> AsyncIterator[GetStatus]:
     """Simulates an overflow caused by the GPU or the data."""
 
     def overflow(node: WeightsNode) -> None:
-        take = node.mode.trainer.run_slice
+        take = node.mode.trainer.learner.run_slice
 
         def run_slice(steps: int) -> SliceReport:
             return SliceReport(steps, take(steps).tokens, math.nan)
 
-        node.mode.trainer.run_slice = run_slice  # type: ignore[method-assign]
+        node.mode.trainer.learner.run_slice = run_slice  # type: ignore[method-assign]
 
     async with world(1) as alone:
         alone.machines[0].corrupt = overflow

@@ -4,7 +4,7 @@ import errno
 import fcntl
 import os
 import random
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from itertools import cycle
 from pathlib import Path
 from types import SimpleNamespace
@@ -12,19 +12,14 @@ from typing import Any, cast
 from unittest.mock import AsyncMock
 
 import pytest
-import torch
 import trio
 from trio.testing import MockClock
 
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.checkpoints import FOLDER, Checkpoints
-from gossamer.node.compute import ThreadCompute
-from gossamer.node.costs import Costs
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
 from gossamer.node.weights.checkpointer import Checkpointer
-from gossamer.node.weights.live import LiveWeights
-from gossamer.training.inner.learner import Learner
 
 
 @pytest.fixture
@@ -144,23 +139,25 @@ class SlowFirstDisk(LocalDisk):
         await super().write_parts(*arguments)
 
 
-class MergingLearner:
-    """A learner whose state changes on every save while its step stays the same, as after a merge."""
+def merging_trainer(states=(b"state",), values=1000):
+    """Return a trainer whose state changes on every save while its step stays the same, as after a merge."""
+    states = cycle(states)
 
-    step = 10
-    device = torch.device("cpu")
+    async def done(work, **_):
+        return work()
 
-    def __init__(self, states: tuple[bytes, bytes]) -> None:
-        self._states = cycle(states)
-
-    def snapshot(self) -> list[bytes]:
-        return [next(self._states)]
+    return SimpleNamespace(
+        step=10,
+        layout=SimpleNamespace(total=values),
+        checkpoint=lambda: (10, [next(states)]),
+        between_steps=done,
+        in_background=done,
+    )
 
 
 @pytest.mark.parametrize("states", [(b"earlier", b"later"), (b"later", b"earlier")])
 async def test_later_of_two_concurrent_checkpoints_wins(tmp_path: Path, states: tuple[bytes, bytes]) -> None:
     disk = SlowFirstDisk(tmp_path / "home")
-    learner = cast(Learner, MergingLearner(states))
     heads: list[bytes] = []
 
     async def taken(head: bytes) -> None:
@@ -168,7 +165,7 @@ async def test_later_of_two_concurrent_checkpoints_wins(tmp_path: Path, states: 
 
     checkpointer = Checkpointer(
         Checkpoints(disk),
-        live=LiveWeights(learner, ThreadCompute(), Costs()),
+        trainer=merging_trainer(states),
         based_on=lambda: b"merge",
         on_saved=taken,
         free_space=AsyncMock(return_value=False),
@@ -195,15 +192,9 @@ async def test_checkpoints_that_take_long_are_taken_less_often(autojump_clock: M
     async def taken(_: bytes) -> None:
         taken_s.append(trio.current_time())
 
-    async def done(work: Callable[[], object], **_: object) -> object:
-        return work()
-
-    live = SimpleNamespace(
-        trainer=None, checkpoint=lambda: (1, [b"state"]), between_steps=done, in_background=done
-    )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save)),
-        live=cast(LiveWeights, live),
+        trainer=merging_trainer(),
         based_on=lambda: b"merge",
         on_saved=taken,
         free_space=AsyncMock(return_value=False),
@@ -228,10 +219,9 @@ async def test_unneeded_files_are_deleted_for_a_checkpoint_on_a_full_disk(tmp_pa
         return in_the_way.pop()
 
     checkpoints.save = save_if_there_is_room  # type: ignore[assignment]
-    learner = cast(Learner, MergingLearner((b"state", b"state")))
     checkpointer = Checkpointer(
         checkpoints,
-        live=LiveWeights(learner, ThreadCompute(), Costs()),
+        trainer=merging_trainer(),
         based_on=lambda: b"merge",
         on_saved=AsyncMock(),
         free_space=make_room,
@@ -252,16 +242,9 @@ async def test_large_model_checkpoints_wait_for_a_merge_for_a_limited_time(
     async def save(*_: object) -> None:
         taken_s.append(round(trio.current_time() - began_s))
 
-    async def done(work: Callable[[], object], **_: object) -> object:
-        return work()
-
-    trainer = SimpleNamespace(step=1, layout=SimpleNamespace(total=values))
-    live = SimpleNamespace(
-        trainer=trainer, checkpoint=lambda: (1, [b"state"]), between_steps=done, in_background=done
-    )
     checkpointer = Checkpointer(
         cast(Checkpoints, SimpleNamespace(save=save, step=0)),
-        live=cast(LiveWeights, live),
+        trainer=merging_trainer(values=values),
         based_on=lambda: b"merge",
         on_saved=AsyncMock(),
         free_space=AsyncMock(return_value=False),

@@ -10,12 +10,14 @@ import pytest
 import torch
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.compute import ThreadCompute
 from gossamer.node.home.folder import DiskFull
-from gossamer.node.trainer import link, program_learner, protocol, shared_buffer
+from gossamer.node.trainer import link, program_handle, protocol, shared_buffer
+from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.trainer.channel import LOOPBACK, Channel, ChannelClosed, ChannelListener, encode
 from gossamer.node.trainer.endpoint import Endpoint
 from gossamer.node.trainer.link import TrainerLink
-from gossamer.node.trainer.program_learner import ProgramLearner
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.spec.defaults import custom_run
@@ -30,6 +32,10 @@ SPEC = custom_run(
 
 def filled(value):
     return torch.full((COUNT,), float(value))
+
+
+def shift(merged, base):
+    return Change([(0, filled(merged), filled(base))], discards=False, is_whole=True)
 
 
 @contextlib.contextmanager
@@ -84,8 +90,8 @@ def start():
 
 @pytest.fixture
 def attached(start, tmp_path, monkeypatch):
-    monkeypatch.setattr(program_learner, "STALLED_S", 60.0)
-    learner, program = ProgramLearner(SPEC, tmp_path), start(1)
+    monkeypatch.setattr(program_handle, "STALLED_S", 60.0)
+    learner, program = ProgramHandle(SPEC, ThreadCompute(), tmp_path), start(1)
     learner.attach(program.link, keeps_its_weights=True)
     return learner, program
 
@@ -93,10 +99,10 @@ def attached(start, tmp_path, monkeypatch):
 def test_merges_during_a_stall_arrive_as_one_change(attached):
     learner, program = attached
     for merge in range(5):
-        learner.rebase(0, filled(merge + 2), filled(merge + 1))
+        learner.apply(shift(merge + 2, merge + 1))
     program.weights += 0.5  # A step that the node knows nothing about.
     assert not learner.is_up_to_date
-    assert torch.equal(program.serving(2, learner.lazy_read)(), filled(6.5))
+    assert torch.equal(program.serving(2, learner.copy), filled(6.5))
     assert program.served == ["Add", "Read"]
     assert learner.is_up_to_date
 
@@ -104,17 +110,17 @@ def test_merges_during_a_stall_arrive_as_one_change(attached):
 def test_a_change_that_was_applied_is_not_applied_again(attached):
     learner, program = attached
     for merge in range(3):
-        learner.rebase(0, filled(merge + 2), filled(merge + 1))
+        learner.apply(shift(merge + 2, merge + 1))
         program.serve()
     assert torch.equal(program.weights, filled(4))
 
 
 def test_a_stalled_program_is_not_waited_for_and_keeps_its_pending_change(attached, monkeypatch):
     learner, program = attached
-    monkeypatch.setattr(program_learner, "STALLED_S", 0.01)
-    learner.rebase(0, filled(3), filled(1))
+    monkeypatch.setattr(program_handle, "STALLED_S", 0.01)
+    learner.apply(shift(3, 1))
     with pytest.raises(WeightsUnavailable, match="not taking steps"):
-        learner.lazy_read()
+        learner.copy()
     program.serve()
     assert (program.served, list(program.endpoint.jobs)) == (["Add"], [])
     assert torch.equal(program.weights, filled(3))
@@ -124,10 +130,10 @@ def test_a_suspended_program_is_disconnected(attached, monkeypatch):
     learner, program = attached
     monkeypatch.setattr(link, "ANSWER_S", 0.01)
     with program.endpoint.changed:  # Its receiving thread cannot answer.
-        learner.rebase(0, filled(3), filled(1))
-        learner.rebase(0, filled(4), filled(3))
+        learner.apply(shift(3, 1))
+        learner.apply(shift(4, 3))
     assert program.link.is_closed
-    assert torch.equal(learner.lazy_read()(), filled(4))
+    assert torch.equal(learner.copy(), filled(4))
     assert torch.equal(program.endpoint.buffer, filled(2)), "the node no longer writes where it may read"
 
 
@@ -137,34 +143,37 @@ def test_after_a_death_the_next_merge_gives_the_weights_for_the_next_program(att
     assert not learner.has_weights
     with pytest.raises(WeightsUnavailable):
         learner.checkpoint()
-    learner.rebase(0, filled(7), filled(5))
-    learner.rebase(0, filled(8), filled(7))
+    learner.add(None, filled(0.1))
+    assert not learner.has_weights, "a mix cannot replace the weights"
+    learner.apply(shift(7, 5))
+    learner.apply(shift(8, 7))
     successor = start(-1)
     learner.attach(successor.link)
     successor.serve()
     assert torch.equal(successor.weights, filled(8))
 
 
-def test_the_node_keeps_the_steps_of_a_program_that_leaves(attached, tmp_path):
+async def test_the_node_keeps_the_steps_of_a_program_that_leaves(attached, tmp_path):
     learner, program = attached
     program.weights += 0.25
     program.serving(1, learner.detach)
     program.die()
-    learner.rebase(0, filled(3), filled(1))
+    learner.apply(shift(3, 1))
     learner.step = learner.tokens = 12
-    restarted = ProgramLearner(SPEC, tmp_path)
-    restarted.load(learner.save())
+    restarted = ProgramHandle(SPEC, ThreadCompute(), tmp_path)
+    saved = b"".join(map(bytes, learner.checkpoint()[1]))
+    await restarted.restore(saved)
     assert restarted.step == 12
-    assert torch.equal(restarted.lazy_read()(), filled(3.25))
+    assert torch.equal(restarted.copy(), filled(3.25))
     with pytest.raises(CheckpointError, match="another run"):
-        ProgramLearner(custom_run("other", SPEC.model), tmp_path).load(learner.save())
+        await ProgramHandle(custom_run("other", SPEC.model), ThreadCompute(), tmp_path).restore(saved)
 
 
 def test_weights_that_have_diverged_are_neither_contributed_nor_kept(attached):
     learner, program = attached
     program.weights[3] = float("inf")
     with pytest.raises(WeightsUnavailable, match="not finite"):
-        program.serving(1, learner.lazy_read)
+        program.serving(1, learner.copy)
     program.serving(1, learner.detach)
     assert not learner.has_weights
 
@@ -175,7 +184,7 @@ def test_without_shared_memory_the_buffer_is_a_file_that_is_not_left_behind(
     (tmp_path / "shm").mkdir()
     monkeypatch.setattr(shared_buffer, "SHARED_MEMORY", tmp_path / "shm")
     monkeypatch.setattr(shared_buffer, "SHARED_MEMORY_SHARE", 0.0)
-    learner, program = ProgramLearner(SPEC, tmp_path), start(1)
+    learner, program = ProgramHandle(SPEC, ThreadCompute(), tmp_path), start(1)
     learner.write(filled(2))
     learner.attach(program.link)
     program.serve()

@@ -27,7 +27,8 @@ async def start_with_overfitting(world, monkeypatch, count):
 
     def loss_at(learner):
         rising = any(
-            machine.node and machine.node.mode.trainer is learner for machine in world.machines[:count]
+            machine.node and machine.node.mode.trainer.learner is learner
+            for machine in world.machines[:count]
         )
         return overfitting(learner) if rising else 10 - learner.step / 1000
 

@@ -34,10 +34,10 @@ from gossamer.gossip.merge.record import genesis_hash, record_hash
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
 from gossamer.node.model import last_result
 from gossamer.node.recipe import Recipe
-from gossamer.node.weights.live import LiveWeights
 from gossamer.node.weights.merging import recovery
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merging.recovery import WRITTEN_EVERY
@@ -47,7 +47,8 @@ from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.layout import ParameterLayout, TensorSpan
-from gossamer.training.outer.rebasing import LazyGlobalWeights, RebaseOrigin, rebase
+from gossamer.training.outer.mixing import MeasuredValues
+from gossamer.training.outer.rebasing import rebase
 from gossamer.training.outer.state import ModelOuterState, OuterOptimizer, OuterState, encode_state
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import RunSpec
@@ -71,26 +72,20 @@ class OneWeight:
     def __init__(self, value: float) -> None:
         self.live = filled(value)
         self.layout = LAYOUT
-        self.device = torch.device("cpu")
+        self.reader = None
         self.tokens, self.step, self.idle_steps = 100, 50, 0
         self.spec = SimpleNamespace(
             train=SimpleNamespace(steps=100, sampling=UNSET), outer=None, is_custom=False
         )
 
-    def read(self, fragment: int | None = None) -> torch.Tensor:
-        return self.live.clone()
-
     def peek(self, at: slice) -> torch.Tensor:
         return self.live[at]
 
-    def use_weights(self, use):
-        return use(self.live)
+    def write(self, values: torch.Tensor) -> None:
+        self.live.copy_(values)
 
-    def lazy_read(self) -> Callable[[], torch.Tensor]:
-        return self.read().clone
-
-    def rebase(self, start: int, global_weights: LazyGlobalWeights, base: RebaseOrigin | None) -> None:
-        rebase(self.live, global_weights, base)
+    def add_change(self, change: torch.Tensor) -> None:
+        self.live += change
 
 
 class Workers:
@@ -118,17 +113,18 @@ class Node:
         self.store = BlobStore(disk or MemoryDisk(), quota_bytes=1 << 30)
         self.learner = OneWeight(value)
         self.workers = Workers()
-        live = self.live = LiveWeights(self.learner, self.workers, Costs())
+        trainer = self.trainer = SimTrainer(self.learner, self.workers, Costs())
         spec = RunSpec(
             name="host", outliers="leave-out", outer=NesterovSpec() if updates else PlainOuterSpec()
         )
         recipe = Recipe(spec=spec, updates=updates, shared_init=updates is not None, points=10)
-        self.values = MergeValues(live, recipe, store=self.store, reputation=PeerReputation())
+        self.values = MergeValues(trainer, recipe, store=self.store, reputation=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
         self.host = NodeMergeHost(
             SimpleNamespace(local=OURS, run=RUN),
-            live,
+            trainer,
+            None,
             store=self.store,
             fetcher=None,
             values=self.values,
@@ -306,9 +302,9 @@ async def refuse(*_: object) -> None:
 async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
     node = Node(0.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
     parent, weights = GENESIS, []
-    node.learner.tokens = 0
+    node.learner.tokens = node.trainer.tokens = 0
     for height in (1, 2, 3):
-        node.learner.tokens += 100
+        node.trainer.tokens += 100
         ours = await node.host.contribute(parent, [0], Precision.USUAL)
         weights.append(ours.weight)
         merge = await merge_without_us(node, parent, height, global_weights=0.0)
@@ -329,7 +325,7 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
         inputs = SumInputs(
             partition=0,
             blobs=[(OTHER, blob, 100)],
-            own=lambda: node.values.measure(ours, 0),
+            own=lambda: MeasuredValues.of(ours, LAYOUT.spans),
             local=OURS,
             warming_up=False,
             far_ahead=frozenset(),
@@ -391,7 +387,7 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
 async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autojump_clock, monkeypatch):
     monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
-    node.learner.lazy_read = node.learner.read = node.learner.peek = None  # A call would fail.
+    node.trainer.copy = node.trainer.peek = None  # A call would fail.
     ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
     assert await node.host.contribute(GENESIS, [0], Precision.USUAL) == ours, (
@@ -410,7 +406,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
 ):
     monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
-    node.learner.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
+    node.trainer.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
         await node.host.contribute(GENESIS, [0], Precision.USUAL)
     await adopt_left_out(node, await merge_without_us(node, GENESIS, 1, global_weights=0.5))
@@ -427,7 +423,7 @@ async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
 ):
     monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=updates)
-    node.learner.step = step
+    node.trainer.step = step
     await node.host.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
     assert torch.equal(node.host.pending[GENESIS].values, filled(1.0))
@@ -523,11 +519,11 @@ async def test_replay_waits_for_slow_reports(autojump_clock):
 async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_included, autojump_clock):
     node, changes = Node(1.0, updates=OuterOptimizer(NF2(), 0.5, 0.0)), {}
 
-    def prepare(blocks, merge):
-        ((_, global_weights, base),) = blocks
-        rebase(changes.setdefault(merge, filled(0.0)), global_weights, base)
+    def prepare(change):
+        ((_, global_weights, base),) = change.blocks
+        rebase(changes.setdefault(change.merge, filled(0.0)), global_weights, base)
 
-    node.live.prepares_rebases, node.live.prepare_rebase = True, prepare
+    node.trainer._limit, node.trainer.prepare = 100, prepare
     ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
     result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])

@@ -122,14 +122,13 @@ def test_checkpoint_resumes_bit_for_bit(spec: RunSpec, make_trainer: MakeTrainer
     assert resumed.evaluate() == uninterrupted.evaluate(resumed.read())
 
 
-def test_lazy_reads_reflect_the_moment_they_started(spec: RunSpec, make_trainer: MakeTrainer) -> None:
+def test_a_checkpoint_reflects_the_moment_it_started(spec: RunSpec, make_trainer: MakeTrainer) -> None:
     trainer, resumed = make_trainer(spec), make_trainer(spec)
     trainer.run_slice(3)
     before, saved = trainer.read(), trainer.save()
-    read, copied = trainer.lazy_read(), trainer.snapshot()
+    copied = trainer.snapshot()
     trainer.run_slice(2)
-    trainer.rebase(0, torch.zeros(10), None)
-    assert torch.equal(read(), before)
+    trainer.add_change(torch.ones_like(before))
     assert not torch.equal(trainer.read(), before)
     resumed.load(b"".join(map(bytes, copied)))
     assert resumed.save() == saved
@@ -154,22 +153,22 @@ def test_no_step_of_a_large_model_waits_for_a_checkpoint(
 @pytest.mark.parametrize(
     "change",
     [
-        lambda trainer: trainer.rebase(0, torch.zeros(10), None),
-        lambda trainer: trainer.add(None, torch.ones(trainer.layout.total)),
+        lambda trainer: trainer.add_change(torch.ones(trainer.layout.total)),
         lambda trainer: trainer.write(torch.zeros(trainer.layout.total)),
     ],
-    ids=["merge", "mix", "write"],
+    ids=["merge", "write"],
 )
-def test_lazy_read_of_a_large_model_may_include_later_steps_only(
+def test_checkpoint_of_a_large_model_may_include_later_steps_only(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch, change: Callable[[Trainer], None]
 ) -> None:
     monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
-    read = trainer.lazy_read()
+    copied = trainer.snapshot()
     trainer.run_slice(2)
     learned = trainer.read()
     change(trainer)
-    assert torch.equal(read(), learned)
     assert not torch.equal(trainer.read(), learned)
+    trainer.load(b"".join(map(bytes, copied)))
+    assert torch.equal(trainer.read(), learned)
 
 
 @pytest.mark.parametrize("large_bytes", [0, 1 << 40])
@@ -193,17 +192,6 @@ def test_peers_start_differently_unless_the_run_shares_its_initial_weights(
     assert same[0] == same[1]
 
 
-def test_a_fragment_is_read_and_changed_alone(trainer: Trainer) -> None:
-    before = trainer.read()
-    delta = torch.full((trainer.layout.fragment_size(1),), 0.25)
-    trainer.add(1, delta)
-    assert torch.equal(trainer.read(0), trainer.layout.cut(before, 0))
-    assert torch.equal(trainer.read(1), trainer.layout.cut(before, 1) + delta)
-    trainer.add(None, before - trainer.read())
-    trainer.write(before)
-    assert torch.equal(trainer.read(), before)
-
-
 def test_read_returns_a_copy_and_write_reaches_the_model(trainer: Trainer, kind: str) -> None:
     trainer.read().zero_()
     assert trainer.read().any()
@@ -218,7 +206,6 @@ def test_non_finite_or_misshapen_values_are_rejected(trainer: Trainer, value: fl
     bad[3] = value
     for attempt in (
         lambda: trainer.write(bad),
-        lambda: trainer.add(None, bad),
         lambda: trainer.write(bad[:-1]),
     ):
         with pytest.raises(ValueError, match=r"finite|shape"):

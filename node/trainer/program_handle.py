@@ -1,4 +1,4 @@
-"""The node's ``Learner`` for a user's program, which attaches through ``gossamer.Swarm``.
+"""The node's handle on a user's program, which attaches through ``gossamer.Swarm``.
 
 The program owns the data and the optimizer, so a checkpoint holds only the weights and the step. While no program
 is attached, the node holds the weights itself and keeps adopting merges. A step counts as one token.
@@ -7,23 +7,24 @@ is attached, the node holds the weights itself and keeps adopting merges. A step
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 from typing import TypeVar
 
-import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.node.trainer.attached import AttachedLearner
+from gossamer.node.compute import Compute
+from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import Call
 from gossamer.node.trainer.protocol import Progress
 from gossamer.training.codecs.codec import all_finite
-from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, WeightsUnavailable
+from gossamer.training.inner.learner import Snapshot, WeightsUnavailable
 from gossamer.training.inner.trainer import bad_checkpoint
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 from gossamer.training.spec.models import CustomSpec
-from gossamer.training.spec.run_spec import RunSpec, needs_program, run_id
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.tensor_table import unpack_table
 
 T = TypeVar("T")
@@ -32,14 +33,10 @@ STALLED_S, STALLED_STEPS = 2.0, 4
 """A program counts as stalled after both this time and this many usual steps without a step."""
 
 
-class ProgramLearner(AttachedLearner):
-    """Implements ``Learner``."""
-
-    reader = None
-
-    def __init__(self, spec: RunSpec, folder: Path) -> None:
+class ProgramHandle(TrainerHandle):
+    def __init__(self, spec: RunSpec, compute: Compute, folder: Path) -> None:
         assert isinstance(spec.model, CustomSpec)
-        super().__init__(spec, ParameterLayout.of_table(unpack_table(spec.model.tensors)), folder)
+        super().__init__(spec, ParameterLayout.of_table(unpack_table(spec.model.tensors)), compute, folder)
         self.program_device = ""
         self.step_s = 0.0
         self.logged: dict[str, float] = {}
@@ -54,7 +51,11 @@ class ProgramLearner(AttachedLearner):
         """Take over the weights from the program, which is waiting. Raises WeightsUnavailable."""
         with self._lock:
             self._fetch()
-            self._link, self._holds, self._is_stale = None, "weights", not all_finite(self._buffer)
+            self._link = None
+            if all_finite(self._buffer.values):
+                self._buffer.take_over()
+            else:
+                self._buffer.lose()
 
     def _note_progress(self, call: Call) -> Progress:
         progress = super()._note_progress(call)
@@ -68,16 +69,15 @@ class ProgramLearner(AttachedLearner):
     def use_weights(self, use: Callable[[Tensor], T]) -> T:
         return super().use_weights(lambda values: use(_finite(values)))
 
-    def peek(self, at: slice) -> Tensor:
-        """Return zeros, because a program's weights can be read only between steps, with ``use_weights``."""
-        return torch.zeros(1).expand(at.stop - at.start)
-
     def checkpoint(self) -> tuple[int, Snapshot]:
-        weights = self.lazy_read()()
+        weights = self.copy()
         metadata = self._identity | {"step": str(self.step), "tokens": str(self.tokens)}
         return self.step, safetensors_parts({"weights": weights}, metadata)
 
-    def load(self, data: Data) -> None:
+    async def restore(self, data: Data) -> None:
+        await self.between_steps(partial(self._load, data))
+
+    def _load(self, data: Data) -> None:
         try:
             tensors, metadata = read_safetensors(data)
             if not metadata.items() >= self._identity.items():
@@ -87,20 +87,6 @@ class ProgramLearner(AttachedLearner):
         except (ValueError, KeyError) as error:
             raise bad_checkpoint(str(error)) from error
         self.step, self.tokens = step, tokens
-
-    # --- what only the program can do ---------------------------------------------------------------------------------
-
-    def run_slice(self, steps: int) -> SliceReport:
-        raise needs_program(self.spec, "is not trained by the node")
-
-    def skip_steps(self, steps: int) -> None:
-        raise needs_program(self.spec, "is not trained by the node")
-
-    def evaluate(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        raise needs_program(self.spec, "cannot be evaluated by the node")
-
-    def held_out_sample(self) -> HeldOutSample:
-        raise needs_program(self.spec, "cannot be evaluated by the node")
 
 
 def _finite(values: Tensor) -> Tensor:

@@ -1,0 +1,155 @@
+"""The node's handle on the built-in trainer, which runs in a process of its own (``node.trainer.builtin``).
+
+If that process dies, async methods wait for its replacement. The others raise TrainerGone, so that no worker waits.
+"""
+
+from __future__ import annotations
+
+import contextlib
+from collections.abc import Callable, Iterator, Sequence
+from typing import TypeVar
+
+import torch
+import trio
+from torch import Tensor
+
+from gossamer.common.background import in_thread
+from gossamer.common.buffers import Data
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.link import Call, Link, TrainerGone
+from gossamer.node.trainer.protocol import (
+    BeginCheckpoint,
+    Command,
+    DataDivision,
+    NextPart,
+    Pause,
+    Peek,
+    Progress,
+    Restore,
+    SequenceFacts,
+    Skip,
+)
+from gossamer.training.data.sharing import Holder, SharedReader
+from gossamer.training.inner.learner import SliceReport, Snapshot
+
+T = TypeVar("T")
+
+REPLACEMENT_POLL_S = 0.1
+
+
+class _KnownSequences:
+    """Implements ``Sequences`` for data that only the trainer holds."""
+
+    def __init__(self, facts: SequenceFacts) -> None:
+        self._facts = facts
+        self.tokens = facts.tokens
+
+    def __len__(self) -> int:
+        return self._facts.count
+
+    def digest(self) -> bytes:
+        return self._facts.digest
+
+
+class MirroredReader(SharedReader):
+    """Follows the trainer's reader, and collects what the trainer must learn about the other members."""
+
+    division: DataDivision | None = None
+
+    def __init__(self, facts: SequenceFacts, *, run: bytes, peer: str) -> None:
+        super().__init__(_KnownSequences(facts), run=run, peer=peer)
+
+    def divide(self, sequences_per_s: float, others: Sequence[Holder]) -> None:
+        self.division = DataDivision(self.positions.tolist(), sequences_per_s, list(others))
+
+
+class BuiltinHandle(TrainerHandle):
+    def link(self) -> Link:
+        """Return the link to a trainer that has the live weights. Raises TrainerGone."""
+        if (link := self._link) is None or not self.has_weights:
+            raise TrainerGone
+        return link
+
+    async def _wait_for_trainer(self) -> None:
+        while self._link is None or not self.has_weights:  # noqa: ASYNC110 - other threads change both
+            await trio.sleep(REPLACEMENT_POLL_S)
+
+    async def repeated(self, work: Callable[[], T], cost_s: float | None = None) -> T:
+        """Run ``work`` between two steps, and again with the next trainer if this one dies."""
+        cost_s = self.costs.copy_s if cost_s is None else cost_s
+        while True:
+            await self._wait_for_trainer()
+            with contextlib.suppress(TrainerGone):
+                return await self._compute.run(work, worker="train", cost_s=cost_s)
+
+    def ask(self, command: Command, kind: type[T], values: Tensor | None = None) -> T:
+        """Return the result of ``command``, which finds ``values``, if there are any, in the buffer."""
+        if values is None:
+            return self.link().send(command).result(kind)
+        with self._lock:
+            link = self._free_buffer()
+            self._buffer.values.copy_(values)
+            return link.send(command).result(kind)
+
+    def _free_buffer(self) -> Link:
+        """Wait until the trainer has applied the buffer."""
+        with self._lock:
+            link = self.link()
+            if self._posted is not None:
+                self._posted.wait()
+            self._posted = None
+            self._buffer.free()
+            return link
+
+    def peek(self, at: slice) -> Tensor:
+        link = self.link() if self.is_up_to_date else self._free_buffer()
+        return torch.frombuffer(link.send(Peek(at.start, at.stop)).wait()[1], dtype=torch.float32)
+
+    # --- training -----------------------------------------------------------------------------------------------------
+
+    @property
+    def is_paused(self) -> bool:
+        return self.step >= self._limit
+
+    async def advance(self, steps: int, steps_max: int) -> SliceReport:
+        await self._wait_for_trainer()
+        return await super().advance(steps, steps_max)
+
+    async def pause(self) -> None:
+        """Return once no step is taken before the next call to ``advance``."""
+        if self._limit and (link := self._link) is not None:
+            await in_thread(lambda: self._report(link.send(Pause())))
+        self._limit = 0
+
+    async def skip_steps(self, steps: int) -> None:
+        await self.repeated(
+            lambda: self._note_progress(self.link().send(Skip(self.step + steps, self.tokens)))
+        )
+
+    def _division(self) -> DataDivision | None:
+        return self.reader.division if isinstance(self.reader, MirroredReader) else None
+
+    def _note_progress(self, call: Call) -> Progress:
+        progress = super()._note_progress(call)
+        if self.reader and progress.reading:
+            self.reader.restore(progress.reading)
+        return progress
+
+    # --- checkpoints --------------------------------------------------------------------------------------------------
+
+    def checkpoint(self) -> tuple[int, Snapshot]:
+        link = self.link()
+
+        def parts() -> Iterator[Data]:
+            while len(part := link.send(NextPart()).wait()[1]):
+                yield part
+
+        return link.send(BeginCheckpoint()).result(int), parts()
+
+    async def restore(self, data: Data) -> None:
+        def load() -> None:
+            (call := self.link().send(Restore(), [data])).wait()
+            self.step = self.tokens = self._limit = 0
+            self._note_progress(call)
+
+        await self.repeated(load)

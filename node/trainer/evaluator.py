@@ -1,0 +1,38 @@
+"""Has the built-in trainer compute held-out losses. A node that follows a user's program has no evaluator."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from dataclasses import dataclass
+
+import torch
+from torch import Tensor
+
+from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.protocol import ChooseSample, Evaluate, EvaluatePiece, SampleFacts
+
+PIECE_STEPS = 1 / 3
+"""The simulator's cost of one piece of the held-out sample, in inner steps: it has no backward pass."""
+
+
+@dataclass(frozen=True, slots=True)
+class Evaluator:
+    """``measures`` selects the models to evaluate. Methods use the live weights if ``values`` is None."""
+
+    trainer: BuiltinHandle
+    measures: Collection[MeasuredLoss]
+
+    async def loss(self, values: Tensor | None = None, *, bytes_max: int | None = None) -> float:
+        """Return the loss on all held-out data, or on about ``bytes_max`` of it."""
+        trainer, command = self.trainer, Evaluate(values is not None, bytes_max)
+        return await trainer.repeated(lambda: trainer.ask(command, float, values), trainer.costs.evaluate_s)
+
+    async def sample(self) -> SampleFacts:
+        return await self.trainer.repeated(lambda: self.trainer.ask(ChooseSample(), SampleFacts))
+
+    async def piece_losses(self, piece: int, values: Tensor | None) -> Tensor:
+        """Return the loss of each target in one piece of the sample."""
+        trainer, command = self.trainer, EvaluatePiece(values is not None, piece)
+        cost_s = PIECE_STEPS * trainer.costs.step_s
+        return torch.tensor(await trainer.repeated(lambda: trainer.ask(command, list[float], values), cost_s))
