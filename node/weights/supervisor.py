@@ -67,14 +67,8 @@ async def _restart(mode: WeightsMode, launcher: Launcher) -> None:
     # The node's counters are in heartbeats and merge weights, so they never go back.
     await launcher.move(Skip(trainer.step, trainer.tokens))
     await trainer.between_steps(partial(trainer.attach, link))
-    if trainer.has_weights:
-        pass  # A merge has arrived in the meantime.
-    elif host.state is not None and based_on != host.based_on:
-        await host.discard_progress()
-    elif based_on is None:
-        await launcher.begin_afresh()
-    else:
-        await trainer.between_steps(trainer.keep_trainers_weights)
+    keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
+    await host.replace_lost_weights(based_on, launcher.begin_afresh if based_on is None else keep_checkpoint)
     await trainer.between_steps(mode.exchanges.cancel_mixes)
 
 

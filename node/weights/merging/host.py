@@ -7,7 +7,7 @@ Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merging.v
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -99,6 +99,8 @@ class NodeMergeHost:
         self._adoption_taken = ChangeNotifier()
         self.pending: dict[bytes, PendingContribution] = {}
         """Keyed by the parent hash of their round."""
+        self._orphaned: list[PendingContribution] = []
+        """Contributions from live weights that were replaced since. A rebase must not subtract them."""
         self._taking = trio.Lock()
         """Serializes adoptions, so that the later one wins."""
         self._left_out: set[bytes] = set()
@@ -314,6 +316,7 @@ class NodeMergeHost:
                 self._store.pin(ref, owner)
         parents = {record.parent, *self.pending}
         self.pending.clear()  # Clear first: a running ``contribute`` then releases its own inputs.
+        self._orphaned.clear()
         for parent in parents:
             await self._results.release(_inputs_owner(parent))
 
@@ -330,7 +333,7 @@ class NodeMergeHost:
         Set ``rebase`` if the checkpoint predates this merge. ``find`` looks up a committed record by hash. Does nothing
         if a later merge was adopted in the meantime. Raises GossamerError if a result is unavailable.
         """
-        record = committed.record
+        record, based_on = committed.record, self.based_on
         holders = [PeerId(c.peer) for c in record.contributors if c.peer != self.local]
         await self._results.restore(record, find)
         try:
@@ -341,6 +344,7 @@ class NodeMergeHost:
             raise
         async with self._taking:
             if not self._superseded:
+                rebase |= self.based_on != based_on  # A new trainer has started from older weights.
                 await self.take(record, record_hash, None, rebase=rebase, due_s=None)
                 if rebase:
                     self.pending.clear()  # They were not based on these global weights.
@@ -390,19 +394,39 @@ class NodeMergeHost:
     async def discard_progress(self) -> None:
         """Set the live weights to the global weights, if there are any."""
         async with self._taking:
-            if self.state is not None:
-                plan = AdoptionPlan(self.state, range(len(self.values.partitions)))
-                await self._trainer.between_steps(partial(self.rebase, plan, None))
-                self.based_on = self._head
+            await self._discard_progress()
+
+    async def _discard_progress(self) -> None:
+        if self.state is not None:
+            plan = AdoptionPlan(self.state, range(len(self.values.partitions)))
+            await self._trainer.between_steps(partial(self.rebase, plan, None))
+            self.based_on, self._orphaned = self._head, list(self.pending.values())
+
+    async def replace_lost_weights(
+        self, based_on: bytes | None, use_own: Callable[[], Awaitable[None]]
+    ) -> None:
+        """Give a new trainer the global weights, or await ``use_own`` if its own are ``based_on`` the same merge."""
+        async with self._taking:
+            if self._trainer.has_weights:
+                return  # A merge has arrived in the meantime.
+            if self.state is not None and based_on != self.based_on:
+                await self._discard_progress()
+            else:
+                await use_own()
+                self.based_on, self._orphaned = based_on or self.genesis, list(self.pending.values())
 
     def _plan(
         self, record: MergeRecord, state: ModelOuterState, pending: PendingContribution | None
     ) -> AdoptionPlan | None:
         """Return None if the live weights must stay as they are."""
+        if pending in self._orphaned:
+            pending = None
         # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
         is_alone = self._trainer.spec.is_custom and pending is not None and len(record.contributors) == 1
         if is_alone or self.backstop.keeps_own(record):
             return None
+        if not self._trainer.has_weights:
+            return AdoptionPlan(state, range(len(record.results)))
         # During recovery, the checkpoint may already be based on this very merge.
         keeps_progress = (
             self._superseded and self._head == record.parent and len(self._left_out) < LEFT_OUT_MAX

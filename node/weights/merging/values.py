@@ -133,7 +133,7 @@ class MergeValues:
         self._updates = recipe.updates
         self._total = trainer.layout.total
         self.always_snapshots = self._total <= SNAPSHOT_VALUES_MAX
-        """The simulator's checkers set this, because they compare a contribution with its snapshot."""
+        """The simulator clears this to take the path of large models with a small one."""
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * self._total)
         spill = self._total > SPILLED_RESIDUALS_VALUES
         self._residuals = [ErrorFeedbackResidual(size, spill=spill) for size in self.partitions.sizes]

@@ -537,3 +537,13 @@ async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_i
     torch.testing.assert_close(
         changes, {record_hash(merge.record): node.learner.live - 1} if is_included else {}
     )
+
+
+async def test_a_contribution_is_not_subtracted_from_weights_that_were_reset_since(autojump_clock):
+    node = Node(1.0, updates=OuterOptimizer(NF2(), 0.5, 0.0))
+    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
+    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    merge = committed(GENESIS, 1, ours, result.blob, [result.update])
+    await node.host.discard_progress()
+    await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
+    assert torch.equal(node.learner.live, node.host.global_weights)
