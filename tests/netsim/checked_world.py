@@ -15,10 +15,20 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.training.spec.recipe import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.conftest import deterministic_run
 
-SPEC = parse_run_spec("""
+SPEC = parse_run_spec(f"""
+name = "checked"
+recipe = {LATEST}
+train.steps = 6000
+exchange.every_steps = 600
+merge.wait_s_max = 10
+merge.period_s = 15
+""")
+"""The recipe of ``train new``. At 0.1 s per step, it merges once a minute for ten minutes."""
+EXCHANGING = parse_run_spec("""
 name = "checked"
 [train]
 steps = 6000
@@ -32,8 +42,7 @@ phases = [{ until = 1.0, merges = 10 }]
 wait_s_max = 10
 period_s = 15
 """)
-"""At 0.1 s per step, this gives one merge a minute for ten minutes."""
-PROBLEM = QuadraticProblem()
+"""The same without a recipe: gossip exchanges, and plain averages on a fixed schedule."""
 STEP_S = 0.1
 SAMPLE_S = 2.0
 PROBLEM = QuadraticProblem()
@@ -44,6 +53,11 @@ Script = Callable[[World], Awaitable[None]]
 def with_merge(spec: RunSpec, **changes: object) -> RunSpec:
     """Return ``spec`` with changed merge settings."""
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, **changes))
+
+
+def merging_every(seconds: float, spec: RunSpec = SPEC) -> RunSpec:
+    exchange = msgspec.structs.replace(spec.exchange, every_steps=round(seconds / STEP_S))
+    return msgspec.structs.replace(spec, exchange=exchange)
 
 
 def simulate(

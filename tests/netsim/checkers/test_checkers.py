@@ -19,10 +19,10 @@ from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.persistent_state import PATH as NODE_STATE
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
-from tests.netsim.checked_world import SPEC, Script, caught, simulate, with_merge
+from tests.netsim.checked_world import EXCHANGING, Script, caught, merging_every, simulate, with_merge
 
 OFTEN = msgspec.structs.replace(
-    SPEC, schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=60),))
+    EXCHANGING, schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=60),))
 )
 """A merge every ten seconds."""
 BY_UPDATES = msgspec.structs.replace(OFTEN, init="shared", outer=NesterovSpec(wire="e3m0"))
@@ -119,8 +119,13 @@ async def asked_to_stop_again(world: World) -> None:
     await world.leave(1)
 
 
-KINDS = {"weights": OFTEN, "updates": BY_UPDATES, "streamed": STREAMED}
+OLDER_KINDS = {"weights": OFTEN, "updates": BY_UPDATES, "streamed": STREAMED}
 SCRIPTS = (no_faults, crashes_and_restarts, bit_rot, a_long_partition, a_full_disk, asked_to_stop_again)
+
+
+@pytest.mark.parametrize("script", SCRIPTS)
+def test_checkers_are_silent_under_tolerated_faults(script: Script) -> None:
+    assert simulate(script, spec=merging_every(10)) == []
 
 
 @pytest.mark.parametrize(
@@ -129,15 +134,15 @@ SCRIPTS = (no_faults, crashes_and_restarts, bit_rot, a_long_partition, a_full_di
         pytest.param(
             script,
             spec,
-            marks=() if (place + number) % len(KINDS) == 0 else pytest.mark.slow,
+            marks=() if place == number + 1 else pytest.mark.slow,
             id=f"{script.__name__}-{kind}",
         )
         for place, script in enumerate(SCRIPTS)
-        for number, (kind, spec) in enumerate(KINDS.items())
+        for number, (kind, spec) in enumerate(OLDER_KINDS.items())
     ],
 )
-def test_checkers_are_silent_under_tolerated_faults(script: Script, spec: RunSpec) -> None:
-    """Each script runs with one kind of merge. The other combinations are marked ``slow``."""
+def test_checkers_are_silent_with_older_methods(script: Script, spec: RunSpec) -> None:
+    """Each kind of merge runs with one script. The other combinations are marked ``slow``."""
     assert simulate(script, spec=spec) == []
 
 

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from gossamer.netsim.world.world import World
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import merging_every, simulate
 
 
 @pytest.mark.parametrize("seed", range(3))
@@ -23,9 +23,9 @@ def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> N
         for machine in world.machines:
             world.power_cut(machine.number)
             world.switch_on(machine.number)
-        await trio.sleep(60)
+        await trio.sleep(25)
         heads = {machine.node.mode.merger.head for machine in world.machines if machine.node is not None}
         assert len(heads) == 1
         assert min(machine.node.mode.merger.head_height for machine in world.machines if machine.node) >= 1
 
-    assert simulate(script, seed=seed) == []
+    assert simulate(script, seed=seed, spec=merging_every(10)) == []

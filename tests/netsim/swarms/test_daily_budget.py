@@ -66,6 +66,7 @@ def test_node_over_budget_trains_alone_and_rejoins_after_midnight() -> None:
             )
             assert keeper.budget.today.bytes_sent < BUDGET_BYTES / 2
             nursery.cancel_scope.cancel()
+        limited.contact.allowance = None  # With so small a budget, it would sit out most merges.
         # The node adopts the others' branch of the chain and contributes to their next merge.
         await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, seconds=30)
         height = others[0].mode.merger.head_height

@@ -33,7 +33,9 @@ def test_unmerged_progress_survives_one_damaged_file(damaged: str) -> None:
         node = await wait_for_merge(world, 2, 1)
         await trio.sleep(45)
         before = unmerged_tokens(node)
-        await world.leave(2)
+        await node.mode.checkpointer.take()
+        world.kill(2)  # A clean stop would merge the progress.
+        await world.machines[2].ended.wait()
         disk = world.machines[2].disk
         disk.flip_bit(max(disk.files_in(damaged)), 100)
         restarted = await world.start(2)

@@ -4,7 +4,7 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import EXCHANGING, merging_every, simulate
 
 
 async def wait_until_merging(world: World, number: int) -> WeightsNode:
@@ -38,11 +38,11 @@ def test_hand_over_during_a_merge_loses_no_progress() -> None:
         assert node.mode.merger.head_height == height + 1
         await world.leave(1)
         restarted = await restart(world, 1)
-        assert restarted.mode.merger.head_height == height + 1
+        assert restarted.mode.merger.head == node.mode.merger.head
         assert restarted.mode.merge_host.tokens_at_last_merge == node.mode.merge_host.tokens_at_last_merge
         assert restarted.mode.merges.last == node.mode.merges.last
 
-    assert simulate(script) == []
+    assert simulate(script, spec=merging_every(10)) == []
 
 
 def test_ordinary_stop_waits_for_a_short_merge() -> None:
@@ -56,7 +56,7 @@ def test_ordinary_stop_waits_for_a_short_merge() -> None:
         assert restarted.mode.merge_host.tokens_at_last_merge == node.mode.merge_host.tokens_at_last_merge
         assert restarted.mode.merges.last == node.mode.merges.last
 
-    assert simulate(script) == []
+    assert simulate(script, spec=EXCHANGING) == []
 
 
 def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
@@ -79,7 +79,7 @@ def test_node_stopped_during_a_long_merge_resumes_from_the_average() -> None:
                 await trio.sleep(0.1)
         assert restarted.mode.merge_host.tokens_at_last_merge > node.mode.trainer.tokens
 
-    assert simulate(script) == []
+    assert simulate(script, spec=EXCHANGING) == []
 
 
 def test_hand_over_does_not_wait_when_no_merge_is_in_progress() -> None:

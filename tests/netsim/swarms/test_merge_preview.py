@@ -10,9 +10,9 @@ from gossamer.netsim.world.world import World
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.training.spec.sections import ScheduleSpec
-from tests.netsim.checked_world import SPEC, Script, simulate
+from tests.netsim.checked_world import EXCHANGING, Script, simulate
 
-NO_EXCHANGE_SPEC = msgspec.structs.replace(SPEC, schedule=ScheduleSpec(preset="final-only"))
+NO_EXCHANGE_SPEC = msgspec.structs.replace(EXCHANGING, schedule=ScheduleSpec(preset="final-only"))
 """Members never exchange weights."""
 
 

@@ -1,7 +1,8 @@
 """Merges between full nodes under crashes, network partitions, stragglers, late joins, wrong sums and rival
 proposers.
 
-Each seed selects a swarm size, a merge format, and the faults injected around the first of two merges. All
+Each seed selects a swarm size, a merge format (two in three use the recipe of ``train new``), and
+the faults injected around the first of two merges. All
 checkers run: results must be bit-identical, each parent has one merge record unless part of the swarm was
 unreachable for a long time, and nothing leaks. Every running member must end up with the second merge, so a
 hang fails the test. The slow test also compares the first merge's duration with that of a fault-free swarm.
@@ -30,9 +31,9 @@ from gossamer.training.spec.sections import (
     ScheduleSpec,
     TrainSpec,
 )
-from tests.netsim.checked_world import SPEC, simulate
+from tests.netsim.checked_world import EXCHANGING, merging_every, simulate, with_merge
 
-FORMS: tuple[OuterSpec, ...] = (
+OLDER_FORMS: tuple[OuterSpec, ...] = (
     PlainOuterSpec(),
     NesterovSpec(wire="e3m0", warmup=0.5),
     NesterovSpec(wire="int8", streaming=True),
@@ -68,7 +69,10 @@ class Trial:
     def from_seed(cls, seed: int) -> "Trial":
         rng = random.Random(seed)
         kinds = tuple(rng.sample(KINDS, rng.randint(1, 3)))
-        spec = two_merge_spec(rng.randrange(len(FORMS)), replicas=2 if "lie" in kinds else rng.randint(1, 2))
+        spec = two_merge_spec(
+            rng.choice(OLDER_FORMS) if seed % 3 == 2 else None,
+            replicas=2 if "lie" in kinds else rng.randint(1, 2),
+        )
         return cls(seed, kinds, rng.randint(3, 7), spec)
 
     async def play(self, world: World) -> None:
@@ -208,22 +212,25 @@ def tapped(call: Callable[..., object], event: Callable[[], None]) -> Callable[.
     return tap
 
 
-def two_merge_spec(form: int, *, replicas: int) -> RunSpec:
-    """Return a run spec with two merges and the outer optimizer ``FORMS[form]``."""
+def two_merge_spec(older: OuterSpec | None, *, replicas: int) -> RunSpec:
+    """Return a run spec with two merges. It has the current recipe, unless an ``older`` outer optimizer is given."""
+    if older is None:
+        spec = with_merge(merging_every(FIRST_S), replicas=replicas)
+        return msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=600))
     return msgspec.structs.replace(
-        SPEC,
-        init="shared" if form == 1 else "per-peer",
+        EXCHANGING,
+        init="shared" if older == OLDER_FORMS[1] else "per-peer",
         train=TrainSpec(steps=600),
         schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=2),)),
-        merge=msgspec.structs.replace(SPEC.merge, replicas=replicas),
-        outer=FORMS[form],
+        merge=msgspec.structs.replace(EXCHANGING.merge, replicas=replicas),
+        outer=older,
     )
 
 
 @cache
-def baseline_duration_s(machines: int, form: int, replicas: int) -> float:
+def baseline_duration_s(machines: int, spec: RunSpec) -> float:
     """Return the duration of the first merge in an equivalent swarm without faults."""
-    trial = Trial(0, (), machines, two_merge_spec(form, replicas=replicas))
+    trial = Trial(0, (), machines, spec)
     assert simulate(trial.play, machines=machines, spec=trial.spec) == []
     return statistics.median(trial.durations_s)
 
@@ -245,10 +252,7 @@ def run_trials(seeds: range) -> list[Trial]:
 
 def overhead(trial: Trial) -> float:
     """Return the first merge's duration as a multiple of the fault-free duration."""
-    form = FORMS.index(trial.spec.outer)
-    return statistics.median(trial.durations_s) / baseline_duration_s(
-        trial.machines, form, trial.spec.merge.replicas
-    )
+    return statistics.median(trial.durations_s) / baseline_duration_s(trial.machines, trial.spec)
 
 
 def expected(checker: str, trial: Trial) -> bool:

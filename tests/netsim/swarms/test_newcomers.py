@@ -3,7 +3,6 @@
 import statistics
 from collections.abc import Sequence
 
-import msgspec
 import pytest
 import trio
 
@@ -12,12 +11,11 @@ from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import NesterovSpec
 from tests.gossip.merge.waiting import wait_adopted
-from tests.netsim.checked_world import SPEC, simulate, with_merge
+from tests.netsim.checked_world import EXCHANGING, merging_every, simulate, with_merge
 
-LIGHT = with_merge(SPEC, newcomers="light")
-BY_UPDATES = msgspec.structs.replace(LIGHT, init="shared", outer=NesterovSpec())
+LIGHT = with_merge(EXCHANGING, newcomers="light")
+BY_UPDATES = with_merge(merging_every(10), newcomers="light")
 
 Weights = dict[int, dict[str, int]]
 

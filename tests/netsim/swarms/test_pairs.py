@@ -18,9 +18,11 @@ from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.sections import ExchangeSpec, PairsSpec
-from tests.netsim.checked_world import SPEC, simulate
+from tests.netsim.checked_world import EXCHANGING, simulate
 
-PAIRS = msgspec.structs.replace(SPEC, outer=PairsSpec(), exchange=ExchangeSpec(every_steps=20, wire="fp32"))
+PAIRS = msgspec.structs.replace(
+    EXCHANGING, outer=PairsSpec(), exchange=ExchangeSpec(every_steps=20, wire="fp32")
+)
 """A step takes 0.1 s, so members meet every 2 s."""
 
 

@@ -9,7 +9,7 @@ import trio
 
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.world import RESTART_S, World
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import merging_every, simulate
 from tests.sim.step_counter import StepCounter
 
 ENDS: dict[str, Callable[[World, int], None]] = {
@@ -36,7 +36,7 @@ class Log:
 
 def play(script: Callable[[World], object], *, machines: int = 2) -> None:
     """Run ``script`` in a world whose machines are off, and assert that nothing failed or leaked."""
-    assert simulate(script, machines=machines, checked=False) == []  # type: ignore[arg-type]
+    assert simulate(script, machines=machines, spec=merging_every(10), checked=False) == []  # type: ignore[arg-type]
 
 
 @pytest.mark.parametrize("end", ENDS)
@@ -237,7 +237,7 @@ def test_unreadable_file_does_not_prevent_startup(unreadable: str) -> None:
 
     async def script(world: World) -> None:
         await world.start_all()
-        await trio.sleep(70)  # A merge is due every minute.
+        await trio.sleep(15)  # Beyond the first merge.
         await world.leave(1)
         disk = world.machines[1].disk
         path = next(

@@ -21,7 +21,7 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import PhaseSpec, ScheduleSpec
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import EXCHANGING, simulate
 
 
 @pytest.mark.parametrize(("probability", "least", "most"), [(1.0, 400, 400), (0.2, 60, 100)])
@@ -73,4 +73,4 @@ def test_a_slower_node_that_has_just_started_accepts_weights_that_have_grown_fur
         assert not nodes[1].contact.reputation.refusals
 
     monkeypatch.setattr(Quadratic, "run_slice", grow)
-    assert simulate(script, machines=2, checked=False) == []
+    assert simulate(script, machines=2, spec=EXCHANGING, checked=False) == []
