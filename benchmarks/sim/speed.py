@@ -21,8 +21,13 @@ import trio
 from benchmarks.harness import Figure, ratios
 
 REPEATS = 3
+EXCHANGING = {
+    "name": "ideal",
+    "exchange": {"every_steps": 10},
+    "merge": {"wait_s_max": 20.0, "period_s": 30.0},
+}
 SETTINGS: Mapping[str, tuple[str, dict[str, object]]] = {
-    "sixteen": ("ideal", {"nodes": 16, "duration_s": 3600.0, "machines.step_s": 1.0}),
+    "sixteen": ("ideal", {"nodes": 16, "duration_s": 3600.0, "machines.step_s": 1.0, "run": EXCHANGING}),
     "digits": ("digits", {}),
     "thousand": ("thousand", {}),
 }

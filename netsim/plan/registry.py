@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.schema_errors import explain, fields_of, nearest, with_default_kinds
 from gossamer.netsim.scenario import Scenario
-from gossamer.training.spec.recipe import with_recipe
+from gossamer.training.spec.recipe import LATEST, Table, recipe_defaults, with_recipe
 
 SCENARIO_BYTES_MAX = 256 << 10
 
@@ -98,6 +98,8 @@ def with_changes(scenario: Scenario, changes: Mapping[str, Any]) -> Scenario:
     if not changes:
         return scenario
     data = _without_defaults(scenario)
+    if scenario.run.recipe == LATEST:
+        data["run"] = _relative_to_recipe(data["run"], msgspec.to_builtins(scenario.run))
     for key, value in changes.items():
         _set_key(data, key, value)
     return _to_scenario(data, f"{scenario.name} with {', '.join(changes)} changed")
@@ -227,6 +229,23 @@ def _without_defaults(value: Any) -> Any:
         if (inner := getattr(value, field.name)) != field.default:
             plain[field.encode_name] = _without_defaults(inner)
     return plain
+
+
+def _relative_to_recipe(short: Table, full: Table) -> Table:
+    """Return the run ``short`` with exactly those keys of its recipe that have other values in ``full``."""
+    run = dict(short)
+    for name, defaults in recipe_defaults(full).items():
+        if not isinstance(defaults, dict):
+            run[name] = full[name]
+            continue
+        own = run.get(name, {})
+        same_kind = full[name].get("kind") == defaults.get("kind")
+        run[name] = {
+            key: value
+            for key, value in full[name].items()
+            if key == "kind" or (value != defaults[key] if same_kind and key in defaults else key in own)
+        }
+    return run
 
 
 def _without_none(value: Any) -> Any:

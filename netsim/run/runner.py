@@ -112,12 +112,12 @@ def fit_to_duration(scenario: Scenario) -> Scenario:
         return scenario
     count = min(PHASE_MERGES_MAX, max(1, round(scenario.duration_s / scenario.merge_every_s)))
     steps = max(1, round(count * scenario.merge_every_s / scenario.machines.step_s))
-    phase = replace(Schedule.of(scenario.run).at(0.0), until=1.0, merges=count)
-    run = replace(
-        scenario.run,
-        train=replace(scenario.run.train, steps=steps),
-        schedule=ScheduleSpec(preset="custom", phases=(phase,)),
-    )
+    run = replace(scenario.run, train=replace(scenario.run.train, steps=steps))
+    if run.schedule.preset == "adaptive":
+        run = replace(run, exchange=replace(run.exchange, every_steps=max(1, round(steps / count))))
+    else:
+        phase = replace(Schedule.of(scenario.run).at(0.0), until=1.0, merges=count)
+        run = replace(run, schedule=ScheduleSpec(preset="custom", phases=(phase,)))
     return replace(scenario, run=run)
 
 

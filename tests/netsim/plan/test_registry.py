@@ -193,6 +193,15 @@ def test_overrides_are_parsed_as_toml() -> None:
     assert SCENARIO.nodes == 8
 
 
+def test_overrides_of_a_recipe_survive_later_ones() -> None:
+    """These values differ from the recipe's, but equal the defaults of a spec without a recipe."""
+    first = changed(
+        "run.exchange.every_steps=5", "run.init=per-peer", "run.outer.kind=none", of=load_scenario("ideal")
+    )
+    assert (first.run.exchange.every_steps, first.run.init) == (5, "per-peer")
+    assert changed("nodes=3", of=first).run == first.run
+
+
 def test_list_items_are_set_by_index() -> None:
     heal = load_scenario("partition-heal")
     scenario = changed("fault.1.at_s=5", "fault[2].parts=4", of=heal)

@@ -16,7 +16,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.plan import draw
-from gossamer.netsim.plan.registry import parse_scenario, with_changes
+from gossamer.netsim.plan.registry import load_scenario, parse_scenario, with_changes
 from gossamer.netsim.results import Event, Sample, SeedResult
 from gossamer.netsim.run import runner
 from gossamer.netsim.run.runner import fit_to_duration, plan, run_seed
@@ -357,6 +357,11 @@ def test_run_is_fitted_to_the_merge_interval() -> None:
     assert made.run.train.steps == 6000
     assert Schedule.of(made.run).merge_points == tuple(round(number / 10, 9) for number in range(1, 11))
     assert fit_to_duration(made) == made
+
+
+def test_fitted_run_keeps_the_adaptive_schedule() -> None:
+    run = fit_to_duration(load_scenario("churn")).run
+    assert (run.schedule.preset, run.exchange.every_steps, run.train.steps) == ("adaptive", 120, 7200)
 
 
 def test_run_is_unchanged_without_a_merge_interval() -> None:
