@@ -14,7 +14,6 @@ from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Typ
 import trio
 
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.identity.keys import Signer
@@ -58,10 +57,6 @@ class WorldView(Protocol):
     @property
     def machines(self) -> Sequence[MachineView]:
         """All machines, indexed by number. The list may grow."""
-
-    @property
-    def network(self) -> SimNetwork:
-        """The simulated network."""
 
     @property
     def spec(self) -> RunSpec:

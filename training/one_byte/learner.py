@@ -22,7 +22,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.training.data.windows import IGNORE_INDEX
-from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
+from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.inner.trainer import (
@@ -232,9 +232,6 @@ class OneByteLearner:
 
     def evaluate(self, *, bytes_max: int | None = None) -> float:
         return held_out_loss(self.task, self.weights(), bytes_max)
-
-    def accuracy(self) -> float:
-        return held_out_accuracy(self.task, self.weights())
 
     def save(self, applied: str) -> bytes:
         header = _CheckpointMetadata(

@@ -11,6 +11,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.netsim.learners.labelled_data import digits
+from gossamer.training.inner.evaluation import held_out_accuracy
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.one_byte.byte_code import decode, encode
 from gossamer.training.one_byte.directions import direction_words, signs_of
@@ -78,7 +79,7 @@ def trained_by_bytes(table: str = "log", step_size: float = 0.02 / 16) -> tuple[
         for node in learners:
             node.apply(rng.sample(records, len(records)))
     assert len({node.state.digest() for node in learners}) == 1
-    return learners[0].accuracy(), learners[0].state.digest()
+    return held_out_accuracy(learners[0].task, learners[0].weights()), learners[0].state.digest()
 
 
 @cache
@@ -96,7 +97,7 @@ def trained_by_floats() -> float:
             for index, slope in slopes.items():
                 step += slope * direction_of(node, machine, index)
         shared._weights.sub_(step, alpha=0.02 / 16)
-    return shared.accuracy()
+    return held_out_accuracy(shared.task, shared.weights())
 
 
 def float_slopes(node: OneByteLearner, machine: int, number: int) -> dict[int, float]:
