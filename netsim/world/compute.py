@@ -22,6 +22,7 @@ T = TypeVar("T")
 @dataclass(slots=True)
 class _WorkerQueue:
     busy: bool = False
+    job: _Job | None = None
     waiting: trio.lowlevel.ParkingLot = field(default_factory=trio.lowlevel.ParkingLot)
 
 
@@ -38,8 +39,7 @@ class SimCompute:
     """One machine's CPU. Implements ``node.compute.Compute``."""
 
     def __init__(self, *, slowness: float = 1.0) -> None:
-        self.slowness = slowness
-        """A multiplier on every cost. Changing it does not affect work in progress."""
+        self._slowness = slowness
         self._workers: dict[Worker, _WorkerQueue] = {"train": _WorkerQueue(), "side": _WorkerQueue()}
         self._suspensions = 0
         self._suspended_at_s = 0.0
@@ -48,6 +48,20 @@ class SimCompute:
         self._frozen: list[_Job] = []
         """Jobs that came due during the current suspension."""
 
+    @property
+    def slowness(self) -> float:
+        """A multiplier on every cost. Changing it also affects what is left of the work in progress."""
+        return self._slowness
+
+    @slowness.setter
+    def slowness(self, slowness: float) -> None:
+        before, self._slowness = self._slowness, slowness
+        for queue in self._workers.values():
+            if slowness != before and (job := queue.job) and (task := job.task):
+                now_s, job.task = trio.current_time(), None
+                left_s = job.due_s - now_s + self._suspended_until(now_s) - job.suspended_s
+                self._schedule(queue, task, max(0.0, left_s) * slowness / before)
+
     async def run(self, function: Callable[[], T], *, worker: Worker, cost_s: float) -> T:
         """Wait for the cost to elapse and then call ``function``, which therefore sees the state at the end."""
         queue = self._workers[worker]
@@ -55,7 +69,7 @@ class SimCompute:
             await queue.waiting.park()  # the previous call hands the worker over
         queue.busy = True
         try:
-            await self._work(cost_s * self.slowness)
+            await self._work(queue, cost_s * self._slowness)
             return function()
         finally:
             if queue.waiting:
@@ -78,19 +92,23 @@ class SimCompute:
         for job in frozen:
             self._on_due(sim_clock(), job)
 
-    async def _work(self, seconds: float) -> None:
-        clock = sim_clock()
-        now_s, suspended_s = clock.current_time(), self._suspended_s
-        if self._suspensions:
-            suspended_s += now_s - self._suspended_at_s
-        job = _Job(trio.lowlevel.current_task(), now_s + seconds, suspended_s)
+    def _suspended_until(self, now_s: float) -> float:
+        return self._suspended_s + (now_s - self._suspended_at_s if self._suspensions else 0.0)
 
+    async def _work(self, queue: _WorkerQueue, seconds: float) -> None:
         def abandon(_: object) -> trio.lowlevel.Abort:
-            job.task = None
+            assert queue.job is not None
+            queue.job.task = None
             return trio.lowlevel.Abort.SUCCEEDED
 
-        clock.at(job.due_s, self._on_due, clock, job)
+        self._schedule(queue, trio.lowlevel.current_task(), seconds)
         await trio.lowlevel.wait_task_rescheduled(abandon)
+
+    def _schedule(self, queue: _WorkerQueue, task: trio.lowlevel.Task, seconds: float) -> None:
+        clock = sim_clock()
+        now_s = clock.current_time()
+        job = queue.job = _Job(task, now_s + seconds, self._suspended_until(now_s))
+        clock.at(job.due_s, self._on_due, clock, job)
 
     def _on_due(self, clock: SimClock, job: _Job) -> None:
         if job.task is None:
@@ -103,3 +121,4 @@ class SimCompute:
             clock.at(job.due_s, self._on_due, clock, job)
         else:
             trio.lowlevel.reschedule(job.task)
+            job.task = None

@@ -91,3 +91,20 @@ async def test_suspension_pauses_both_workers(autojump_clock: SimClock) -> None:
     assert dict(machine.finished) == pytest.approx({"under way": 14.0, "asked meanwhile": 14.0})
     await machine.work("afterwards")
     assert machine.finished[-1] == ("afterwards", pytest.approx(15.0))
+
+
+@pytest.mark.parametrize(("slowness", "suspended_s", "expected_s"), [(1, 0, 5.5), (20, 0, 15), (1, 30, 35.5)])
+async def test_a_change_of_speed_reprices_work_in_progress(autojump_clock, slowness, suspended_s, expected_s):
+    compute, began_s = SimCompute(slowness=10.0), trio.current_time()
+
+    async def change_speed():
+        await trio.sleep(5)
+        compute.suspend()
+        await trio.sleep(suspended_s)
+        compute.slowness = slowness
+        compute.resume()
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(change_speed)
+        ended_s = await compute.run(trio.current_time, worker="train", cost_s=1.0)
+    assert ended_s - began_s == pytest.approx(expected_s)
