@@ -168,7 +168,7 @@ def test_shared_init_sends_pseudo_gradients_from_the_first_merge() -> None:
 async def weights_overwritten(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(5)
-    node.mode.trainer._live[3] = float("nan")  # type: ignore[attr-defined]
+    node.mode.trainer.learner._live[3] = float("nan")  # type: ignore[attr-defined]
     await trio.sleep(20)
 
 

@@ -35,7 +35,7 @@ def track_progress(world, *, frozen=slice(0)):
 
     class Observer:
         def started(self, machine):
-            trainer = machine.node.mode.trainer
+            trainer = machine.node.mode.trainer.learner
 
             def run_slice(honest, steps):
                 before = trainer.read()

@@ -91,9 +91,9 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
         progress_retained: list[bool] = []
         rebase = slow.mode.merge_host.rebase
 
-        def observe_rebase(global_weights, base, *rest):
-            progress_retained.append(base is not None)
-            rebase(global_weights, base, *rest)
+        def observe_rebase(plan, merge):
+            progress_retained.append(plan.base is not None)
+            rebase(plan, merge)
 
         slow.mode.merge_host.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
@@ -129,7 +129,7 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
 ) -> None:
     async with open_world(SPEC, corpus, machines=2, seed=14) as world:
         nodes = await world.start_all()
-        train = nodes[0].mode.trainer.run_slice
+        train = nodes[0].mode.trainer.learner.run_slice
         losses = iter([loss])
 
         def overflow_once(steps: int) -> SliceReport:
@@ -137,7 +137,7 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
             return replace(report, loss=next(losses, report.loss))
 
         await until(lambda: nodes[0].mode.trainer.step >= 100, seconds=60)
-        nodes[0].mode.trainer.run_slice = overflow_once
+        nodes[0].mode.trainer.learner.run_slice = overflow_once
         await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
         assert all(
             node.mode.merges.last.contributors == sorted(node.contact.local for node in nodes)

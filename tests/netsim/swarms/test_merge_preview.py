@@ -34,8 +34,8 @@ def test_preview_reports_loss_of_the_average_and_mean_local_loss() -> None:
         assert set(preview.losses) == {str(node.contact.local) for node in nodes}
         models = [node.mode.trainer.read() for node in nodes]
         # Since the preview, the nodes have taken only one or two more steps out of several hundred.
-        own = [node.mode.trainer.evaluate() for node in nodes]
-        merged = nodes[0].mode.trainer.evaluate(torch.stack(models).mean(0))
+        own = [node.mode.trainer.learner.evaluate() for node in nodes]
+        merged = nodes[0].mode.trainer.learner.evaluate(torch.stack(models).mean(0))
         assert preview.local == pytest.approx(sum(own) / len(own), rel=0.1)
         assert preview.merged == pytest.approx(merged, rel=0.1)
         assert preview.merged < preview.local

@@ -61,7 +61,9 @@ def test_a_slower_node_that_has_just_started_accepts_weights_that_have_grown_fur
     def grow(learner: Quadratic, steps: int) -> SliceReport:
         learner.step += steps
         learner.tokens += steps
-        learner.add(None, torch.linspace(-0.002, 0.002, learner.layout.total) * learner.step - learner.read())
+        learner.add_change(
+            torch.linspace(-0.002, 0.002, learner.layout.total) * learner.step - learner.read()
+        )
         return SliceReport(steps, steps, 1.0)
 
     async def script(world: World) -> None:
