@@ -84,6 +84,8 @@ class HeldOutCurve(msgspec.Struct, frozen=True, kw_only=True):
     """The number of bytes, tokens or examples in the sample."""
     rising: bool
     """True if the loss is above its minimum by more than noise explains."""
+    best_is_clear: bool = False
+    """True if ``best`` is better than the latest point by more than noise explains."""
 
 
 PaceLimit = Literal["steps", "uplink", "budget"]

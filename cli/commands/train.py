@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Sequence
 from pathlib import Path
-from typing import TYPE_CHECKING, Annotated
+from typing import TYPE_CHECKING, Annotated, Literal
 
 import msgspec
 import typer
@@ -25,7 +25,7 @@ from gossamer.cli.inputs.data_files import (
     locate_data,
 )
 from gossamer.cli.inputs.data_options import DataOptions
-from gossamer.cli.length.options import LengthOptions
+from gossamer.cli.length.options import STEPS_MAX, LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
@@ -35,6 +35,7 @@ from gossamer.training.spec.models import MlpSpec
 if TYPE_CHECKING:
     from gossamer.cli.length.context import ContextPlan
     from gossamer.cli.length.plan import Length
+    from gossamer.cli.length.step_size import Sizing
     from gossamer.node.model.inspection import ModelInfo
     from gossamer.training.data.documents import Document, Encoder
     from gossamer.training.models.pretrained import Pretrained
@@ -89,6 +90,14 @@ def new(
             " weight and their vote.",
         ),
     ] = False,
+    sized_for: Annotated[
+        Literal["cpu", "gpu"] | None,
+        typer.Option(
+            "--sized-for",
+            help="What the members will fine-tune on. Defaults to gpu if this machine has one or the model has over"
+            " 900M parameters. Needs --model.",
+        ),
+    ] = None,
 ) -> None:
     """Write a commented run spec for a model and your data.
 
@@ -96,6 +105,8 @@ def new(
     """
     if lora and model is None:
         raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
+    if sized_for and model is None:
+        raise typer.BadParameter("--sized-for needs a pretrained model: name one with --model")
     check_not_exists(file)
     run_name = name or re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -103,7 +114,17 @@ def new(
             result, lines = _write_labelled(file, run_name, data, asked, usage, public=public)
         else:
             result, lines = _write_new(
-                common, file, run_name, model, data, columns, asked, usage, lora=lora, public=public
+                common,
+                file,
+                run_name,
+                model,
+                data,
+                columns,
+                asked,
+                usage,
+                lora=lora,
+                public=public,
+                sized_for=sized_for,
             )
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
@@ -123,18 +144,26 @@ def _write_new(
     *,
     lora: bool,
     public: bool,
+    sized_for: Literal["cpu", "gpu"] | None,
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
+    from gossamer.cli.length.step_size import Sizing
     from gossamer.training.inner.workload import workload_of
     from gossamer.training.tokens.special_tokens import check_embedded
 
     common.show_log()
     data_info = None if data is None else inspect_data(data, columns, common.home.config_file)
     model_info = None if model is None else _inspect_model(common, model, data_info)
-    if model_info is not None:
-        _warn_of_unused_gpu(common)
-    spec, context = _spec(run_name, model_info, data_info, usage, lora=lora)
+    if model_info is None:
+        spec, context, sizing = usage.apply(_scratch_spec(run_name, data_info)), None, None
+    else:
+        sizing = Sizing.of(sized_for, model_info.config_info.parameters)
+        if not (sizing.for_gpus or sized_for):
+            _warn_of_unused_gpu(common)
+        spec, context = _tuning_spec(
+            run_name, model_info, data_info, usage, sizing, lora=lora, members=asked.members
+        )
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
     directory = None if model is None or model_info is None or model_info.name else Path(model).expanduser()
@@ -156,11 +185,15 @@ def _write_new(
         context.check()
         result |= context.facts()
         lines += context.lines()
-    length = plan_length(
-        spec, asked, locate_data(data, columns, common.home.config_file), find_local_model(spec, directory)
-    )
-    if model is not None and data is not None and not asked.is_given:
-        length = _limit_to_one_epoch(length)
+    if sizing is not None:
+        result["sized_for"] = "gpu" if sizing.for_gpus else "cpu"
+        lines.append(sizing.line())
+    follows_data = model is not None and data is not None and not asked.is_given
+    is_one_epoch = follows_data and sizing is not None and sizing.for_gpus
+    location = locate_data(data, columns, common.home.config_file)
+    length = plan_length(spec, asked, location, find_local_model(spec, directory), read_all=is_one_epoch)
+    if follows_data:
+        length = _one_epoch(length, steps_max=STEPS_MAX if is_one_epoch else spec.train.steps)
     write_run(file, length.spec, public=public)
     result |= length.facts()
     lines += length.lines()
@@ -210,12 +243,15 @@ def new_run_for(
     common: CommandContext, model: str, data: Path, columns: Columns
 ) -> tuple[RunSpec, Pretrained]:
     """Return a spec that reads ``data`` like the one that ``train new`` writes, and the model. Raises GossamerError."""
+    from gossamer.cli.length.step_size import Sizing
 
     data_info, model_info = (
         inspect_data(data, columns, common.home.config_file),
         _inspect_model(common, model, None),
     )
-    return _spec("new", model_info, data_info, DataOptions(), lora=True)[0], model_info.pretrained
+    sizing = Sizing.of(None, model_info.config_info.parameters)
+    spec, _ = _tuning_spec("new", model_info, data_info, DataOptions(), sizing, lora=True, members=1)
+    return spec, model_info.pretrained
 
 
 def _inspect_model(common: CommandContext, model: str, data_info: DataSummary | None) -> ModelInfo:
@@ -250,43 +286,63 @@ def _check_readable(documents: Sequence[Document], encoder: Encoder) -> None:
         raise refusals[0]
 
 
-def _spec(
-    name: str, model_info: ModelInfo | None, data_info: DataSummary | None, usage: DataOptions, *, lora: bool
-) -> tuple[RunSpec, ContextPlan | None]:
-    from gossamer.cli.length.context import plan_context
-    from gossamer.training.inner.trainer import resolve_device
+def _scratch_spec(name: str, data_info: DataSummary | None) -> RunSpec:
     from gossamer.training.spec import defaults
 
-    if model_info is None:
-        spec = defaults.default_run(name)
-        if data_info is not None:
-            spec = defaults.for_new_run(msgspec.structs.replace(spec, data=data_spec(data_info)))
-        return usage.apply(spec), None
-    accelerated = resolve_device("auto").type != "cpu"
+    spec = defaults.default_run(name)
+    if data_info is None:
+        return spec
+    return defaults.for_new_run(msgspec.structs.replace(spec, data=data_spec(data_info)))
 
-    def tuning(context: int) -> RunSpec:
+
+def _tuning_spec(
+    name: str,
+    model_info: ModelInfo,
+    data_info: DataSummary | None,
+    usage: DataOptions,
+    sizing: Sizing,
+    *,
+    lora: bool,
+    members: int,
+) -> tuple[RunSpec, ContextPlan]:
+    from gossamer.cli.length.context import plan_context
+    from gossamer.training.inner.workload import workload_of
+    from gossamer.training.spec import defaults
+
+    def tuning(context: int, gpu_tokens: int = defaults.TOKENS_PER_STEP) -> RunSpec:
         return defaults.fine_tuning_run(
             name,
             model=model_info.spec(lora=lora, context=context),
             source="text" if data_info is None else data_info.source,
             parameters=model_info.config_info.parameters,
-            accelerated=accelerated,
+            accelerated=sizing.for_gpus,
+            gpu_tokens=gpu_tokens,
         )
 
     usual, short = (
         defaults.tuning_context(
-            model_info.config_info.positions, accelerated=accelerated, short_examples=is_short
+            model_info.config_info.positions, accelerated=sizing.for_gpus, short_examples=is_short
         )
         for is_short in (False, True)
     )
-    plan = plan_context(tuning(usual), model_info.pretrained, data_info, asked=usage.context, short=short)
-    return usage.apply(tuning(plan.context)), plan
+    work = workload_of(tuning(usual), model_info.pretrained.config)
+    assert work is not None
+    tokens = sizing.gpu_tokens(work, members if sizing.for_gpus else 1)
+    plan = plan_context(
+        tuning(usual),
+        model_info.pretrained,
+        data_info,
+        asked=usage.context,
+        short=min(short, tokens),
+        is_for_other_machines=sizing.is_for_other_machines,
+    )
+    return usage.apply(tuning(plan.context, tokens)), plan
 
 
-def _limit_to_one_epoch(length: Length) -> Length:
-    """Cap the steps at one epoch, but at no fewer than STEPS_MIN. Data that cannot be measured is too small."""
+def _one_epoch(length: Length, *, steps_max: int) -> Length:
+    """Set the steps to one epoch, from STEPS_MIN to ``steps_max``. Data that cannot be measured is too small."""
     epoch_steps = 0 if length.epochs is None else length.steps_for_epochs(1)
-    return length.with_steps(min(length.spec.train.steps, max(STEPS_MIN, epoch_steps)))
+    return length.with_steps(min(steps_max, max(STEPS_MIN, epoch_steps)))
 
 
 def _warn_of_unused_gpu(common: CommandContext) -> None:

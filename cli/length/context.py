@@ -92,10 +92,12 @@ def plan_context(
     *,
     asked: int | None,
     short: int | None = None,
+    is_for_other_machines: bool = False,
 ) -> ContextPlan:
     """Return the ``asked`` context, or else that of ``spec``, raised as far as the records need. Raises GossamerError.
 
-    If all documents fit into a ``short`` context, that replaces the one of ``spec``.
+    If all documents fit into a ``short`` context, that replaces the one of ``spec``. With
+    ``is_for_other_machines``, the device and the memory of this one are ignored.
     """
     assert isinstance(spec.model, HuggingFaceSpec)
     positions = inspect_config(pretrained.config, spec.model.context).positions
@@ -115,7 +117,14 @@ def plan_context(
             if short and data.source == "jsonl" and all(each.whole.length <= short for each in sample):
                 context = short
             if records:
-                context, cause = _choose(spec, pretrained, records, least=context, positions=positions)
+                context, cause = _choose(
+                    spec,
+                    pretrained,
+                    records,
+                    least=context,
+                    positions=positions,
+                    is_local=not is_for_other_machines,
+                )
         counts = LongRecords()
         for document, whole, weight in records:
             counts.add(whole, fit_record(document, whole, encoder, context), weight)
@@ -149,15 +158,21 @@ def _tokenized(data: DataSummary, encoder: Encoder) -> tuple[list[_Sampled], int
 
 
 def _choose(
-    spec: RunSpec, pretrained: Pretrained, records: list[_Sampled], *, least: int, positions: int | None
+    spec: RunSpec,
+    pretrained: Pretrained,
+    records: list[_Sampled],
+    *,
+    least: int,
+    positions: int | None,
+    is_local: bool,
 ) -> tuple[int, str]:
     """Return the context, and the drawback of a longer one."""
     assert isinstance(spec.model, HuggingFaceSpec)
     lengths = np.repeat([each.whole.length for each in records], [each.weight for each in records])
     needed = max(least, needed_context(lengths, free=spec.train.batch * spec.model.context))
-    allowed = CPU_CONTEXT_MAX if resolve_device("auto").type == "cpu" else CONTEXT_MAX
+    allowed = CPU_CONTEXT_MAX if not is_local or resolve_device("auto").type == "cpu" else CONTEXT_MAX
     allowed = max(least, min(allowed, positions or allowed))
-    most = _longest_in_memory(spec, pretrained, least, allowed)
+    most = _longest_in_memory(spec, pretrained, least, allowed) if is_local else allowed
     if needed > most:  # Conversations are split into longer pieces then, but single answers gain nothing.
         useful = (
             each.whole.length for each in records if each.whole.length <= most or _has_turns(each.document)

@@ -86,7 +86,8 @@ class LengthOptions:
             "--members",
             min=1,
             max=MEMBERS_MAX,
-            help="Number of members that will hold this same data and divide each epoch between them.",
+            help="Number of members that will hold this same data and divide each epoch between them."
+            " In a new fine-tune for GPUs, they also divide the tokens per step.",
             rich_help_panel=PANEL,
         ),
     ] = 1

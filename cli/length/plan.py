@@ -172,7 +172,13 @@ class Length:
 
 
 def plan_length(
-    spec: RunSpec, options: LengthOptions, data: DataLocation, model: LocalModel | None, *, timed: bool = True
+    spec: RunSpec,
+    options: LengthOptions,
+    data: DataLocation,
+    model: LocalModel | None,
+    *,
+    timed: bool = True,
+    read_all: bool = False,
 ) -> Length:
     """Apply ``options`` to ``spec``. Raises GossamerError if they need something that cannot be measured."""
     if options.patience is not None:
@@ -180,7 +186,7 @@ def plan_length(
     with tempfile.TemporaryDirectory(prefix="gossamer-length-") as scratch:
         folder = Path(scratch)
         ACTIVITY.set("measuring the data")
-        epoch = _epoch(spec, data, model, folder, read_all=options.epochs is not None)
+        epoch = _epoch(spec, data, model, folder, read_all=read_all or options.epochs is not None)
         length = Length(spec, options.members, epoch, None)
         if options.patience is not None and length.held_out_bytes == 0:
             raise SpecError(

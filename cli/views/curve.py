@@ -11,11 +11,11 @@ CELLS_MAX = 16
 
 
 def curve_text(curve: HeldOutCurve, unit: str) -> str:
-    """Return one line with the curve's shape, its latest point and, if that is another one, its best point."""
-    latest, best = curve.points[-1], curve.best
-    text = f"held-out loss {_point_text(latest)}"
-    if best is not None:
-        text += ", the best so far" if best == latest else f", best {_point_text(best)}"
+    """Return one line with the curve's shape, its first and latest points, and a clearly better one if there is any."""
+    ends = dict.fromkeys([curve.points[0], curve.points[-1]])
+    text = f"held-out loss {', '.join(map(_point_text, ends))}"
+    if curve.best is not None and (curve.best_is_clear or curve.rising):
+        text += f", best {_point_text(curve.best)}"
     shape = f"{sparkline([point.loss for point in curve.points])}  " if len(curve.points) > 1 else ""
     return f"{shape}{text}  (sample of {pluralize(curve.sample_size, unit)})"
 

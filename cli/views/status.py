@@ -357,7 +357,6 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             ("merge", _merge_text(status)),
             *([("pace", pace_text(status.pace))] if status.pace and status.pace.interval_steps else []),
             *_held_out_lines(status),
-            *([("curve", curve_text(status.curve, status.unit))] if status.curve is not None else []),
             *(
                 [("shares", escape(shares_text(status, status.contributions)))]
                 if status.contributions
@@ -411,6 +410,9 @@ def _merge_text(status: NodeStatus) -> str:
 
 
 def _held_out_lines(status: NodeStatus) -> list[tuple[str, str]]:
+    """Show the curve or else the losses on all held-out data, but never both: they are not comparable."""
+    if status.curve is not None:
+        return [("curve", curve_text(status.curve, status.unit))]
     merge = status.last_merge
     measured = {
         "before training": status.loss_at_start,

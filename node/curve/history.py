@@ -114,6 +114,7 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             best=None if self.best is None else self.best.point,
             sample_size=self.sample_size,
             rising=self.is_rising,
+            best_is_clear=self.better_merge() is not None,
         )
 
 

@@ -26,7 +26,7 @@ def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> Train
         tokens=sum(history.members[peer].tokens or 0 for peer in tally.members if peer in history.members),
         curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
-        best=None if held_out is None or held_out.best is None else _point(held_out.best),
+        best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
         sample_tokens=0 if held_out is None else held_out.sample_size,
         epochs=history.epochs,
     )

@@ -15,6 +15,7 @@ from pathlib import Path
 import torch
 
 PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
+TIMED_LAYERS, TIMED_RANK = 4, 16
 UPLOAD_BYTES = 32 << 20
 BRIEF_S = 0.05
 TIMED_CALLS_MIN = 2
@@ -28,6 +29,21 @@ def operations_per_s(device: torch.device, dtype: torch.dtype) -> float:
     matrix = torch.ones(size, size, device=device, dtype=dtype)
     # Reading a value waits for the device.
     return 2 * size**3 / median_s(lambda: (matrix @ matrix)[0, 0].item(), BRIEF_S)
+
+
+def layer_pass_s(device: torch.device, dtype: torch.dtype, *, tokens: int, width: int) -> float:
+    """Time a forward and backward pass through a few linear layers with adapters. It needs no model's weights."""
+    weight = torch.full((width, width), 1 / width, device=device, dtype=dtype)
+    adapter = weight[:TIMED_RANK].clone().requires_grad_()
+    inputs = torch.ones(tokens, width, device=device, dtype=dtype)
+
+    def run() -> float:
+        hidden = inputs
+        for _ in range(TIMED_LAYERS):
+            hidden = torch.nn.functional.silu(hidden @ weight + hidden @ adapter.T @ adapter)
+        return torch.autograd.grad(hidden.sum(), adapter)[0][0, 0].item()
+
+    return median_s(run, BRIEF_S)
 
 
 def upload_bytes_per_s(device: torch.device) -> float:

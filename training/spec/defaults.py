@@ -16,7 +16,7 @@ TUNING_STEPS = 300
 TUNING_STEPS_MIN = 20
 
 TOKENS_PER_STEP = 2048
-"""Per member with a GPU. The swarm's effective batch is several times larger."""
+"""With GPUs. ``train new --members`` divides it among the members."""
 
 CPU_TOKENS_PER_STEP = 512
 """Per member without a GPU. A small model then takes seconds per step."""
@@ -95,10 +95,11 @@ def fine_tuning_run(
     source: Literal["stdlib", "text", "jsonl"],
     parameters: int,
     accelerated: bool,
+    gpu_tokens: int = TOKENS_PER_STEP,
 ) -> RunSpec:
     """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
     on_cpu = CPU_SHORT_CONTEXT if model.context >= CPU_SHORT_CONTEXT else CPU_TOKENS_PER_STEP
-    batch = max(1, round((TOKENS_PER_STEP if accelerated else on_cpu) / model.context))
+    batch = max(1, round((gpu_tokens if accelerated else on_cpu) / model.context))
     tokens = batch * model.context
     steps = TUNING_STEPS
     if not accelerated:

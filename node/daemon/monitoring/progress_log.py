@@ -88,7 +88,11 @@ class RunSummary:
         rows += [("early", f"it stopped because {status.stop_reason}")] if status.stop_reason else []
         losses = {"before": before, "after": after}
         if known := [f"{value:.4f} {when}" for when, value in losses.items() if value is not None]:
-            rows.append(("loss", f"{', '.join(known)} training, on held-out data"))
+            rows.append(("loss", f"{', '.join(known)} training, on all held-out data"))
+        if (curve := status.curve) is not None:
+            first, last = curve.points[0], curve.points[-1]
+            start = "" if first.height else f"{first.loss:.4f} before, "
+            rows.append(("curve", f"{start}{last.loss:.4f} after, on the sample of it that status shows"))
         more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
         rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]

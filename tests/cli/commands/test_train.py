@@ -181,7 +181,7 @@ def test_every_section_of_a_fine_tuning_spec_has_a_comment(
 def test_a_cpu_takes_smaller_steps_only_if_the_records_fit(
     tmp_path, capsys, monkeypatch, later_answer, context
 ):
-    monkeypatch.setattr("gossamer.training.inner.trainer.resolve_device", lambda _: torch.device("cpu"))
+    monkeypatch.setattr("gossamer.cli.length.step_size.resolve_device", lambda _: torch.device("cpu"))
     model, data, file = tmp_path / "model", tmp_path / "data.jsonl", tmp_path / "run.toml"
     save_model(model, "llama")
     edit_json(model / "config.json", max_position_embeddings=1024)

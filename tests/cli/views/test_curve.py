@@ -14,13 +14,20 @@ POINTS = [CurvePoint(step=600 * n, height=n, loss=loss) for n, loss in enumerate
     ("count", "best", "expected"),
     [
         (1, None, "held-out loss 4.5000 before training"),
-        (2, POINTS[1], "█▁  held-out loss 1.0000 at step 600, the best so far"),
-        (3, POINTS[1], "█▁▃  held-out loss 2.0000 at step 1,200, best 1.0000 at step 600"),
+        (2, POINTS[1], "█▁  held-out loss 4.5000 before training, 1.0000 at step 600"),
+        (
+            3,
+            POINTS[1],
+            "█▁▃  held-out loss 4.5000 before training, 2.0000 at step 1,200, best 1.0000 at step 600",
+        ),
     ],
 )
 def test_curve_line_labels_every_loss(count, best, expected):
-    curve = HeldOutCurve(points=POINTS[:count], best=best, sample_size=2048, rising=False)
-    lines = dict(status_lines(status_of(0, curve=curve, unit="token")))
+    curve = HeldOutCurve(
+        points=POINTS[:count], best=best, sample_size=2048, rising=False, best_is_clear=count == 3
+    )
+    lines = dict(status_lines(status_of(0, curve=curve, unit="token", loss_at_start=4.2)))
+    assert "eval" not in lines
     assert lines["curve"] == f"{expected}  (sample of 2,048 tokens)"
 
 

@@ -6,8 +6,11 @@ import statistics
 from itertools import pairwise
 
 import pytest
+from msgspec.structs import replace
 
-from gossamer.node.curve.history import POINTS_MAX, Curve, Measurement
+from gossamer.node.curve.history import POINTS_MAX, BestMerge, Curve, Measurement
+from gossamer.node.history.run_history import RunHistory
+from gossamer.node.history.training_record import training_record
 from gossamer.node.status import CurvePoint
 
 
@@ -77,3 +80,11 @@ def test_long_curve_is_thinned_evenly_and_keeps_its_ends_and_minimum():
     assert len(heights) == POINTS_MAX
     assert {1, 333, 1000} <= set(heights)
     assert max(later - earlier for earlier, later in pairwise(heights)) <= 12
+
+
+@pytest.mark.parametrize(("last", "is_clear"), [(2.004, False), (2.5, True)])
+def test_a_merge_is_called_best_only_beyond_noise(last, is_clear):
+    *_, curve = curves([3.0, 2.0, last])
+    summary = replace(curve, best=BestMerge(curve.lowest.point, None, 0)).summary()
+    assert (summary.best.height, summary.best_is_clear) == (2, is_clear)
+    assert (training_record(RunHistory(), summary).best is not None) == is_clear

@@ -161,21 +161,23 @@ export class HeldOutLoss extends LossChart {
     this.section.hidden = !points.length;
     const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
     this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
-    Object.assign(this, { heldOut, unit, last });
+    Object.assign(this, { heldOut, unit, last, best: heldOut?.best_is_clear ? heldOut.best : null });
     this.draw();
   }
 
   marks() {
-    const { best } = this.heldOut;
+    const { best } = this;
     return best ? [shape("circle", { cx: this.x(best.step), cy: this.y(best.loss), r: 7, class: "best" })] : [];
   }
 
   describe(step) {
-    const { points, best, rising, sample_size: size } = this.heldOut;
+    const { best } = this;
+    const { points, rising, sample_size: size } = this.heldOut;
     const text = (point) => `${loss(point.loss)} ${point.height ? `at merge ${count(point.height)}` : "before training"}`;
     const shown = step === null ? points.at(-1) : points[nearest(this.curves[0].step, step)];
     const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
-    this.legend.replaceChildren(entry, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
+    const first = points.length > 1 ? [legendEntry(text(points[0]))] : [];
+    this.legend.replaceChildren(...first, entry, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
     this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
   }
 }

@@ -25,7 +25,7 @@ POINTS = [
     CurvePoint(step=20, height=4, loss=2.0),
     CurvePoint(step=45, height=9, loss=2.5),
 ]
-CURVE = HeldOutCurve(points=POINTS, best=POINTS[1], sample_size=2048, rising=True)
+CURVE = HeldOutCurve(points=POINTS, best=POINTS[1], sample_size=2048, rising=True, best_is_clear=True)
 CONTRIBUTIONS = Contributions(
     merges=12,
     merges_counted=12,

@@ -100,6 +100,7 @@ def test_held_out_curve_contributions_and_time_remaining_are_shown(chromium: Any
             page.locator("#loss text").all_text_contents()
         )
         assert page.locator("#held-out li").all_inner_texts() == [
+            "3.0000 before training",
             "latest 2.5000 at merge 9, rising",
             "best 2.0000 at merge 4",
         ]
