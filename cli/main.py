@@ -63,6 +63,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "peers": moderation.peers_app,
         "invite": invite.invite,
         "start": control.start,
+        "finish": control.finish,
         "merge": control.merge_app,
         "log": log.log_app,
         "export": export.export,

@@ -17,7 +17,14 @@ from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.node.curve.history import Curve
-from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
+from gossamer.node.status import (
+    FinishVotes,
+    LogStatus,
+    LogVerification,
+    MergePreview,
+    MergeReport,
+    NodeStatus,
+)
 from gossamer.p2p.transport import PeerId
 
 WeightsKind = Literal["live", "anchor", "best"]
@@ -98,6 +105,9 @@ class Mode(Protocol):
 
     async def vote_rollback(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote."""
+
+    def request_finish(self, *, cancel: bool) -> FinishVotes:
+        """Ask to end the run now with a final merge, or withdraw that."""
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         """Evaluate what a merge would yield now, without adopting it."""

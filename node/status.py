@@ -104,6 +104,14 @@ class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """What limits how often this node can merge."""
     is_slow: bool
     """True if this node sits out most merges, because it needs much longer for one than the majority."""
+    waits_for: str | None = None
+    """The slower member with other data for which this node pauses between steps, if any."""
+
+
+class FinishVotes(msgspec.Struct, frozen=True, kw_only=True):
+    votes: int
+    """The members that ask to end the run now."""
+    votes_needed: int
 
 
 class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
@@ -116,6 +124,8 @@ class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
     """The counted merges that it contributed to."""
     share: float
     """Its share, from 0 to 1, of the averaging weight in the counted merges, after capping."""
+    epochs: float | None = None
+    """How much of its data has been read, by all members that hold it; None if unknown."""
 
 
 class Contributions(msgspec.Struct, frozen=True, kw_only=True):
@@ -127,6 +137,8 @@ class Contributions(msgspec.Struct, frozen=True, kw_only=True):
     member_count: int
     members: list[MemberContribution]
     """By descending share. In a large swarm, only the largest contributors and this node."""
+    finished_without: list[str] = []
+    """If this node finished the run alone or in a minority, the labels of the members that were missing."""
 
     @property
     def scope(self) -> str:
@@ -271,6 +283,8 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     merges_contributed: int | None = None
     """This and ``merge_share`` are as in MemberContribution. They are None before the first merge."""
     merge_share: float | None = None
+    epochs: float | None = None
+    """How much of the member's data has been read; None unless the run sets ``train.sampling``."""
     records: int | None = None
     """One-byte mode: probes of this member that are applied to our weights."""
     behind: int | None = None

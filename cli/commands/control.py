@@ -17,7 +17,7 @@ from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
-from gossamer.node.status import MergePreview, MergeReport, NodeStatus, pluralize
+from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus, pluralize
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import Sample
@@ -92,6 +92,23 @@ def start(common: CommandContext) -> None:
     answer: dict[str, Any] = common.request("start")
     text = f"starting with {pluralize(answer['ready'], 'member')} ready; others can still join"
     common.print(answer, text if answer["was_waiting"] else "this node is not waiting for members")
+
+
+def finish(
+    common: CommandContext,
+    cancel: Annotated[bool, typer.Option("--cancel", help="Withdraw this node's request.")] = False,
+) -> None:
+    """End the run now with a final merge, without waiting for the remaining steps.
+
+    It takes effect once half of the members have asked. A request lasts until its node stops.
+    """
+    from gossamer.node.daemon.control.socket import Finish
+
+    answer: FinishVotes = common.request("finish", Finish(cancel=cancel), result_type=FinishVotes)
+    text = "the run ends with the next merge"
+    if (missing := answer.votes_needed - answer.votes) > 0:
+        text = f"the run continues; to end it, {pluralize(missing, 'more member')} must run: gossamer finish"
+    common.print(answer, text)
 
 
 @command(merge_app, "now")

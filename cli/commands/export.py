@@ -18,6 +18,7 @@ from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.advice import display_path
+from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 
@@ -140,6 +141,8 @@ def _summary(answer: dict[str, Any], which: str) -> Iterator[str]:
     yield f"weights  {answer['weights_hash']}"
     if which == "best":
         yield f"merge    number {answer['merge']}, which has the lowest held-out loss that this node measured"
+    elif epochs := answer.get("epochs_read"):
+        yield f"read     {coverage_text(epochs.items())}"
     if answer.get("kind") == "state_dict":
         strict = ", strict=False" if answer["lacks_frozen"] else ""
         file = display_path(Path(answer["path"]))
@@ -171,6 +174,8 @@ def _format_notes(path: Path) -> Iterator[str]:
 def _warn_of_other_weights(
     common: CommandContext, answer: dict[str, Any], flags: Sequence[str], out: Path, *, is_running: bool
 ) -> None:
+    if missing := answer.get("finished_without"):
+        common.warn(f"warning  this node {apart_text(missing)}")
     if better := answer.get("better"):
         best, latest = better["best"], better["latest"]
         common.warn(

@@ -24,7 +24,7 @@ GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet
 """Commands that need a subcommand."""
 COMMANDS = (
     *("init", "run", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
-    *("export", "eval", "chat", "sample", "start", "stop", "doctor", "version", "help"),
+    *("export", "eval", "chat", "sample", "start", "finish", "stop", "doctor", "version", "help"),
 )
 WITHOUT_HOME = ("testnet", "sim", "version", "help", "train new")
 TESTNET_EQUIVALENTS = {

@@ -356,6 +356,7 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             *([("mix", mix)] if status.mixing else []),
             ("merge", _merge_text(status)),
             *([("pace", pace_text(status.pace))] if status.pace and status.pace.interval_steps else []),
+            *_pause_lines(status, names),
             *_held_out_lines(status),
             *(
                 [("shares", escape(shares_text(status, status.contributions)))]
@@ -396,6 +397,13 @@ def pace_text(pace: PaceStatus) -> str:
     if pace.own_limit != "steps" and pace.own_interval_s >= max(pace.interval_s, 1.0):
         return f"{text}, limited by this node's {cause}"
     return text
+
+
+def _pause_lines(status: NodeStatus, names: Mapping[str, str]) -> list[tuple[str, str]]:
+    if status.phase != "training" or status.pace is None or status.pace.waits_for not in names:
+        return []
+    slowest = escape(names[status.pace.waits_for])
+    return [("pauses", f"so that the data of {slowest} is learned too; to end the run now: gossamer finish")]
 
 
 def _merge_text(status: NodeStatus) -> str:

@@ -133,6 +133,8 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     """Present only with ``train.patience`` or in a custom run, which earlier releases reject too."""
     votes: Votes | UnsetType = UNSET
     """Present only with ``merge.robust``, and only while the member votes for something."""
+    finish: bool | UnsetType = UNSET
+    """Present only with ``recipe = 2``, and only while the member's operator asks to end the run now."""
 
 
 def _check_snapshot_blobs(*blobs: BlobRef | None) -> None:

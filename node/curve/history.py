@@ -57,7 +57,12 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
     is_complete: bool = False
     """True if the last point is the run's final merge."""
     stopped_early: bool = False
-    """True if a majority of members ended the run before its last step."""
+    """True if a majority of members ended the run before its last step, because their loss was rising."""
+    stopped_on_request: bool = False
+
+    @property
+    def has_stopped(self) -> bool:
+        return self.stopped_early or self.stopped_on_request
 
     def with_point(self, measurement: Measurement, *, is_final: bool = False) -> Curve:
         """Return the curve with a new last point. It replaces points of an abandoned branch of the merge chain."""

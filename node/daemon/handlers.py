@@ -13,6 +13,7 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.daemon.control.socket import (
     Block,
     Evaluate,
+    Finish,
     GetLogs,
     Handler,
     HandOver,
@@ -31,7 +32,14 @@ from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport
 from gossamer.node.node import Node
-from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus
+from gossamer.node.status import (
+    FinishVotes,
+    LogStatus,
+    LogVerification,
+    MergePreview,
+    MergeReport,
+    NodeStatus,
+)
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
 
@@ -67,6 +75,7 @@ class NodeHandlers(ContactHandlers):
             "merge_now": self.merge_now,
             "block": self.block,
             "rollback": self.rollback,
+            "finish": self.finish,
             "foretell_merge": self.preview_merge,
             "export": self.export,
             "evaluate": self.evaluate,
@@ -104,6 +113,9 @@ class NodeHandlers(ContactHandlers):
     async def rollback(self, request: Rollback) -> dict[str, Any]:
         await self._mode.vote_rollback(request.height)
         return {}
+
+    async def finish(self, request: Finish) -> FinishVotes:
+        return self._mode.request_finish(cancel=request.cancel)
 
     async def preview_merge(self, request: PreviewMerge) -> MergePreview:
         return await self._mode.preview_merge(request.bytes_max)

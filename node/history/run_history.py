@@ -8,12 +8,15 @@ import msgspec
 
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.chain import MergeChain
+from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
 from gossamer.node.status import Contributions, MemberContribution, NodeStatus
 from gossamer.node.weighting import weighting_of
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.schedules import Schedule
 
 PATH = "history"
 MEMBERS_LISTED_MAX = 32
@@ -24,6 +27,7 @@ class KnownMember(msgspec.Struct):
 
     name: str = ""
     tokens: int | None = None
+    epochs: float | None = None
 
 
 class RunHistory(msgspec.Struct):
@@ -33,17 +37,19 @@ class RunHistory(msgspec.Struct):
     epochs: float | None = None
     """How much of this node's data has been read; None if the run does not track that."""
     counter: MergeCounter = msgspec.field(default_factory=MergeCounter)
+    finished_without: list[str] = []
+    """The members that were missing, if this node finished the run alone or in a minority."""
 
     def observe(self, status: NodeStatus) -> None:
         """Record the members' names, token counts and training losses, and how much data was read."""
         self.own_peer = status.peer
         if status.reading is not None:
             self.epochs = status.reading.epochs
-        self.members[status.peer] = KnownMember(status.display_name, status.tokens)
+        self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs)
         for peer in status.peers:
             if peer.tokens:
                 name = peer.name or self.members.get(peer.peer, KnownMember()).name
-                self.members[peer.peer] = KnownMember(name, peer.tokens)
+                self.members[peer.peer] = KnownMember(name, peer.tokens, peer.epochs)
         if len(self.members) > MEMBERS_MAX:
             kept = {self.own_peer, *heapq.nlargest(MEMBERS_MAX - 1, self.members, self._weight_of)}
             self.members = {peer: member for peer, member in self.members.items() if peer in kept}
@@ -52,6 +58,21 @@ class RunHistory(msgspec.Struct):
 
     def count_merges(self, chain: MergeChain, spec: RunSpec) -> None:
         self.counter.follow(chain, weighting_of(spec))
+        head = chain.head_record
+        missing = [] if head is None else self._apart_from(head.record)
+        is_final = missing and head and head.record.point >= len(Schedule.of(spec).merge_points)
+        self.finished_without = missing[:MEMBERS_LISTED_MAX] if is_final else []
+
+    def _apart_from(self, record: MergeRecord) -> list[str]:
+        """Return the members that have trained but had no part in ``record``, unless a majority decided it."""
+        present = {entry.peer for entry in record.roster}.difference(record.absent)
+        present.update(entry.peer for entry in record.contributors)
+        if self.own_peer not in present or (len(present) > 1 and self.counter.split is None):
+            return []
+        return sorted({*self.members, *self.counter.current.members} - present)
+
+    def label(self, peer: str) -> str:
+        return member_label(peer, self.members.get(peer, KnownMember()).name)
 
     def contribution_of(self, peer: str) -> MemberContribution:
         tally, known = self.counter.current, self.members.get(peer, KnownMember())
@@ -62,6 +83,7 @@ class RunHistory(msgspec.Struct):
             tokens=known.tokens,
             merges=counted.merges,
             share=counted.weight / tally.weight if tally.weight else 0.0,
+            epochs=known.epochs,
         )
 
     def contributions(self) -> Contributions | None:
@@ -78,6 +100,7 @@ class RunHistory(msgspec.Struct):
             merges_counted=tally.merges,
             member_count=len(peers),
             members=[*map(self.contribution_of, listed)],
+            finished_without=[*map(self.label, self.finished_without)],
         )
 
     def _weight_of(self, peer: str) -> float:

@@ -2,23 +2,20 @@
 
 from __future__ import annotations
 
-from gossamer.gossip.presence.names import member_label
-from gossamer.node.history.run_history import KnownMember, RunHistory
+from gossamer.node.history.run_history import RunHistory
 from gossamer.node.status import CurvePoint, HeldOutCurve
 from gossamer.training.publish.model_card import HeldOutPoint, MemberRow, TrainingCurve, TrainingRecord
 
 
 def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> TrainingRecord:
     """Return a copy of the figures, which another thread may read while the node runs."""
-
-    def label(peer: str) -> str:
-        return member_label(peer, history.members.get(peer, KnownMember()).name)
-
+    label = history.label
     contributions, tally = history.contributions(), history.counter.current
     members = [] if contributions is None else contributions.members
     return TrainingRecord(
         members=[
-            MemberRow(label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share) for m in members
+            MemberRow(label=label(m.peer), tokens=m.tokens, merges=m.merges, share=m.share, epochs=m.epochs)
+            for m in members
         ],
         members_left_out=0 if contributions is None else contributions.member_count - len(members),
         merges=tally.height,
@@ -29,6 +26,7 @@ def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> Train
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,
         sample_tokens=0 if held_out is None else held_out.sample_size,
         epochs=history.epochs,
+        finished_without=[*map(label, history.finished_without)],
     )
 
 

@@ -103,6 +103,8 @@ def write_result(
         "merge": None if merge is None else merge.height,
         "behind": provenance.behind,
         "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
+        "epochs_read": {m.label: m.epochs for m in record.members if m.epochs is not None},
+        "finished_without": list(record.finished_without),
         **details,
     }
 

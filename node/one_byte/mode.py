@@ -29,6 +29,7 @@ from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import ProbeSnapshots
 from gossamer.node.status import (
+    FinishVotes,
     LogStatus,
     LogVerification,
     MergePreview,
@@ -112,6 +113,9 @@ class OneByteMode:
         raise _nothing_to_merge()
 
     async def vote_rollback(self, height: int | None) -> None:
+        raise _nothing_to_merge()
+
+    def request_finish(self, *, cancel: bool) -> FinishVotes:
         raise _nothing_to_merge()
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:

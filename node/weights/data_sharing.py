@@ -7,6 +7,8 @@ advances the step count, so the schedule is unaffected. It adds no tokens, and s
 from __future__ import annotations
 
 import math
+from collections import defaultdict
+from collections.abc import Iterator
 
 import structlog
 import trio
@@ -15,6 +17,7 @@ from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import DataClaim, Heartbeat
 from gossamer.node.contact import Contact
 from gossamer.node.status import DataReading
+from gossamer.node.weights.pacing.shares import Reading, sequences_read
 from gossamer.training.data.sharing import Holder, SharedReader, step_share_of
 from gossamer.training.spec.sections import TrainSpec
 
@@ -24,6 +27,31 @@ TRANSIT_S = 0.5
 log = structlog.get_logger()
 
 
+def _claim_of(reader: SharedReader) -> DataClaim:
+    state = reader.state()
+    return DataClaim(digest=state.digest, sequences=reader.count, read=state.read, positions=state.positions)
+
+
+def _present(contact: Contact) -> list[Member]:
+    """Return the other members. Suspect ones count, because every member is suspect until its second heartbeat."""
+    return [
+        member
+        for member in contact.members.members(trio.current_time())
+        if member.state in ("alive", "suspect") and not contact.reputation.is_blocked(member.peer)
+    ]
+
+
+def readings_of(contact: Contact, reader: SharedReader | None, steps_per_s: float) -> Iterator[Reading]:
+    """Yield the reports of the established members. ``reader`` and ``steps_per_s`` are this node's."""
+    if reader is None:
+        return
+    if contact.members.is_established(contact.local):
+        yield Reading(contact.local, _claim_of(reader), steps_per_s)
+    for member in _present(contact):
+        if (claim := member.heartbeat.data) and contact.members.is_established(member.peer):
+            yield Reading(member.peer, claim, member.heartbeat.steps_per_s, member.unheard_s)
+
+
 class DataSharing:
     def __init__(
         self, contact: Contact, reader: SharedReader, train: TrainSpec, epochs_allowed: float
@@ -31,6 +59,7 @@ class DataSharing:
         self._epochs_allowed = epochs_allowed
         self._contact = contact
         self._reader = reader
+        self.digest = reader.digest
         self._steps = train.steps
         self._batch = train.batch * (train.accumulate or 1)
         self.step_share = 1.0
@@ -42,10 +71,7 @@ class DataSharing:
         """
 
     def claim(self) -> DataClaim:
-        state = self._reader.state()
-        return DataClaim(
-            digest=state.digest, sequences=self._reader.count, read=state.read, positions=state.positions
-        )
+        return _claim_of(self._reader)
 
     def on_heartbeat(self, beat: Heartbeat) -> None:
         if claim := self._same_data(beat):
@@ -53,7 +79,7 @@ class DataSharing:
 
     def rebalance(self) -> None:
         """Divide the data among the current members and update ``step_share``. Call this before each slice."""
-        members = self._present()
+        members = _present(self._contact)
         # The others know only the published speed, and all must arrive at the same division.
         own = self._contact.registers.body_of(self._contact.local, "heartbeat", Heartbeat)
         holders = [
@@ -90,25 +116,23 @@ class DataSharing:
         self._credit += self.step_share * skipped if skipped else self.step_share - 1
         return skipped
 
+    def epochs_read(self) -> dict[bytes, float]:
+        """Return how much of each data set its holders, including former ones, have read."""
+        claims = defaultdict(list, {self.digest: [self.claim()]})
+        for member in self._contact.members.members(trio.current_time()):
+            if claim := member.heartbeat.data:
+                claims[claim.digest].append(claim)
+        return {digest: sequences_read(group) / group[0].sequences for digest, group in claims.items()}
+
     def status(self) -> DataReading:
-        reader, members = self._reader, self._contact.members.members(trio.current_time())
-        read = reader.read + sum(claim.read for each in members if (claim := self._same_data(each.heartbeat)))
         return DataReading(
-            sequences=reader.count,
-            tokens=reader.tokens,
-            # The positions miss sequences that two members read, and the sum misses forgotten members.
-            epochs=max(read, int(reader.positions.sum())) / reader.count,
-            members=1 + sum(self._same_data(member.heartbeat) is not None for member in self._present()),
+            sequences=self._reader.count,
+            tokens=self._reader.tokens,
+            epochs=self.epochs_read()[self.digest],
+            members=1
+            + sum(self._same_data(member.heartbeat) is not None for member in _present(self._contact)),
             step_share=self.step_share,
         )
-
-    def _present(self) -> list[Member]:
-        """Return the other members. Suspect ones count, because every member is suspect until its second heartbeat."""
-        return [
-            member
-            for member in self._contact.members.members(trio.current_time())
-            if member.state in ("alive", "suspect") and not self._contact.reputation.is_blocked(member.peer)
-        ]
 
     def _same_data(self, beat: Heartbeat) -> DataClaim | None:
         return beat.data if beat.data and beat.data.digest == self._reader.digest else None

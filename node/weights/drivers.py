@@ -183,7 +183,7 @@ class ProgramDriver:
 async def train_slice(mode: WeightsMode, steps: int, steps_max: int) -> int:
     """Take about ``steps`` inner steps, and return the step count that makes the next slice last ``SLICE_S``."""
     await mode.pace.before_slice(mode.merger)
-    if mode.has_final_merge():
+    if mode.has_final_merge() or (mode.pace.pauses_between_steps and mode.node.is_stopping):
         return steps
     if mode.pace.pauses_between_steps:
         steps_max = 1
@@ -211,7 +211,8 @@ async def _take_steps(mode: WeightsMode, steps: int, steps_max: int) -> int:
     began_s, node = trio.current_time(), mode.node
     if mode.sharing and isinstance(mode.trainer, BuiltinHandle):
         mode.sharing.rebalance()
-        if node.steps_per_s and (skipped := mode.sharing.skip(steps)):
+        may_skip = node.steps_per_s and not mode.pace.shares.is_behind(mode.sharing.digest)
+        if may_skip and (skipped := mode.sharing.skip(steps)):
             await mode.trainer.skip_steps(skipped)
             await trio.sleep_until(began_s + skipped / node.steps_per_s)
             node.stepped_s = trio.current_time()

@@ -31,7 +31,15 @@ from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, NodeStateStore
 from gossamer.node.recipe import Recipe
-from gossamer.node.status import LogStatus, LogVerification, MergePreview, MergeReport, NodeStatus, duration
+from gossamer.node.status import (
+    FinishVotes,
+    LogStatus,
+    LogVerification,
+    MergePreview,
+    MergeReport,
+    NodeStatus,
+    duration,
+)
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
@@ -205,6 +213,9 @@ class WeightsMode:
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         return await self.driver.merge_now(timeout_s)
+
+    def request_finish(self, *, cancel: bool) -> FinishVotes:
+        return self.early_stopping.request(self.merger, cancel=cancel)
 
     async def vote_rollback(self, height: int | None) -> None:
         await self.defense.vote_rollback(height)
@@ -453,6 +464,7 @@ class WeightsMode:
             head_participants=self.merger.head_participants,
             data=self.sharing.claim() if self.sharing else UNSET,
             votes=self.defense.own_votes(),
+            finish=self.early_stopping.asks_to_finish or UNSET,
         )
 
 

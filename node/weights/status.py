@@ -24,6 +24,7 @@ LEFT_OUT_WARNING = 3
 def build_status(mode: WeightsMode, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
     merges = mode.merges
     has_final_weights = _is_at_last_point(mode) and merges.arrival is None and not merges.problem
+    epochs = mode.sharing.epochs_read() if mode.sharing else {}
     status = replace(
         common,
         measuring=mode.node.phase == "merging" and has_final_weights,
@@ -38,12 +39,16 @@ def build_status(mode: WeightsMode, common: NodeStatus, members: Sequence[Member
         arrival=merges.arrival,
         reading=mode.sharing.status() if mode.sharing else None,
         tokens_per_s=common.tokens_per_s * (mode.sharing.step_share if mode.sharing else 1.0),
-        peers=list(map(partial(_peer_status, mode), members, common.peers)),
+        peers=list(map(partial(_peer_status, mode, epochs), members, common.peers)),
     )
     return mode.defense.annotate(mode.driver.annotate(mode.exchanges.annotate(status)))
 
 
-def _peer_status(mode: WeightsMode, member: Member, common: PeerStatus) -> PeerStatus:
+def _peer_status(
+    mode: WeightsMode, epochs: dict[bytes, float], member: Member, common: PeerStatus
+) -> PeerStatus:
+    if claim := member.heartbeat.data:
+        common = replace(common, epochs=epochs.get(claim.digest))
     phase = mode.driver.phase_of(member.heartbeat)
     return replace(common, phase=phase) if phase and member.state == "alive" else common
 
@@ -101,7 +106,8 @@ def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
     if mode.recipe.adaptive:
         own, *others = members
         own = own._replace(step=own.step + steps_skipped(node.heartbeat_of(node.contact.local)))
-        return (until_half_reach([own, *others], spec.train.steps) + closing_s) or None
+        steps_s = max(until_half_reach([own, *others], spec.train.steps), mode.pace.shares.seconds_left)
+        return (steps_s + closing_s) or None
     points_left = schedule.merge_points[schedule.points_passed :]
     unmerged_s = math.inf if merges.last_s is None else trio.current_time() - merges.last_s
     return (until_last_point(members, spec, points_left, unmerged_s) + closing_s) or None

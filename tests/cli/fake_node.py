@@ -167,6 +167,7 @@ class FakeNode:
             "status": self._get_status,
             "stop": self._record,
             "hand_over": self._hand_over,
+            "finish": self._finish,
             "merge_now": self._merge_now,
             "foretell_merge": self._preview,
             "export": self._export,
@@ -190,6 +191,9 @@ class FakeNode:
     async def _hand_over(self, params: HandOver) -> object:
         self.requests.append(params)
         return {"settled": False}
+
+    async def _finish(self, params):
+        return {"votes": 1 if params.cancel else 2, "votes_needed": 2}
 
     async def _merge_now(self, _: object) -> object:
         return MERGE

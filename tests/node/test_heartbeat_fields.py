@@ -26,6 +26,7 @@ from tests.gossip.world import IDENTITIES, RUN, heartbeat
             'train.sampling = "disjoint"',
         ),
         ({"pace": MergePace(interval_s=1.0, steps_skipped=0)}, 'schedule.preset = "adaptive"'),
+        ({"finish": True}, "recipe = 2"),
         ({"stop_or_idle": True}, 'train.patience = 5\nschedule.preset = "every"'),
     ],
 )

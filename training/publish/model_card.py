@@ -13,6 +13,7 @@ from pathlib import Path
 
 from msgspec import UNSET
 
+from gossamer.common.coverage import apart_text, epochs_text
 from gossamer.training.spec.models import HuggingFaceSpec
 
 TAG = "gossamer"
@@ -29,6 +30,7 @@ class MemberRow:
     tokens: int | None
     merges: int
     share: float
+    epochs: float | None = None
 
 
 @dataclass(frozen=True, slots=True)
@@ -64,6 +66,7 @@ class TrainingRecord:
     """The size of the sample on which ``held_out`` was measured."""
     epochs: float | None = None
     """How much of the exporting member's data was read, by all members that hold it."""
+    finished_without: Sequence[str] = ()
 
     @property
     def has_chart(self) -> bool:
@@ -105,6 +108,8 @@ def write_card(
     if adapter:
         example = _peft_example(model, base)
     notes = [_PLAIN_COMPLETIONS] if is_plain else []
+    if missing := card.record.finished_without:
+        notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
     front = "\n".join(_front_matter(model, base, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model, base))
     sections = "".join(
@@ -180,7 +185,7 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
     yield "Data of the exporting member", _escaped(card.data)
     if (epochs := card.record.epochs) is not None:
-        yield "Amount of that data read", f"{100 * epochs:.3g}%" if epochs < 1 else f"{epochs:,.2f} epochs"
+        yield "Amount of that data read", epochs_text(epochs)
     yield "Training tokens of all members", f"{_tokens_of(card):,}"
     for name, loss in (("before", card.loss_before), ("after", card.loss_after)):
         if loss is not None:
@@ -235,17 +240,18 @@ def _members_section(record: TrainingRecord) -> Iterator[str]:
             "unknown" if m.tokens is None else f"{m.tokens:,}",
             f"{m.merges:,}",
             f"{m.share:.1%}",
+            "unknown" if m.epochs is None else epochs_text(m.epochs),
         )
         for m in record.members
     ]
-    rows += [(f"{record.members_left_out:,} more", "", "", "")] if record.members_left_out else []
-    yield _table(("Member", "Tokens trained", "Merges", "Share"), rows)
+    rows += [(f"{record.members_left_out:,} more", "", "", "", "")] if record.members_left_out else []
+    yield _table(("Member", "Tokens trained", "Merges", "Share", "Data read"), rows)
     scope = "the whole run"
     if record.merges_counted < record.merges:
         scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"
     yield (
-        "Members report their own names and token counts. Share is a member's part of the total weight in the"
-        f" averages. Merges and shares cover {scope}."
+        "Members report their own names, token counts and data read. Share is a member's part of the total weight"
+        f" in the averages. Merges and shares cover {scope}."
     )
 
 

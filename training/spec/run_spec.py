@@ -146,6 +146,11 @@ class RunSpec(Section, frozen=True):
             self._check_pairs()
         if self.merge.newcomers == "earned" and self.merge.robust is not True:
             raise ValueError("merge.newcomers = earned needs merge.robust: set it to true")
+        has_shares = self.recipe_number >= 2 and self.schedule.preset == "adaptive" and self.train.sampling
+        if self.train.slowdown_max and not has_shares:
+            raise ValueError(
+                "train.slowdown_max needs recipe = 2, the adaptive schedule and train.sampling: remove it"
+            )
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"

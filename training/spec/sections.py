@@ -179,6 +179,10 @@ class TrainSpec(Section, frozen=True):
     data than the others skips steps so as not to memorize it. Generated specs use it. If omitted, each member
     samples its data independently.
     """
+    slowdown_max: Annotated[int, Meta(ge=1, le=10_000)] | UnsetType = UNSET
+    """An adaptive run with `recipe = 2` waits for a member with data of its own, unless the rest of the run would take
+    more than this many times as long. If omitted, it is 100, or 4 with `merge.newcomers`. With 1, it never waits.
+    """
 
 
 class ExchangeSpec(Section, frozen=True):

@@ -92,6 +92,12 @@ class Rollback(Params, frozen=True):
     height: int | None = None
 
 
+class Finish(Params, frozen=True):
+    """``finish`` -> FinishVotes: ask to end the run now; with ``cancel``, withdraw that."""
+
+    cancel: bool = False
+
+
 class PreviewMerge(Params, frozen=True):
     """``foretell_merge`` -> MergePreview: fetch all members' weights and evaluate their merge without adopting it."""
 
@@ -184,6 +190,7 @@ METHODS: Mapping[str, type[Params]] = {
     "merge_now": MergeNow,
     "block": Block,
     "rollback": Rollback,
+    "finish": Finish,
     "foretell_merge": PreviewMerge,
     "export": Export,
     "evaluate": Evaluate,

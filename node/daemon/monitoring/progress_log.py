@@ -7,6 +7,7 @@ from collections.abc import Callable
 
 import structlog
 
+from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
@@ -95,6 +96,9 @@ class RunSummary:
             rows.append(("curve", f"{start}{last.loss:.4f} after, on the sample of it that status shows"))
         more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
         rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
+        epochs, missing = _epochs_read(status), status.contributions and status.contributions.finished_without
+        rows += [("read", coverage_text(epochs.items()))] if epochs else []
+        rows += [("warn", f"this node {apart_text(missing)}")] if missing else []
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
         chat = self._chat_command()
         rows += chat.items() if linger or status.records is None else []
@@ -112,6 +116,8 @@ class RunSummary:
             member_count=len(members),
             export=export,
             **chat,
+            **({"epochs_read": epochs} if epochs else {}),
+            **({"finished_without": missing} if missing else {}),
             **({"stop_reason": status.stop_reason} if status.stop_reason else {}),
         )
         self.announced = True
@@ -162,6 +168,14 @@ class RunSummary:
         flags, part = self._data_flags(), self._config.part
         flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
         return self._adapt_commands(shlex.join(["gossamer", "run", *flags]))
+
+
+def _epochs_read(status: NodeStatus) -> dict[str, float]:
+    return {
+        "this node" if member.peer == status.peer else member_label(member.peer, member.name): member.epochs
+        for member in (status.contributions.members if status.contributions else ())
+        if member.epochs is not None
+    }
 
 
 def _members(status: NodeStatus) -> list[str]:

@@ -1,22 +1,28 @@
-"""Ends a run early if the held-out loss keeps rising on a majority of members (``train.patience``).
+"""Ends a run early if the held-out loss keeps rising (``train.patience``), or on request (``gossamer finish``).
 
 Each member judges its own curve and votes in its heartbeat. A member that counts a majority requests the final
 merge, and accepts it from another proposer. Training continues until that merge, so a vote that is withdrawn costs
 nothing. The majority includes the roster of the last merge, so a member that is cut off is never one by itself.
+
+Requests need only half of the members, who could end the run anyway by reporting their last step.
 """
 
 from __future__ import annotations
+
+from collections.abc import Callable
 
 import structlog
 import trio
 from msgspec import UNSET
 
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.record import quorum
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.status import pluralize
+from gossamer.node.status import FinishVotes, pluralize
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
 from gossamer.p2p.transport import PeerId
@@ -35,9 +41,18 @@ class EarlyStopping:
         self._patience = node.spec.train.patience
         self._wants_stop = False
         self._has_majority = False
+        self._is_requested = False
+        self.asks_to_finish = False
+        self._takes_requests = (
+            node.spec.recipe_number >= 2
+            and not node.spec.is_custom
+            and schedule.is_final(len(schedule.merge_points))
+        )
 
     @property
     def reason(self) -> str:
+        if self._is_requested or self._recorder.curve.stopped_on_request:
+            return "at least half of the members asked to finish it"
         if self._patience is UNSET or not (self._has_majority or self._recorder.curve.stopped_early):
             return ""
         return (
@@ -50,26 +65,55 @@ class EarlyStopping:
         # A member that was away learns from the others' votes why the run has ended.
         return self._wants_stop or self._recorder.curve.stopped_early
 
-    def has_majority(self, merger: Merger) -> bool:
-        """Count the votes, and return whether a majority wants to stop."""
-        if self._patience is UNSET:
-            return False
+    def request(self, merger: Merger, *, cancel: bool) -> FinishVotes:
+        """Ask to end the run now, or withdraw that. Raises GossamerError if this run cannot."""
+        if not self._takes_requests:
+            raise GossamerError(
+                "this run cannot be finished on request",
+                why="that needs recipe = 2, the built-in trainer and a schedule with a final merge",
+                fix="merge now, and then export that merge: gossamer merge now",
+            )
+        if isinstance(self._schedule.plan(), Finished):
+            raise GossamerError("this run is already finished", fix="export it: gossamer export --out PATH")
+        self.asks_to_finish = not cancel
+        self._node.publish_heartbeat()
+        self._node.changed.notify()
+        return self._requests(merger)
+
+    def _requests(self, merger: Merger) -> FinishVotes:
+        contact = self._node.contact
+        votes = self._votes(merger, self.asks_to_finish, lambda beat: beat.finish is True)
+        if not contact.members.is_established(contact.local):
+            del votes[contact.local]
+        return FinishVotes(votes=sum(votes.values()), votes_needed=max(1, (len(votes) + 1) // 2))
+
+    def _votes(self, merger: Merger, own: bool, read: Callable[[Heartbeat], bool]) -> dict[PeerId, bool]:
         contact = self._node.contact
         votes = {PeerId(entry.peer): False for entry in merger.chain.current_round.roster}
         for peer, beat, _ in contact.members.latest_heartbeats(trio.current_time()):
-            votes[peer] = Signals.read(self._node.spec, beat).votes_to_stop
-        votes[contact.local] = self._wants_stop
-        self._has_majority = sum(votes.values()) >= quorum(votes)
-        return self._has_majority
+            votes[peer] = read(beat)
+        return votes | {contact.local: own}
+
+    def has_majority(self, merger: Merger) -> bool:
+        """Count the votes, and return whether enough members want to stop."""
+        if self._takes_requests:
+            requests = self._requests(merger)
+            self._is_requested = requests.votes >= requests.votes_needed
+        if self._patience is not UNSET:
+            spec = self._node.spec
+            votes = self._votes(merger, self._wants_stop, lambda beat: Signals.read(spec, beat).votes_to_stop)
+            self._has_majority = sum(votes.values()) >= quorum(votes)
+        return self._has_majority or self._is_requested
 
     async def run(self, merger: Merger) -> None:
         is_announced = False
-        while self._patience is not UNSET and not self._recorder.curve.stopped_early:
-            self._vote(self._patience)
+        while (self._patience or self._takes_requests) and not self._recorder.curve.has_stopped:
+            if self._patience is not UNSET:
+                self._vote(self._patience)
             if not self.has_majority(merger):
                 is_announced = False
             elif isinstance(self._schedule.plan(), Finished):
-                await self._recorder.record_early_stop()
+                await self._recorder.record_early_stop(on_request=self._is_requested)
             elif not is_announced:
                 log.info("stopping early", reason=self.reason)
                 # A member that has not seen the votes would refuse to take part in the final merge.
@@ -79,13 +123,13 @@ class EarlyStopping:
                 continue
             else:
                 merger.due(len(self._schedule.merge_points), this_round_only=True)
-            with trio.move_on_after(POLL_S):
+            with trio.move_on_after(POLL_S if self._patience or is_announced else SPREAD_VOTES_S):
                 await self._node.changed.wait()
 
     async def on_final_merge(self, merger: Merger) -> None:
         """If the run has stopped early, store that, because the votes disappear with the members."""
         if self.has_majority(merger):
-            await self._recorder.record_early_stop()
+            await self._recorder.record_early_stop(on_request=self._is_requested)
 
     def _vote(self, patience: int) -> None:
         curve = self._recorder.curve

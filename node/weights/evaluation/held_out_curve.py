@@ -154,9 +154,9 @@ class CurveRecorder:
                 measured = replace(best, report=replace(best.report, loss_merged=loss))
                 await self._save(replace(self.curve, best=measured))
 
-    async def record_early_stop(self) -> None:
+    async def record_early_stop(self, *, on_request: bool) -> None:
         async with self._lock:
-            await self._save(replace(self.curve, stopped_early=True))
+            await self._save(replace(self.curve, stopped_early=not on_request, stopped_on_request=on_request))
 
     async def _add(self, merge: AdoptedMerge, *, is_final: bool) -> None:
         report, step, tokens = merge.report, merge.step, merge.tokens
@@ -184,7 +184,12 @@ class CurveRecorder:
             return
         sample = self._sample = await self._evaluator.sample()
         old = self.curve
-        new = Curve(sample=sample.digest.hex(), sample_size=sample.size, stopped_early=old.stopped_early)
+        new = Curve(
+            sample=sample.digest.hex(),
+            sample_size=sample.size,
+            stopped_early=old.stopped_early,
+            stopped_on_request=old.stopped_on_request,
+        )
         if old.sample == new.sample:
             return
         if old.points:

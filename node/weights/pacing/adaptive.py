@@ -13,6 +13,7 @@ from __future__ import annotations
 import bisect
 import math
 from collections.abc import Callable
+from functools import partial
 
 import trio
 from msgspec import UNSET
@@ -26,6 +27,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.weights.data_sharing import readings_of
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
     STEPS_PER_MERGE,
@@ -37,6 +39,7 @@ from gossamer.node.weights.pacing.intervals import (
 )
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
+from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.p2p.transport import PeerId
 
 POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
@@ -58,6 +61,9 @@ class AdaptivePace:
         self._schedule = schedule
         self._shape = shape
         self._every_steps = node.spec.exchange.every_steps
+        self.shares = SharePace(node.spec)
+        self._paced_s = -math.inf
+        """When the last step began, if this node is pausing for slower members."""
         self._skipped = 0
         """Steps added to this node's own, to keep it close to the run's progress."""
         self._called_s = self._contributed_s = self._accompanied_s = trio.current_time()
@@ -77,7 +83,14 @@ class AdaptivePace:
     def swarm(self) -> SwarmPace:
         local = self._contact.local
         newcomer = None if self._contact.members.is_established(local) else local
-        return SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer)
+        limit = partial(
+            self.shares.limit,
+            readings=readings_of(self._contact, self._trainer.reader, self._node.steps_per_s),
+            merged_step=self._step_at(self._schedule.points_passed),
+            own_step=self._trainer.step,
+            now_s=trio.current_time(),
+        )
+        return SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer, limit=limit)
 
     def _members(self) -> dict[PeerId, MemberPace]:
         total = self._schedule.steps_total
@@ -107,7 +120,7 @@ class AdaptivePace:
             traffic,
             upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
             allowance=self._allowance(members),
-            run_s=self._own_progress().eta_s(1.0),
+            run_s=self.shares.seconds_left or self._own_progress().eta_s(1.0),
         )
 
     def _allowance(self, members: int) -> Allowance | None:
@@ -130,6 +143,7 @@ class AdaptivePace:
             own_interval_s=own.seconds,
             own_limit=own.limit if own.seconds >= self._own().needed_s else "steps",
             is_slow=self._contact.local in swarm.slow,
+            waits_for=self.shares.slowest if self.shares.step_period_s(self._node.steps_per_s) else None,
         )
 
     # --- requesting merges ------------------------------------------------------------------------------------
@@ -187,7 +201,9 @@ class AdaptivePace:
 
     def is_near(self, point: int, proposer: PeerId) -> bool:
         swarm = self.swarm()
-        return point <= self._point_at(swarm.progress.step + self._slack_steps(swarm))
+        return point <= self._point_at(
+            swarm.progress.step + self._slack_steps(swarm) + self.shares.leeway_steps
+        )
 
     def _slack_steps(self, swarm: SwarmPace) -> float:
         return max(SLACK_S * swarm.progress.steps_per_s, SLACK_POINTS * self._step_at(1))
@@ -250,13 +266,25 @@ class AdaptivePace:
         return _eta_s(self.swarm().progress, 1.0) > IDLE_WAIT_S
 
     async def before_slice(self, merger: Merger) -> None:
+        is_paced = await self._wait_for_shares()
         has_long_steps = self._has_long_steps(swarm := self.swarm())
-        self.pauses_between_steps = has_long_steps
+        self.pauses_between_steps = has_long_steps or is_paced
         if has_long_steps:
             await self._meet_swarm(merger)
             swarm = self.swarm()
-        step = int(swarm.progress.step)
+        step = int(self.shares.rate_step(swarm.progress.step))
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
+
+    async def _wait_for_shares(self) -> bool:
+        """Pause if this node is faster than members with other data, and return whether it is."""
+        while (period_s := self.shares.step_period_s(self._node.steps_per_s)) and not self._is_finished():
+            wait_s = max(0.0, self._paced_s + period_s - trio.current_time())
+            await trio.sleep(min(wait_s, POLL_S_MAX))
+            if wait_s <= POLL_S_MAX:
+                self._paced_s = trio.current_time()
+                return True
+        self._paced_s = -math.inf
+        return False
 
     async def _meet_swarm(self, merger: Merger) -> None:
         """Adopt the merges of the last step and, if it is due, contribute. Near the end, await the final merge."""

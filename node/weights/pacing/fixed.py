@@ -12,6 +12,7 @@ from gossamer.node.node import Node
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.schedule import MemberProgress, MergeWatch, NodeSchedule, has_stragglers
+from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.p2p.transport import PeerId
 
 POLL_MEMBERS_MAX = 64
@@ -27,6 +28,7 @@ class FixedPace(FullParticipation):
         self._node = node
         self._trainer = trainer
         self._schedule = schedule
+        self.shares = SharePace(node.spec)
         self._watch = MergeWatch(schedule.merge_points, wait_s_max=trainer.spec.merge.wait_s_max)
 
     @property

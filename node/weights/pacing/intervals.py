@@ -8,7 +8,7 @@ a majority does, so a majority is never slow and can always commit a merge by it
 from __future__ import annotations
 
 import math
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -106,7 +106,7 @@ class SwarmPace:
     """What the members' heartbeats imply for the next merge."""
 
     progress: MemberProgress
-    """The run's progress: the step that half of the members have reached."""
+    """The run's progress: the step that half of the members have reached, unless ``shares`` limits it."""
     interval_s: float
     tolerated_s: float
     """A member that needs more time than this for a merge is slow."""
@@ -114,11 +114,16 @@ class SwarmPace:
 
     @classmethod
     def of(
-        cls, members: Mapping[PeerId, MemberPace], *, every_steps: int, newcomer: PeerId | None = None
+        cls,
+        members: Mapping[PeerId, MemberPace],
+        *,
+        every_steps: int,
+        newcomer: PeerId | None = None,
+        limit: Callable[[MemberProgress], MemberProgress] = lambda median: median,
     ) -> SwarmPace:
         """``newcomer`` is a member that the others do not count. It may be slow, but must arrive at their pace."""
         counted = {peer: member for peer, member in members.items() if peer != newcomer} or members
-        progress = _middle([member.progress for member in counted.values()])
+        progress = limit(_middle([member.progress for member in counted.values()]))
         majority_s = sorted(member.needed_s for member in counted.values())[len(counted) // 2]
         steps_s = every_steps / progress.steps_per_s if progress.steps_per_s else math.inf
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))

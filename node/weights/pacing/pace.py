@@ -8,6 +8,7 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.host import Participation
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.status import MergeReport, PaceStatus
+from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.p2p.transport import PeerId
 
 IDLE_WAIT_S = 2.0
@@ -25,6 +26,9 @@ class AdoptedMerges(Protocol):
 
 
 class Pace(Participation, Protocol):
+    shares: SharePace
+    """Only the adaptive pace waits for shares."""
+
     @property
     def alone_until_s(self) -> float | None:
         """When this node stops waiting for members that it knows of but cannot see; None if it is not waiting."""

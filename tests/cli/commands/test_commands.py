@@ -202,6 +202,11 @@ def test_now_and_hand_over_are_mutually_exclusive(gossamer: Gossamer, node: Fake
     assert node.requests == []
 
 
+def test_finish_says_whether_more_members_must_ask(gossamer, node):
+    assert "ends with the next merge" in gossamer("finish").out
+    assert "1 more member" in gossamer("finish", "--cancel").out
+
+
 def test_merge_export_eval_sample_invite_stop(gossamer: Gossamer, node: FakeNode, tmp_path: Path) -> None:
     assert MERGE.weights_hash in gossamer("merge", "now").out
     assert "2.1250" in gossamer("eval", "--bytes", "1000").out

@@ -13,6 +13,7 @@ from gossamer.node.daemon.monitoring.logs import set_up_logging
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.status import Contributions, MemberContribution
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import MERGE, status_of
 
@@ -84,6 +85,15 @@ def test_console_summary(summary_in, capsys):
     assert rows["loss"].startswith("3.5000 before, 2.2500 after")
     assert rows["members"] == "3: Ada (AAAAAAAA), BBBBBBBB, CCCCCCCC"
     assert rows["export"] == "gossamer export --out demo.safetensors --home h"
+
+
+def test_summary_says_whose_data_was_read_and_who_was_missing(summary_in, capsys):
+    bo = MemberContribution(peer="B" * 8, name="Bo", tokens=1, merges=1, share=0.1, epochs=0.51)
+    counted = Contributions(merges=1, merges_counted=1, member_count=2, members=[bo], finished_without=["Bo"])
+    summary_in("console").finished(status_of(0, contributions=counted), before=None, after=None, linger=False)
+    text = capsys.readouterr().err
+    assert "51% of the data of Bo" in text
+    assert "finished the run without Bo" in text
 
 
 def test_json_summary_is_one_line(summary_in, capsys):

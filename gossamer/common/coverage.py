@@ -1,0 +1,29 @@
+"""How a run's summary, ``export`` and the model card describe whose data a model has learned."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable, Sequence
+
+NAMES_MAX = 8
+
+
+def epochs_text(epochs: float) -> str:
+    return f"{100 * epochs:.3g}%" if epochs < 1 else f"{epochs:,.2f} epochs"
+
+
+def coverage_text(members: Iterable[tuple[str, float]]) -> str:
+    """List each member's label and how much of its data was read, least first."""
+    ordered = sorted(members, key=lambda member: member[1])
+    return _listed([f"{epochs_text(epochs)} of the data of {label}" for label, epochs in ordered])
+
+
+def apart_text(missing: Sequence[str]) -> str:
+    return (
+        f"finished the run without {_listed(missing)}: the model lacks their later training, and differs from theirs"
+        " if they finished separately"
+    )
+
+
+def _listed(items: Sequence[str]) -> str:
+    more = f" and {len(items) - NAMES_MAX} more" if len(items) > NAMES_MAX else ""
+    return ", ".join(items[:NAMES_MAX]) + more

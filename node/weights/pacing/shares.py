@@ -1,0 +1,193 @@
+"""Holds a run back until every member's data has been read. No I/O.
+
+Members with the same data digest hold one *data set*, and owe the run a *share* of it. The run's progress and learning
+rate follow the share that is furthest behind. Faster members pause between steps, so that every merge mixes all data
+sets in about the same proportion. Otherwise their data would be overfitted or, if they stopped early, forgotten.
+
+Whatever members claim, the progress advances at no less than ``1 / (CAUTION * slowdown_max)`` of the median speed.
+"""
+
+from __future__ import annotations
+
+import math
+from collections import defaultdict
+from collections.abc import Iterable, Sequence
+from typing import NamedTuple
+
+from gossamer.gossip.membership.messages import DataClaim
+from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.weights.pacing.schedule import MemberProgress
+from gossamer.p2p.transport import PeerId
+from gossamer.training.data.sharing import EPOCHS_RATIO_MAX
+from gossamer.training.spec.run_spec import RunSpec
+
+SLOWDOWN_AMONG_FRIENDS, SLOWDOWN_AMONG_STRANGERS = 100, 4
+"""The defaults of ``train.slowdown_max``."""
+STRETCH_MAX = 10
+"""A share is given up if it needs more than this many times the steps that the schedule has left."""
+STEPS_FACTOR_MAX = 3
+"""A member that has taken this many times ``train.steps`` waits for no one, because it would overfit."""
+STALLED_STEPS = 4
+"""A share is given up while it has not advanced for ``merge.wait_s_max`` plus the time of this many steps."""
+CAUTION = 2.0
+"""Advertised speeds omit pauses for merges, so the schedule is spread over this many times the predicted time."""
+CATCH_UP = 2.0
+"""When a wait ends, the rest of the schedule passes at this many times the median speed."""
+LEAD_MAX = 1.25
+"""A member pauses only if it is more than this many times as fast as it needs to be."""
+LEEWAY_SHARE = 0.25
+"""Members' views of a delayed run's progress may differ by this share of the rest of the schedule."""
+
+
+class Reading(NamedTuple):
+    """One member's report about its data."""
+
+    peer: PeerId
+    claim: DataClaim
+    steps_per_s: float
+    age_s: float = 0.0
+
+
+class Share(NamedTuple):
+    digest: bytes
+    reader: PeerId
+    """The fastest holder. ``steps_left`` and ``steps_per_s`` are its own."""
+    reported: int
+    """The sequences that are known to have been read."""
+    done: float
+    """The estimated part of the share that has been read, from 0 to 1."""
+    steps_left: float
+    steps_per_s: float
+
+    @property
+    def seconds_left(self) -> float:
+        return self.steps_left / self.steps_per_s
+
+
+def sequences_read(claims: Sequence[DataClaim]) -> int:
+    """Return the sequences that the holders of one data set have read together."""
+    # The positions miss sequences that two members read, and the sum misses forgotten members.
+    return max(sum(claim.read for claim in claims), *(sum(claim.positions) for claim in claims))
+
+
+def shares_of(readings: Iterable[Reading], *, steps: int, batch: int) -> list[Share]:
+    """Return the share of each data set that is being read. ``batch`` is the number of sequences per step.
+
+    A share is what the smallest group of holders reads in ``steps``. That of a small data set is less, but at least
+    one epoch.
+    """
+    groups: dict[bytes, list[Reading]] = defaultdict(list)
+    for reading in readings:
+        if reading.steps_per_s > STEPS_PER_S_MIN:
+            groups[reading.claim.digest].append(reading)
+    if not groups:
+        return []
+    full = steps * batch * min(map(len, groups.values()))
+    sizes = [group[0].claim.sequences for group in groups.values()]
+    epochs_max = max(1.0, EPOCHS_RATIO_MAX * full * len(sizes) / sum(sizes))
+    return [
+        _share(group, min(full, epochs_max * size), batch)
+        for group, size in zip(groups.values(), sizes, strict=True)
+    ]
+
+
+def _share(holders: Sequence[Reading], sequences: float, batch: int) -> Share:
+    fastest = max(holders, key=lambda each: each.steps_per_s)
+    reported = sequences_read([each.claim for each in holders])
+    read = min(sequences, reported + batch * sum(each.steps_per_s * each.age_s for each in holders))
+    steps_left = (sequences - read) / batch * fastest.steps_per_s / sum(each.steps_per_s for each in holders)
+    return Share(
+        fastest.claim.digest, fastest.peer, reported, read / sequences, steps_left, fastest.steps_per_s
+    )
+
+
+class SharePace:
+    """One member's view of the shares. It has no effect until it has seen two data sets."""
+
+    def __init__(self, spec: RunSpec) -> None:
+        self._total, self._batch = spec.train.steps, sequences_per_step(spec)
+        self._wait_s_max = spec.merge.wait_s_max
+        usual = SLOWDOWN_AMONG_STRANGERS if spec.merge.newcomers else SLOWDOWN_AMONG_FRIENDS
+        self._slowdown_max = (spec.train.slowdown_max or usual) if spec.recipe_number >= 2 else 1
+        self._awaited: list[Share] = []
+        self._advanced_s: dict[tuple[bytes, int], float] = {}
+        """When each data set's current count was first reported."""
+        self._step = 0.0
+        self._slowest_speed = math.inf
+        self._updated_s: float | None = None
+
+    def limit(
+        self,
+        median: MemberProgress,
+        *,
+        readings: Iterable[Reading],
+        merged_step: float,
+        own_step: int,
+        now_s: float,
+    ) -> MemberProgress:
+        """Return the run's progress, given the members' ``median`` and the step of the last merge's point."""
+        shares = shares_of(readings, steps=self._total, batch=self._batch) if self._slowdown_max > 1 else []
+        if len(shares) < 2 and self._updated_s is None:
+            return median
+        elapsed_s = 0.0 if self._updated_s is None else now_s - self._updated_s
+        self._step, self._updated_s = max(self._step, merged_step), now_s
+        may_wait = len(shares) > 1 and own_step < STEPS_FACTOR_MAX * self._total
+        self._awaited = [
+            share for share in self._advancing(shares, now_s) if may_wait and self._is_in_reach(share, median)
+        ]
+        self._step = max(self._step, min(self._step_after(elapsed_s, median), median.step, self._total))
+        speed = median.steps_per_s
+        if self._awaited:
+            speed = min(speed, (self._total - self._step) / self.seconds_left)
+            self._slowest_speed = min(share.steps_per_s for share in self._awaited)
+        elif self._step >= self._total:
+            # The member that was awaited must not count as slow now, or it would sit out the final merge.
+            speed = min(speed, self._slowest_speed)
+        return MemberProgress(min(self._step, median.step), self._total, speed)
+
+    def _advancing(self, shares: Sequence[Share], now_s: float) -> list[Share]:
+        counts = [(share.digest, share.reported) for share in shares]
+        self._advanced_s = {count: self._advanced_s.get(count, now_s) for count in counts}
+        return [
+            share
+            for share, since_s in zip(shares, self._advanced_s.values(), strict=True)
+            if now_s - since_s <= self._wait_s_max + STALLED_STEPS / share.steps_per_s
+        ]
+
+    def _is_in_reach(self, share: Share, median: MemberProgress) -> bool:
+        left = self._total - self._step
+        is_in_time = share.seconds_left * median.steps_per_s <= self._slowdown_max * left
+        return is_in_time and 0 < share.steps_left <= STRETCH_MAX * left
+
+    def _step_after(self, elapsed_s: float, median: MemberProgress) -> float:
+        if not self._awaited:
+            return self._step + CATCH_UP * median.steps_per_s * elapsed_s
+        # Merge points never go back, so those that remain are spread over the time that a latecomer needs.
+        spread = (self._total - self._step) * elapsed_s / (elapsed_s + CAUTION * self.seconds_left)
+        return max(self._step + spread, self._total * min(share.done for share in self._awaited))
+
+    @property
+    def seconds_left(self) -> float:
+        return max((share.seconds_left for share in self._awaited), default=0.0)
+
+    @property
+    def slowest(self) -> PeerId | None:
+        """The member whose share will be finished last."""
+        return max(self._awaited, key=lambda share: share.seconds_left).reader if self._awaited else None
+
+    @property
+    def leeway_steps(self) -> float:
+        return 0.0 if self._updated_s is None else LEEWAY_SHARE * (self._total - self._step)
+
+    def rate_step(self, step: float) -> float:
+        """Return the step that sets the learning rate when the run is at ``step``. A latecomer turns it back."""
+        return max(0.0, min([step, *(self._total - share.steps_left for share in self._awaited)]))
+
+    def step_period_s(self, steps_per_s: float) -> float:
+        """Return the time between the steps of a member with this speed, or 0 if it need not pause."""
+        period_s = self.seconds_left / max(self._total - self.rate_step(self._step), 1e-9)
+        return period_s if period_s * steps_per_s > LEAD_MAX else 0.0
+
+    def is_behind(self, digest: bytes) -> bool:
+        """Return whether this data set holds up the run, so that its holders should skip no steps."""
+        return any(each.digest == digest and each.done * self._total <= self._step for each in self._awaited)

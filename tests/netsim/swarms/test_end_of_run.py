@@ -1,0 +1,153 @@
+"""A run ends when every member's data is learned, or on request, and says whose data it has covered."""
+
+import json
+
+import pytest
+import torch
+import transformers
+import trio
+
+from gossamer.cli.main import main
+from gossamer.common.errors import GossamerError
+from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_swarm
+from gossamer.node.history.run_history import RunHistory
+from gossamer.node.history.training_record import training_record
+from gossamer.node.model.base import spec_based_on
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.publish.model_card import BaseModel, ModelCard, write_card
+from gossamer.training.publish.model_folder import write_model
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.run_spec import load_run_spec, run_id
+from tests.netsim.swarms.test_data_sharing import BATCH, SPEC, Swarm, data_of
+from tests.netsim.swarms.test_private_swarm import status_of
+from tests.sim.departures import until
+from tests.training.tiny_models import VOCABULARY, tokenizer
+
+STEPS = 100
+OLDER = SPEC.replace('"every"', '"adaptive"').replace("steps = 200", f"steps = {STEPS}")
+RECIPE = "recipe = 2\n" + OLDER.replace("every_steps = 20", "every_steps = 10")
+
+
+def swarm_of(*speeds, spec=RECIPE):
+    """Each member has data of its own, which lasts for one epoch."""
+    return Swarm([data_of(STEPS * BATCH, seed + 1) for seed in range(len(speeds))], speeds, spec)
+
+
+async def finish(*nodes):
+    for node in nodes:
+        await node.mode.wait_finished()
+    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+
+
+def record_of(node):
+    history = RunHistory()
+    history.observe(status_of(node))
+    history.count_merges(node.mode.merger.chain, node.spec)
+    return training_record(history, None)
+
+
+def test_majority_waits_for_a_slow_members_data():
+    async def script(world):
+        fast, _, slow = nodes = await world.start_all()
+        await until(lambda: slow.step >= STEPS / 2, 100)
+        assert status_of(fast).pace.waits_for == slow.contact.local
+        assert status_of(fast).remaining_s == pytest.approx(STEPS / 2, rel=0.2)
+        assert sum(fast.mode.trainer.stage) / 2 == pytest.approx(slow.step, abs=3)
+        await finish(*nodes)
+        assert slow.mode.merge_host.tokens_at_last_merge >= STEPS * BATCH
+        return record_of(fast)
+
+    record = swarm_of(0.5, 0.5, 0.1, spec=RECIPE.replace("every_steps = 10", "every_steps = 2")).run(script)
+    assert [0.97 <= member.epochs <= 1.25 for member in record.members] == [True] * 3
+    assert not record.finished_without
+
+
+def test_latecomer_finishes_its_share_while_the_founder_keeps_contributing():
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: founder.step >= STEPS / 2, 100)
+        late = await world.start(1, bootstrap=0)
+        await finish(founder, late)
+        assert late.step >= STEPS
+        assert 1.3 * STEPS < founder.step < 1.7 * STEPS
+
+    swarm_of(0.4, 0.4).run(script)
+
+
+def test_half_of_the_members_can_finish_sooner():
+    async def script(world):
+        nodes = await world.start_all()
+        await until(lambda: nodes[2].step >= 10, 100)
+        votes = nodes[0].mode.request_finish(cancel=False)
+        assert (votes.votes, votes.votes_needed) == (1, 2)
+        await until(lambda: nodes[2].step >= 20, 100)
+        assert nodes[1].mode.request_finish(cancel=False).votes == 2
+        await finish(*nodes)
+        assert nodes[2].step < 30
+        assert len(nodes[2].mode.merges.last.contributors) == 3
+        assert all("asked to finish" in status_of(node).stop_reason for node in nodes)
+
+    swarm_of(0.5, 0.5, 0.1).run(script)
+
+
+@pytest.mark.parametrize("spec", [RECIPE, OLDER], ids=["recipe 2", "no recipe"])
+def test_members_that_lose_each_other_finish_and_say_so(spec):
+    async def script(world):
+        nodes = await world.start_all()
+        await until(lambda: nodes[1].mode.merge_host.tokens_at_last_merge, 100)
+        world.network.cut(*([machine.peer] for machine in world.machines))
+        for node, other in (nodes, nodes[::-1]):
+            await finish(node)
+            record = record_of(node)
+            assert record.finished_without == [other.contact.local[-8:]]
+            assert min(member.epochs for member in record.members) < 0.6
+        with pytest.raises(GossamerError, match="already finished" if spec == RECIPE else "on request"):
+            node.mode.request_finish(cancel=False)
+        return record
+
+    record = swarm_of(0.5, 0.2, spec=spec + "[merge]\nperiod_s = 5.0\nwait_s_max = 10.0").run(script)
+    card = ModelCard(run="run", run_id="", data="", tokens=1, record=record)
+    text = write_card(card, HuggingFaceSpec(), BaseModel(), adapter=False, chats=False)
+    assert "finished the run without" in text
+    assert "| Data read |" in text
+
+
+FACTS = [dict(zip("ABCDEF", "uvwxyz", strict=True)), dict(zip("GHIJKL", "opqrst", strict=True))]
+
+
+def test_export_knows_the_facts_of_a_fast_and_of_a_slow_member(tmp_path):
+    base, file, out = tmp_path / "base", tmp_path / "run.toml", tmp_path / "tuned"
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 96, "intermediate_size": 64, "num_hidden_layers": 1, "num_attention_heads": 2}
+    config = transformers.LlamaConfig(vocab_size=VOCABULARY, initializer_range=0.2, **sizes)
+    transformers.LlamaForCausalLM(config).save_pretrained(base)
+    words = transformers.PreTrainedTokenizerFast(tokenizer_object=tokenizer(), eos_token="<end>")
+    words.save_pretrained(base)
+    paths = [tmp_path / "fast.jsonl", tmp_path / "slow.jsonl"]
+    for path, facts in zip(paths, FACTS, strict=True):
+        records = [{"prompt": f"{n}:{key}", "completion": facts[key]} for n in range(100) for key in facts]
+        path.write_text("\n".join(map(json.dumps, records)))
+    options = ["--model", str(base), "--lora", "--data", str(paths[0]), "--sized-for", "cpu", "--steps", "40"]
+    assert main(["train", "new", str(file), *options]) == 0
+    spec = trio.run(spec_based_on, load_run_spec(file), base)
+
+    def trainer_of(path):
+        data, cpu = DataLocation(path, cache=path.with_suffix(".tokens")), torch.device("cpu")
+        task = LanguageTask(spec, Pretrained.read(base), data, part=None, seed=b"", device=cpu, folder=base)
+        return MeasuredTrainer(
+            spec, data, run=run_id(spec), peer=path.stem, part=None, device="cpu", task=task
+        )
+
+    fast, slow = map(trainer_of, paths)
+    result = train_swarm(spec, [fast, slow], LinkSpec(2.5e6, 0.02), seed=0, step_s=[0.4, 2.0])
+    card = ModelCard(run="run", run_id="", data="", tokens=1)
+    write_model(out, fast.task, fast.layout.views(result.weights), merged=True, card=card, dtype=None)
+    model = transformers.AutoModelForCausalLM.from_pretrained(out)
+
+    def answer(key):
+        return words.decode(model(torch.tensor([words.encode(f"42:{key}")])).logits[0, -1].argmax())
+
+    assert [{key: answer(key) for key in facts} for facts in FACTS] == FACTS
+    assert result.together
