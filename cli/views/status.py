@@ -400,9 +400,10 @@ def pace_text(pace: PaceStatus) -> str:
 
 
 def _pause_lines(status: NodeStatus, names: Mapping[str, str]) -> list[tuple[str, str]]:
-    if status.phase != "training" or status.pace is None or status.pace.waits_for not in names:
+    peer = status.pace.waits_for if status.pace and status.phase == "training" else None
+    if peer is None or peer not in names:
         return []
-    slowest = escape(names[status.pace.waits_for])
+    slowest = escape(names[peer])
     return [("pauses", f"so that the data of {slowest} is learned too; to end the run now: gossamer finish")]
 
 

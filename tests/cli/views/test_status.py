@@ -7,8 +7,8 @@ import msgspec
 import pytest
 from rich.console import Console
 
-from gossamer.cli.views.status import peers_table, status_text
-from gossamer.node.status import DataReading, NodeStatus, WeightsDownload
+from gossamer.cli.views.status import peers_table, status_lines, status_text
+from gossamer.node.status import DataReading, NodeStatus, PaceStatus, WeightsDownload
 from tests.cli.fake_node import MERGE, status_of
 
 
@@ -91,3 +91,11 @@ def test_status_of_an_earlier_version_is_parsed() -> None:
     for new in ("parameters_trained", "data", "held_out_bytes", "held_out_digest", "loss_at_start"):
         del fields[new]
     assert msgspec.convert(fields, NodeStatus) == status_of(0)
+
+
+def test_status_names_the_member_for_which_this_node_pauses():
+    slow = status_of(0).peers[0].peer
+    pace = PaceStatus(
+        interval_steps=2, interval_s=1, own_interval_s=1, own_limit="steps", is_slow=False, waits_for=slow
+    )
+    assert slow[-8:] in dict(status_lines(status_of(0, pace=pace)))["pauses"]
