@@ -2,7 +2,7 @@
 
     python -m benchmarks.endurance.soak [--minutes N] [--seed N] [--folder DIR]
 
-Eight real processes on loopback train and merge about every ten seconds. Every 20 to 40 s, one of six is
+Eight real processes on loopback train and merge every 100 steps. Every 20 to 40 s, one of six is
 killed, stopped cleanly or paused, and later resumed. At least five are always up, so there is always a
 quorum. The other two are observers and are never disturbed.
 
@@ -47,6 +47,7 @@ GROWTH_MAX = 10
 
 SPEC = """
 name = "soak"
+recipe = 2
 [model]
 layers = 1
 width = 32
@@ -55,13 +56,10 @@ context = 32
 [data]
 held_out_bytes = 16384
 [train]
-steps = 64000000
+steps = 1000000
 batch = 4
 [exchange]
-every_steps = 400
-[schedule]
-preset = "custom"
-phases = [{phases}]
+every_steps = 100
 [merge]
 wait_s_max = 10
 """
@@ -205,8 +203,7 @@ class FaultInjector:
 
 async def soak(seconds: float, seed: int, folder: Path) -> list[Figure]:
     spec_file = folder / "run.toml"
-    phases = ", ".join(f"{{ until = {share / 8}, merges = 8000 }}" for share in range(1, 9))
-    spec_file.write_text(SPEC.format(phases=phases))
+    spec_file.write_text(SPEC)
     *ports, first, second = free_ports(NODES + OBSERVERS)
     nodes = [
         NodeProcess(

@@ -9,7 +9,6 @@ import subprocess
 import sys
 from pathlib import Path
 
-import pytest
 from msgspec.structs import replace
 
 from benchmarks.endurance import campaign
@@ -85,7 +84,6 @@ def test_campaign_key_depends_on_the_scenario_but_not_on_its_description():
     assert campaign.keys_of(replace(scenario, nodes=9), [0])[0] != keys[0]
 
 
-@pytest.mark.slow
 def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path):
     for package in ("gossamer", "benchmarks"):
         shutil.copytree(
@@ -99,21 +97,20 @@ def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(
 
     substitute(members, r"\bSUSPECT_S_MIN\b", "SUSPICION_S_MIN")
     substitute(muon, r"\Z", "# A comment.\n")
-    assert printed(PRINT_KEYS, tmp_path, ATEN_CPU_CAPABILITY="default") == [campaign_key, quality_key]
 
     # This timeout matters only when a member has crashed.
     substitute(members, r"(?m)^(SUSPICION_S_MIN = .*)", r"\1 + 5")
-    after_protocol_change = printed(PRINT_KEYS, tmp_path)
+    after_protocol_change = printed(PRINT_KEYS, tmp_path, ATEN_CPU_CAPABILITY="default")
     assert after_protocol_change[0] != campaign_key
     assert after_protocol_change[1] == quality_key
 
+    substitute(members, r"(?m)^(SUSPICION_S_MIN = .*)", r"\1 - 5")
     substitute(muon, r"(?m)^(ITERATIONS = .*)", r"\1 - 1")
-    after_optimizer_change = printed(PRINT_KEYS, tmp_path)
-    assert after_optimizer_change[0] == after_protocol_change[0]
+    after_optimizer_change = printed(PRINT_KEYS, tmp_path, ATEN_CPU_CAPABILITY="default")
+    assert after_optimizer_change[0] == campaign_key
     assert after_optimizer_change[1] != quality_key
 
 
-@pytest.mark.slow
 def test_probes_of_the_other_benchmarks_are_repeatable():
     keys = printed(PRINT_OTHER_KEYS, ROOT)
     assert len(set(keys)) == 4

@@ -63,7 +63,7 @@ def facts(records, event):
     return [record for record in records if record["event"] == event]
 
 
-@pytest.mark.parametrize("kind", [pytest.param("ddp", marks=pytest.mark.slow), "fsdp"])
+@pytest.mark.parametrize("kind", ["ddp", "fsdp"])
 def test_two_ranks_are_one_member_and_stay_bit_equal(tmp_path, kind):
     records = run_programs(tmp_path, kind, TORCHRUN, [PROGRAM])
     first, second, plain = records["rank0"], records["rank1"], records["plain"]

@@ -2,42 +2,49 @@
 
 from __future__ import annotations
 
+import json
 import os
 import subprocess
 import sys
-from collections.abc import AsyncIterator, Callable, Sequence
-from contextlib import asynccontextmanager
+from collections.abc import AsyncIterator, Callable, Iterator, Sequence
+from contextlib import asynccontextmanager, contextmanager
 from pathlib import Path
 
 import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
+from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
+from gossamer.training.spec.recipe import LATEST
 
 WAIT_S_MAX = 240.0
 """Only a hang takes this long. On two busy cores, a node may need a minute just to start."""
 
-SPEC = """
+ENDLESS = 200_000
+"""More steps than any test has time for."""
+
+_TINY_RUN = f"""
 name = "process-test"
-[model]
-layers = 2
-width = 64
-heads = 4
-context = 32
-[data]
-held_out_bytes = 16384
-[train]
-steps = {steps}
-batch = 2
-[exchange]
-every_steps = 10
-fragments = 2
-[schedule]
-preset = "custom"
-phases = [{{ until = 1.0, merges = {merges} }}]
-[merge]
-wait_s_max = 10
+model.layers = 1
+model.width = 32
+model.heads = 2
+model.context = 32
+data.held_out_bytes = 4096
+train.steps = {ENDLESS}
+train.batch = 2
+exchange.every_steps = 20
+merge.wait_s_max = 10
 """
+SPEC = _TINY_RUN + f"recipe = {LATEST}\n"
+"""The recipe of ``train new``. Members merge about once a second, and a node alone every ten seconds."""
+ON_REQUEST = SPEC.replace("every_steps = 20", "every_steps = 100_000")
+"""No merge comes due during a test."""
+EXCHANGING = _TINY_RUN.replace("layers = 1", "layers = 2") + "exchange.fragments = 2\n"
+"""A spec without a recipe: gossip exchanges, and one plain average at the end."""
+
+
+def with_steps(steps: int, spec: str = SPEC) -> str:
+    return spec.replace(str(ENDLESS), str(steps))
 
 
 def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
@@ -53,32 +60,32 @@ def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
     )
 
 
-@asynccontextmanager
-async def small_swarm(
-    folder: Path, *, nodes: int, steps: int, merges: int = 1, first_settings: str = "", spec: str = SPEC
-) -> AsyncIterator[list[NodeProcess]]:
-    """Start ``nodes`` processes that bootstrap from the first one, and kill them when the block ends.
-
-    ``first_settings`` is the content of the first node's config.toml.
-    """
+@contextmanager
+def node_processes(folder: Path, *, nodes: int, spec: str = SPEC) -> Iterator[list[NodeProcess]]:
+    """Yield nodes that are not started yet, and kill them when the block ends."""
     spec_file = folder / "run.toml"
-    spec_file.write_text(spec.format(steps=steps, merges=merges))
+    spec_file.write_text(spec)
     swarm = [
         NodeProcess(
             folder, f"n{number}", port=port, part=f"{number}/{nodes}", spec_file=spec_file, alone=False
         )
         for number, port in enumerate(free_ports(nodes), start=1)
     ]
-    swarm[0].home.create()
-    swarm[0].home.config_file.write_text(first_settings)
     try:
-        for node in swarm:
-            node.start([swarm[0].address] if node is not swarm[0] else [])
-        await until(swarm, lambda statuses: True)
         yield swarm
     finally:
         for node in swarm:
             node.kill()
+
+
+@asynccontextmanager
+async def small_swarm(folder: Path, *, nodes: int, spec: str = SPEC) -> AsyncIterator[list[NodeProcess]]:
+    """Start ``nodes`` processes that bootstrap from the first one, and kill them when the block ends."""
+    with node_processes(folder, nodes=nodes, spec=spec) as swarm:
+        for node in swarm:
+            node.start([swarm[0].address] if node is not swarm[0] else [])
+        await until(swarm, lambda statuses: True)
+        yield swarm
 
 
 async def until(
@@ -109,3 +116,34 @@ def report_same_merge(statuses: Sequence[NodeStatus], height: int) -> bool:
     if any(report is None or report.height < height for report in reports):
         return False
     return len({(report.record, report.weights_hash) for report in reports if report is not None}) == 1
+
+
+def merged_together(statuses: Sequence[NodeStatus], height: int = 1) -> bool:
+    """Return whether the nodes report the same merge, at ``height`` or later, and are its only contributors."""
+    peers = sorted(status.peer for status in statuses)
+    return report_same_merge(statuses, height) and sorted(statuses[0].last_merge.contributors) == peers
+
+
+async def next_merge(nodes: Sequence[NodeProcess]) -> list[NodeStatus]:
+    """Return the statuses of ``nodes`` once they, and no others, have contributed to a new merge."""
+    merges = [status.last_merge for status in await until(nodes, lambda statuses: True)]
+    height = max(merge.height if merge else 0 for merge in merges)
+    return await until(nodes, lambda statuses: merged_together(statuses, height + 1))
+
+
+async def handed_over(home: Home, collect: Callable[[], object]) -> dict[str, object]:
+    """Return the output of ``gossamer stop --hand-over``. ``collect`` reaps the node, as a service manager does."""
+
+    async def keep_collecting() -> None:
+        while True:
+            collect()
+            await trio.sleep(0.1)
+
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(keep_collecting)
+        result = await trio.to_thread.run_sync(
+            lambda: gossamer("stop", "--hand-over", "--json", "--home", home.data_folder)
+        )
+        nursery.cancel_scope.cancel()
+    assert result.returncode == 0, result.stderr
+    return json.loads(result.stdout)

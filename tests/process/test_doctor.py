@@ -14,11 +14,12 @@ from gossamer.cli.checks import doctor, registry
 from gossamer.cli.checks.finding import CheckContext, Finding, run_checks
 from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer
 from tests.process.test_service_lifecycle import home_with_key, running, status_when
 
-pytestmark = [pytest.mark.system, pytest.mark.slow]
+pytestmark = pytest.mark.system
 
 DAY_S = 86_400.0
 
@@ -31,6 +32,8 @@ def examined(ran: subprocess.CompletedProcess[str]) -> dict[str, Finding]:
 
 def in_a_mount_namespace(script: str) -> subprocess.CompletedProcess[str]:
     """Run ``script`` in a private mount namespace."""
+    if subprocess.run("unshare --map-root-user --mount true", shell=True, check=False).returncode:
+        pytest.skip("mount namespaces are unavailable")
     return subprocess.run(
         ["unshare", "--map-root-user", "--mount", "sh", "-ec", script],
         capture_output=True,
@@ -96,8 +99,8 @@ def test_user_modules_with_the_same_names_do_no_harm(home: Home, tmp_path: Path)
 async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None:
     """The node's own doctor passes. A newcomer's doctor reaches the node and detects a wrong clock or run."""
     spec = tmp_path / "run.toml"
-    spec.write_text(SPEC.format(steps=100_000, merges=1))
-    home.config_file.write_text('listen = ["/ip4/127.0.0.1/tcp/4391"]\ndevice = "cpu"\n')
+    spec.write_text(SPEC)
+    home.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"]\ndevice = "cpu"\n')
     newcomer = home_with_key(tmp_path / "newcomer")
     with running(home, "--run", spec):
         status = await status_when(home, lambda status: status.step > 0)

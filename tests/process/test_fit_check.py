@@ -33,7 +33,6 @@ async def test_a_cpu_is_checked_without_another_process(monkeypatch):
         await fit_check.check_fits(parse_run_spec(SPEC), NodeConfig(device="cpu", memory_bytes_max=1000))
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_a_gpu_is_checked_by_a_process_that_then_exits(monkeypatch):
     monkeypatch.setattr(trainer_process, "MODULE", "tests.devices.stand_in_trainer")

@@ -10,7 +10,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
 from tests.p2p.garbage import GOSSAMER_PROTOCOLS, KINDS, Garbage, throw
-from tests.process.swarm import small_swarm, until
+from tests.process.swarm import EXCHANGING, small_swarm, until
 
 HANG_UP_TIMEOUT_S = 5.0
 """The victim closes the connection itself, much sooner unless it is starved of CPU."""
@@ -38,7 +38,7 @@ def has_a_peer(status: NodeStatus) -> bool:
 
 @pytest.mark.system
 async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None:
-    async with small_swarm(tmp_path, nodes=2, steps=1_000_000) as (victim, friend):
+    async with small_swarm(tmp_path, nodes=2, spec=EXCHANGING) as (victim, friend):
         before, friends = await until(
             [victim, friend],
             lambda statuses: all(s.mixes > 0 and has_a_peer(s) for s in statuses),
@@ -47,12 +47,12 @@ async def test_a_live_node_survives_all_kinds_of_garbage(tmp_path: Path) -> None
         log_offset = len(victim.log_file.read_text())
         for garbage in KINDS:
             await throw_as_a_stranger(garbage, target)
-            (now,) = await until([victim], lambda s, step=before.step: s[0].step > step, seconds=20)
+            (now,) = await until([victim], lambda s, step=before.step: s[0].step > step)
             assert has_a_peer(now), garbage.name
             refused = now.refusals.get("malformed", 0) - before.refusals.get("malformed", 0)
             assert refused == refusals_due(garbage), garbage.name
             before = now
-        (after,) = await until([victim], lambda s: s[0].mixes > before.mixes, seconds=20)
+        (after,) = await until([victim], lambda s: s[0].mixes > before.mixes)
 
         assert set(after.refusals) == {"malformed"}
         assert after.problem == ""

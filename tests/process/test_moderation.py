@@ -6,33 +6,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from tests.process.swarm import gossamer, small_swarm, until
+from tests.process.swarm import ON_REQUEST, gossamer, small_swarm, until
 
 pytestmark = pytest.mark.system
-
-ROBUST_SPEC = """
-name = "moderation"
-init = "shared"
-[model]
-layers = 1
-width = 32
-heads = 2
-context = 16
-[data]
-held_out_bytes = 4096
-[train]
-steps = {steps}
-batch = 1
-[schedule]
-preset = "custom"
-phases = [{{ until = 1.0, merges = {merges} }}]
-[exchange]
-every_steps = 100000
-[merge]
-robust = true
-[outer]
-kind = "nesterov"
-"""
 
 
 async def command(node, *arguments):
@@ -51,9 +27,8 @@ async def restart(node, bootstrap):
     await until([node], lambda statuses: any(peer.state == "alive" for peer in statuses[0].peers))
 
 
-@pytest.mark.slow
 async def test_blocks_and_rollbacks_take_a_majority_and_survive_a_restart(tmp_path: Path) -> None:
-    async with small_swarm(tmp_path, nodes=3, steps=10**7, spec=ROBUST_SPEC) as (first, second, third):
+    async with small_swarm(tmp_path, nodes=3, spec=ON_REQUEST) as (first, second, third):
         everyone = await until(
             [first, second, third], lambda all_: all(len(s.peers) == 2 and s.step for s in all_)
         )

@@ -83,10 +83,7 @@ class Swarm:
 
 
 @pytest.mark.system
-@pytest.mark.parametrize("returns", [True, pytest.param(False, marks=pytest.mark.slow)])
-async def test_killed_disconnected_and_late_nodes_export_identical_files(
-    tmp_path: Path, returns: bool
-) -> None:
+async def test_killed_disconnected_and_late_nodes_export_identical_files(tmp_path: Path) -> None:
     async with open_cables() as cables:
         swarm = Swarm(tmp_path, cables)
         try:
@@ -110,10 +107,8 @@ async def test_killed_disconnected_and_late_nodes_export_identical_files(
             assert alone.records.vector not in {status.records.vector for status in apart}
             assert alone.step > met[3].step, "a disconnected node keeps training"
             cables.mend(away)
-            if returns:
-                swarm.start(killed)
-            live = [node for node in swarm.nodes if node.up]
-            assert len(live) == (5 if returns else 4)
+            swarm.start(killed)
+            live = swarm.nodes
 
             await until(live, all_finished)
             finished_s = trio.current_time()

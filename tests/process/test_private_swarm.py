@@ -13,10 +13,9 @@ from tests.process.swarm import SPEC, gossamer, until
 
 
 @pytest.mark.system
-@pytest.mark.slow
 async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC.format(steps=100_000, merges=1))
+    spec_file.write_text(SPEC)
     run = run_id(load_run_spec(spec_file))
     first, invitee, stranger = (SingleNode(tmp_path, name) for name in ("first", "invitee", "stranger"))
     here = ("--listen", "/ip4/127.0.0.1/tcp/0", "--threads", "1")

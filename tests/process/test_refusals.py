@@ -7,6 +7,7 @@ from pathlib import Path
 
 import pytest
 
+from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.folder import Home
 from tests.process.swarm import SPEC, gossamer, small_swarm, until
@@ -16,14 +17,14 @@ pytestmark = pytest.mark.system
 
 @pytest.fixture
 def home(tmp_path: Path) -> Home:
-    assert gossamer("init", "--home", tmp_path / "home").returncode == ExitCode.OK
-    return Home.at(tmp_path / "home")
+    prepare_home(home := Home.at(tmp_path / "home"))
+    return home
 
 
 @pytest.fixture
 def spec_file(tmp_path: Path) -> Path:
     path = tmp_path / "run.toml"
-    path.write_text(SPEC.format(steps=100, merges=1))
+    path.write_text(SPEC)
     return path
 
 
@@ -67,7 +68,7 @@ def test_misspelt_spec_key_is_rejected(home: Home, spec_file: Path) -> None:
 
 
 def test_empty_data_folder_is_rejected(home: Home, spec_file: Path, tmp_path: Path) -> None:
-    spec_file.write_text(spec_file.read_text().replace("[data]", '[data]\nsource = "text"'))
+    spec_file.write_text(spec_file.read_text() + 'data.source = "text"\n')
     (tmp_path / "empty").mkdir()
     ran = gossamer("run", "--home", home.data_folder, "--run", spec_file, "--data", tmp_path / "empty")
     refused(ran, ExitCode.CONFIG, "no text")
@@ -80,8 +81,7 @@ def test_run_without_a_spec_suggests_join(home: Home) -> None:
 
 
 async def test_second_daemon_is_rejected_and_damaged_checkpoint_is_skipped(tmp_path: Path) -> None:
-    # Every merge writes a checkpoint, even with one member. Here that is faster than the periodic ones.
-    async with small_swarm(tmp_path, nodes=1, steps=19200, merges=192) as [node]:
+    async with small_swarm(tmp_path, nodes=1) as [node]:
         home = node.home
         first = (await until([node], lambda s: s[0].checkpoint_step > 0))[0]
         second = (await until([node], lambda s: s[0].checkpoint_step > first.checkpoint_step))[0]

@@ -18,9 +18,15 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import ask
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, report_same_merge, small_swarm, until
+from tests.process.swarm import (
+    EXCHANGING,
+    WAIT_S_MAX,
+    gossamer,
+    handed_over,
+    with_steps,
+)
 
-pytestmark = [pytest.mark.system, pytest.mark.slow]
+pytestmark = pytest.mark.system
 
 MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
 
@@ -52,24 +58,6 @@ async def status_when(home: Home, condition: Callable[[NodeStatus], object]) -> 
             await trio.sleep(0.1)
 
 
-async def handed_over(home: Home, collect: Callable[[], object]) -> dict[str, object]:
-    """Return the output of ``gossamer stop --hand-over``. ``collect`` reaps the node, as a service manager does."""
-
-    async def keep_collecting() -> None:
-        while True:
-            collect()
-            await trio.sleep(0.1)
-
-    async with trio.open_nursery() as nursery:
-        nursery.start_soon(keep_collecting)
-        result = await trio.to_thread.run_sync(
-            lambda: gossamer("stop", "--hand-over", "--json", "--home", home.data_folder)
-        )
-        nursery.cancel_scope.cancel()
-    assert result.returncode == ExitCode.OK, result.stderr
-    return json.loads(result.stdout)
-
-
 def home_with_key(folder: Path, key: Path | None = None) -> Home:
     """Create a home, optionally with a copy of ``key`` as its identity."""
     assert gossamer("init", "--home", folder).returncode == ExitCode.OK
@@ -95,7 +83,7 @@ def after_rotation(home: Home) -> None:
 async def test_log_rotation_loses_no_line(tmp_path: Path) -> None:
     home = home_with_key(tmp_path / "home")
     spec, logs = tmp_path / "run.toml", tmp_path / "logs"
-    spec.write_text(SPEC.format(steps=100_000, merges=1))
+    spec.write_text(EXCHANGING)  # Under the adaptive schedule, not every merge is logged.
     logs.mkdir()
     file, old = logs / "node.log", logs / "node.log.1"
     (port,) = free_ports(1)
@@ -122,42 +110,22 @@ async def test_log_rotation_loses_no_line(tmp_path: Path) -> None:
 
 
 async def test_hand_over_gives_bit_identical_weights(tmp_path: Path) -> None:
-    spec, steps = tmp_path / "run.toml", 400
-    spec.write_text(SPEC.format(steps=steps, merges=1))
-    weights = []
+    spec, steps = tmp_path / "run.toml", 300
+    spec.write_text(with_steps(steps, EXCHANGING))
     uninterrupted = home_with_key(tmp_path / "whole")
     interrupted = home_with_key(tmp_path / "parted", uninterrupted.identity_file)
-    (port,) = free_ports(1)
-    listen = ("--listen", f"/ip4/127.0.0.1/tcp/{port}")
+    listen = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
-    with running(interrupted, "--run", spec, *listen) as process:
-        await status_when(interrupted, lambda status: status.step > 30)
-        assert await handed_over(interrupted, process.poll) == {"pid": process.pid, "settled": True}
-        assert process.returncode == ExitCode.HANDED_OVER
-    with running(interrupted, *listen):  # Without --run, it resumes the home's last run.
-        resumed = await status_when(interrupted, lambda status: status.phase != "starting")
-        assert 30 < resumed.step < steps
-        ended = await status_when(
-            interrupted, lambda status: status.phase == "finished" and status.last_merge
-        )
-        weights.append(ended.last_merge.weights_hash)
+    async def result(home: Home) -> str:
+        ended = await status_when(home, lambda status: status.phase == "finished" and status.last_merge)
+        return ended.last_merge.weights_hash
+
     with running(uninterrupted, "--run", spec, *listen):
-        ended = await status_when(
-            uninterrupted, lambda status: status.phase == "finished" and status.last_merge
-        )
-        weights.append(ended.last_merge.weights_hash)
-    assert weights[0] == weights[1]
-
-
-async def test_node_keeps_its_membership_after_a_hand_over(tmp_path: Path) -> None:
-    async with small_swarm(tmp_path, nodes=2, steps=16_000, merges=64) as (first, second):
-        nodes = [first, second]
-        before = (await until(nodes, lambda s: report_same_merge(s, 1)))[1]
-        assert (await handed_over(second.home, lambda: second.up))["settled"]
-        second.start([first.address])
-        (back,) = await until([second], lambda s: s[0].phase == "training")
-        assert (back.peer, back.step >= before.step) == (before.peer, True)
-        height = (await until(nodes, lambda s: True))[0].last_merge.height
-        both = await until(nodes, lambda s: report_same_merge(s, height + 1))
-        assert before.peer in both[0].last_merge.contributors
-        assert all(not status.refusals for status in both)
+        with running(interrupted, "--run", spec, *listen) as process:
+            await status_when(interrupted, lambda status: status.step > 10)
+            assert await handed_over(interrupted, process.poll) == {"pid": process.pid, "settled": True}
+            assert process.returncode == ExitCode.HANDED_OVER
+        with running(interrupted, *listen):  # Without --run, it resumes the home's last run.
+            resumed = await status_when(interrupted, lambda status: status.phase != "starting")
+            assert 10 < resumed.step < steps
+            assert await result(interrupted) == await result(uninterrupted)

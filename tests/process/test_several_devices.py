@@ -104,7 +104,7 @@ def assert_same_results(several, one, tolerance=1e-4):
     ("train", "ranks"),
     [
         ('batch = 3\nsampling = "disjoint"', 2),
-        pytest.param("batch = 2\naccumulate = 2", 3, marks=pytest.mark.slow),
+        ("batch = 2\naccumulate = 2", 3),
     ],
 )
 def test_ranks_train_like_one_device_until_one_dies(build, train, ranks):
@@ -121,7 +121,6 @@ def test_ranks_train_like_one_device_until_one_dies(build, train, ranks):
         several.run_slice(1)
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize(
     ("changes", "tolerance"), [({"stream_from": "disk"}, 1e-4), ({"autocast": "fp16"}, 1e-2)]
 )
@@ -153,7 +152,6 @@ def test_a_rank_that_cannot_start_is_an_error_only_if_it_is_listed(build, monkey
     assert any("exit code 3" in entry.get("unused", "") for entry in log_entries)
 
 
-@pytest.mark.slow
 def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch, log_entries):
     def refuse(*_):
         raise RuntimeError("no shared memory")
@@ -167,10 +165,9 @@ def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch, lo
     assert not [child for child in psutil.Process().children() if "--follower" in child.cmdline()]
 
 
-@pytest.mark.slow
 async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):
     node, spec = SingleNode(tmp_path, "node"), tmp_path / "run.toml"
-    spec.write_text(SPEC.format(steps=48_000, merges=2400))
+    spec.write_text(SPEC)
     node.home.config_file.write_text("lan = false\nupnp = false\n")
 
     def ranks():
@@ -184,7 +181,7 @@ async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):
         follower.kill()
         await trio.to_thread.run_sync(leader.wait, WAIT_S_MAX)
         await node.refresh()
-        height = node.status.last_merge.height + 2
+        height = node.status.last_merge.height + 1
         await until([node], lambda statuses: statuses[0].last_merge.height >= height)
         assert "process for cpu died (signal 9)" in (node.home.logs_folder / "node.log").read_text()
         restarted = ranks()

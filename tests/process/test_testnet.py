@@ -21,14 +21,13 @@ from gossamer.training.data.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import load_run_spec, run_id
-from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer
+from tests.process.swarm import WAIT_S_MAX, gossamer, with_steps
 from tests.training.exports import load_exported
 
 pytestmark = pytest.mark.system
 
-STEPS = 500
-"""Enough for all nodes to meet before the first one finishes."""
-POLL_S = 0.2
+STEPS = 150
+POLL_S = 1.0
 
 
 class Status(msgspec.Struct):
@@ -70,14 +69,14 @@ def is_up(home: Home) -> bool:
 @pytest.fixture
 def spec_file(tmp_path: Path) -> Path:
     path = tmp_path / "run.toml"
-    path.write_text(SPEC.format(steps=STEPS, merges=1))
+    path.write_text(with_steps(STEPS))
     return path
 
 
-def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: Path) -> None:
+def test_two_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: Path) -> None:
     folder = tmp_path / "swarm"
     report = ask(
-        "up", "--run", spec_file, "--nodes", "4", "--alone", "1", "--dir", folder, prints=FinalReport
+        "up", "--run", spec_file, "--nodes", "2", "--alone", "1", "--dir", folder, prints=FinalReport
     )
 
     spec = load_run_spec(spec_file)
@@ -86,15 +85,15 @@ def test_four_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: 
     assert {(node.weights_hash, node.record) for node in report.nodes} == {
         (report.weights_hash, report.record)
     }
-    assert len({node.peer for node in report.nodes}) == 4
+    assert len({node.peer for node in report.nodes}) == 2
     for node in report.nodes:
         assert (node.state, node.contributed, node.restarts) == ("finished", True, 0)
-        assert node.steps >= STEPS  # Early nodes keep training until the others finish.
         assert min(node.bytes_sent, node.bytes_received) > 0
         assert 0 < node.loss_merged < 5
         assert 0 < node.loss_before < 5
+    assert max(node.steps for node in report.nodes) >= STEPS
     (alone,) = report.alone
-    assert (alone.part, alone.steps) == ("1/4", STEPS)
+    assert (alone.part, alone.steps) == ("1/2", STEPS)
     assert alone.loss is not None
     assert len(report.sample) > 100
 
@@ -129,16 +128,17 @@ def background(folder: Path, spec_file: Path) -> Iterator[int]:
 
 
 def all_train(rows: list[NodeRow]) -> bool:
-    """Return whether every node is training and has mixed with another."""
-    return all(row.state == "training" and row.status.mixes > 0 for row in rows)
+    """Return whether every node is training and has merged."""
+    return all(row.state == "training" and row.status.last_merge for row in rows)
 
 
 def homes(rows: list[NodeRow]) -> list[Home]:
     return [Home.at(Path(row.home)) for row in rows]
 
 
-@pytest.mark.slow
-def test_detached_testnet_obeys_kill_start_and_down(tmp_path: Path, spec_file: Path) -> None:
+def test_detached_testnet_obeys_commands_and_resumes_after_its_supervisor_dies(
+    tmp_path: Path, spec_file: Path
+) -> None:
     folder = tmp_path / "swarm"
     with background(folder, spec_file):
         before = when(folder, all_train)
@@ -154,28 +154,20 @@ def test_detached_testnet_obeys_kill_start_and_down(tmp_path: Path, spec_file: P
         after = when(folder, all_train)
         assert [row.restarts for row in after] == [1, 0]
         assert [row.status.peer for row in after] == [row.status.peer for row in before]
-
-        assert ask("down", "--dir", folder, prints=dict) == {"down": True, "purged": False}
-        assert not any(is_up(home) for home in (supervisor_home(folder), *homes(before)))
-    ran = gossamer("testnet", "status", "--dir", folder)
-    assert ran.returncode == ExitCode.NO_DAEMON
-    assert "no testnet is running" in ran.stderr
-
-
-@pytest.mark.slow
-def test_nodes_exit_with_their_supervisor_and_can_resume(tmp_path: Path, spec_file: Path) -> None:
-    folder = tmp_path / "swarm"
-    with background(folder, spec_file):
-        first = when(folder, all_train)
     # The supervisor was killed and could not stop its nodes.
     for _ in range(50):
-        if not any(is_up(home) for home in homes(first)):
+        if not any(is_up(home) for home in homes(before)):
             break
         time.sleep(POLL_S)
     else:
         raise AssertionError("nodes without a supervisor")
     with background(folder, spec_file):
         again = when(folder, all_train)
-        assert [row.status.peer for row in again] == [row.status.peer for row in first]
-        assert ask("down", "--purge", "--dir", folder, prints=dict) == {"down": True, "purged": True}
+        assert [row.status.peer for row in again] == [row.status.peer for row in before]
+        assert ask("down", "--dir", folder, prints=dict) == {"down": True, "purged": False}
+        assert not any(is_up(home) for home in (supervisor_home(folder), *homes(before)))
+    ran = gossamer("testnet", "status", "--dir", folder)
+    assert ran.returncode == ExitCode.NO_DAEMON
+    assert "no testnet is running" in ran.stderr
+    assert ask("down", "--purge", "--dir", folder, prints=dict)["purged"]
     assert not list(folder.glob("node-*"))

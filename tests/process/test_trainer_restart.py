@@ -15,7 +15,7 @@ def trainer_of(status):
 
 
 async def test_a_killed_trainer_is_restarted_and_ends_with_its_node(tmp_path):
-    async with small_swarm(tmp_path, nodes=1, steps=480_000, merges=4800) as (node,):
+    async with small_swarm(tmp_path, nodes=1) as (node,):
         (before,) = await until([node], lambda s: s[0].checkpoint_step and s[0].last_merge)
         trainer_of(before).kill()
         (during,) = await until([node], lambda s: "restarting the trainer" in s[0].problem)

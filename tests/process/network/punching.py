@@ -26,7 +26,7 @@ SUCCESS_RATE_MIN = 0.8
 async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
     """Start three nodes, and return their statuses once the two behind NAT are connected without a relay."""
     spec_file = folder / "run.toml"
-    spec_file.write_text(SPEC.format(steps=40_000, merges=400))
+    spec_file.write_text(SPEC)
     with internet(PLACES) as spaces, contextlib.ExitStack() as running:
         nodes = [SingleNode(folder, f"h{number}", namespace=space) for number, space in enumerate(spaces)]
         public, *hidden = nodes

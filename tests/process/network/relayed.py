@@ -19,7 +19,9 @@ import trio
 from benchmarks.network.js_nodes import FOLDER, NODE, install
 from gossamer.node.status import NodeStatus
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, report_same_merge, until
+from tests.process.swarm import SPEC, merged_together, until
+
+CIRCUIT_BYTES = 128 << 10
 
 
 @contextlib.contextmanager
@@ -36,9 +38,7 @@ def relay(command: Sequence[str | Path], folder: Path) -> Iterator[str]:
 async def merge_through(address: str, folder: Path, *, height: int, seconds: float) -> list[NodeStatus]:
     """Start two nodes that listen only on the relay, and return their statuses after a joint merge at ``height``."""
     spec_file = folder / "run.toml"
-    # Mixing as often as the other tests do would saturate the relay.
-    spec = SPEC.replace("every_steps = 10", "every_steps = 200")
-    spec_file.write_text(spec.format(steps=40_000, merges=400))
+    spec_file.write_text(SPEC.replace("width = 32", "width = 128"))
     through = f"{address}/p2p-circuit"
     nodes = [SingleNode(folder, name) for name in ("first", "second")]
     with contextlib.ExitStack() as running:
@@ -49,7 +49,7 @@ async def merge_through(address: str, folder: Path, *, height: int, seconds: flo
         return await until(
             nodes,
             lambda statuses: (
-                report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == len(nodes)
+                merged_together(statuses, height) and statuses[0].bytes_received > 3 * CIRCUIT_BYTES
             ),
             seconds=seconds,
         )

@@ -9,15 +9,14 @@ import pytest
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.single_node import SingleNode, running
-from tests.process.swarm import SPEC, until
+from tests.process.swarm import until, with_steps
 
 
 @pytest.mark.system
-@pytest.mark.slow
 async def test_a_run_is_joined_by_its_id_through_a_node_of_another_run(tmp_path: Path) -> None:
     specs = [tmp_path / "theirs.toml", tmp_path / "ours.toml"]
     for steps, file in zip((100, 200), specs, strict=True):
-        file.write_text(SPEC.format(steps=steps, merges=1))
+        file.write_text(with_steps(steps))
     run = run_id(load_run_spec(specs[1])).hex()
     gate, member, newcomer = (SingleNode(tmp_path, name) for name in ("gate", "member", "newcomer"))
     addresses = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(3)]

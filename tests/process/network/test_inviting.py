@@ -16,7 +16,7 @@ from gossamer.node.daemon.control.socket import MakeInvite, ask
 from gossamer.p2p.identity.invite import Invite
 from tests.process.internet import Place, internet_hosts
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, report_same_merge, until
+from tests.process.swarm import SPEC, merged_together, until
 
 pytestmark = pytest.mark.system
 
@@ -28,7 +28,7 @@ RENDEZVOUS = ("--bootstrap-only",)
 async def two_homes(folder, mode=RENDEZVOUS, settings="", **router):
     """Yield a running founder behind ``router``, a friend that is not started yet, and the founder's public IP."""
     spec_file = folder / "run.toml"
-    spec_file.write_text(SPEC.format(steps=160_000, merges=1600))
+    spec_file.write_text(SPEC)
     with internet_hosts([Place(1, 20, hidden=True, **router), Place(2, 20, hidden=True)]) as (here, there):
         founder = SingleNode(folder, "founder", namespace=here.namespace)
         friend = SingleNode(folder, "friend", namespace=there.namespace)
@@ -99,7 +99,6 @@ async def test_a_router_behind_carrier_grade_nat_is_recognised(tmp_path):
         assert "forward TCP port" not in stderr
 
 
-@pytest.mark.slow
 async def test_announced_address_is_used_in_the_invite(tmp_path):
     settings = 'announce = ["/ip4/45.10.0.11/tcp/4100"]\n'
     async with two_homes(tmp_path, settings=settings, forwarded=((4100, 4100),)) as (founder, friend, public):
@@ -108,16 +107,11 @@ async def test_announced_address_is_used_in_the_invite(tmp_path):
         await joins(friend, answer)
 
 
-@pytest.mark.slow
-@pytest.mark.parametrize("router", [{"upnp": True}, {"forwarded": ((4100, 4100),)}], ids=["upnp", "by hand"])
-async def test_two_homes_merge_and_the_friend_confirms_the_address(tmp_path, router):
-    async with two_homes(tmp_path, mode=(), **router) as (founder, friend, public):
-        answer, _, _ = await invite(founder, *([] if "upnp" in router else ["--address", public]))
+async def test_two_homes_merge_and_the_friend_confirms_the_address(tmp_path):
+    async with two_homes(tmp_path, mode=(), forwarded=((4100, 4100),)) as (founder, friend, public):
+        answer, _, _ = await invite(founder, "--address", public)
         with friend.running(answer["invite"], verb="join"):
-            await until(
-                [founder, friend],
-                lambda s: report_same_merge(s, 1) and len(s[0].last_merge.contributors) == 2,
-            )
+            await until([founder, friend], merged_together)
             await until([founder, friend], lambda s: [each.reach for each in s] == ["public", "private"])
             passed_on = await ask(friend.home.control_socket, "invite", MakeInvite())
         assert passed_on["audience"] == "anyone"

@@ -14,18 +14,17 @@ from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_POLL_
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
-from tests.process.swarm import SPEC, report_same_merge, until
+from tests.process.swarm import SPEC, merged_together, until, with_steps
 
 SEARCH_S = 8.0
 
 
 @pytest.mark.system
-@pytest.mark.slow
 async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None:
     """One node has the spec, one has only the run id, and a third, in another run, is not contacted."""
     spec_file, other_file = tmp_path / "run.toml", tmp_path / "other.toml"
-    spec_file.write_text(SPEC.format(steps=16_000, merges=64))
-    other_file.write_text(SPEC.format(steps=16_001, merges=64))
+    spec_file.write_text(SPEC)
+    other_file.write_text(with_steps(16_000))
     run = run_id(load_run_spec(spec_file)).hex()
     with local_network(2) as (left, right):
         first = SingleNode(tmp_path, "first", namespace=left)
@@ -38,12 +37,7 @@ async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None
             second.running("--run", run, *lan),
         ):
             await until([stranger], lambda statuses: True)
-            merged = await until(
-                [first, second],
-                lambda statuses: (
-                    report_same_merge(statuses, 1) and len(statuses[0].last_merge.contributors) == 2
-                ),
-            )
+            merged = await until([first, second], merged_together)
             (alone,) = await until([stranger], lambda statuses: True)
     assert merged[1].run_id == run
     assert alone.peers == []
@@ -51,7 +45,6 @@ async def test_members_find_each_other_without_addresses(tmp_path: Path) -> None
 
 
 @pytest.mark.system
-@pytest.mark.slow
 def test_announcement_flood_yields_few_and_only_local_candidates(tmp_path: Path) -> None:
     """Half of the 300 fake members are outside the network and are dropped. The rest are rate-limited."""
     with (
@@ -69,7 +62,6 @@ def test_announcement_flood_yields_few_and_only_local_candidates(tmp_path: Path)
 
 
 @pytest.mark.system
-@pytest.mark.slow
 def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
     with (
         local_network(2) as (left, right),
@@ -82,7 +74,6 @@ def test_invalid_name_does_not_end_the_search(tmp_path: Path) -> None:
 
 
 @pytest.mark.system
-@pytest.mark.slow
 def test_discovery_works_on_one_host_and_after_a_network_appears(tmp_path: Path) -> None:
     """The third host starts without a network, like a laptop that is on its way home."""
     with local_network(2) as (left, right), contextlib.ExitStack() as stack:

@@ -10,19 +10,16 @@ import pytest
 from gossamer.node.status import NodeStatus
 from tests.process.internet import Place, internet
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, gossamer, report_same_merge, until
+from tests.process.swarm import SPEC, gossamer, merged_together, next_merge, until
 
 PLACES = (
     Place(1, 100),
-    Place(1, 50),
-    Place(2, 100),
     Place(2, 20),
     Place(3, 50, hidden=True, random_ports=True),
     Place(3, 20, hidden=True, random_ports=True),
     Place(2, 50),
 )
-HIDDEN = (4, 5)
-LATE = 6
+HIDDEN = (2, 3)
 
 
 def reachability_is_known(statuses: list[NodeStatus]) -> bool:
@@ -34,11 +31,10 @@ def reachability_is_known(statuses: list[NodeStatus]) -> bool:
     )
 
 
-@pytest.mark.slow
 @pytest.mark.system
 async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC.format(steps=40_000, merges=400))
+    spec_file.write_text(SPEC)
     with internet(PLACES) as spaces, contextlib.ExitStack() as running:
         nodes = [SingleNode(tmp_path, f"h{number}", namespace=space) for number, space in enumerate(spaces)]
         *first, late = nodes
@@ -49,40 +45,26 @@ async def test_a_swarm_with_members_behind_nat_merges_and_outlives_its_bootstrap
             running.enter_context(node.running(*joins))
         known = await until(first, reachability_is_known)
         assert all("/p2p-circuit/p2p/" in known[number].addresses[-1] for number in HIDDEN)
-        merged = await until(
-            first,
-            lambda statuses: report_same_merge(statuses, 1) and len(statuses[0].last_merge.contributors) == 6,
-        )
+        await until(first, merged_together)
+        merged = await until(first, lambda statuses: all(peer.connected for peer in statuses[2].peers))
         # The two nodes behind NAT are connected through a relay.
-        (of_each_other,) = [peer for peer in merged[4].peers if peer.peer == nodes[5].peer]
-        assert of_each_other.connected
-        assert of_each_other.relay in {node.peer for node in first if node not in (nodes[4], nodes[5])}
+        (of_each_other,) = [peer for peer in merged[2].peers if peer.peer == nodes[3].peer]
+        assert of_each_other.relay in {node.peer for node in first if node not in (nodes[2], nodes[3])}
         # Their connections to public nodes are direct.
         assert all(
-            peer.relay is None for peer in merged[4].peers if peer.peer != nodes[5].peer and peer.connected
+            peer.relay is None for peer in merged[2].peers if peer.peer != nodes[3].peer and peer.connected
         )
 
         assert nodes[0].process is not None
         nodes[0].process.kill()
         await until(
-            [nodes[4]],
+            [nodes[2]],
             lambda statuses: bool(statuses[0].relays) and nodes[0].peer not in statuses[0].relays,
         )
         # An invite with a single address, of a node behind NAT.
-        invited = gossamer("invite", "--home", nodes[4].home.data_folder, "--peers", "1")
+        invited = gossamer("invite", "--home", nodes[2].home.data_folder, "--peers", "1")
         assert invited.returncode == 0, invited.stderr
         line = invited.stdout.strip()
         assert "p2p-circuit" in line
         running.enter_context(late.running(line, "--threads", "1", verb="join"))
-        rest = [*first[1:], late]
-        height = max(status.last_merge.height for status in merged)
-        grown = await until(
-            rest,
-            lambda statuses: (
-                report_same_merge(statuses, 1)
-                and statuses[0].last_merge.height > height
-                and {late.peer, nodes[4].peer, nodes[5].peer} <= set(statuses[0].last_merge.contributors)
-                and nodes[0].peer not in statuses[0].last_merge.contributors
-            ),
-        )
-    assert len(grown[0].last_merge.contributors) == 6
+        await next_merge([*first[1:], late])

@@ -26,7 +26,7 @@ from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 @pytest.mark.system
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC.format(steps=100_000, merges=1))
+    spec_file.write_text(SPEC)
     member, newcomer = (SingleNode(tmp_path, name) for name in ("member", "newcomer"))
     places = [f"/ip4/127.0.0.1/tcp/{port}" for port in free_ports(2)]
     async with open_nodes(4) as table:
@@ -48,7 +48,7 @@ async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:
 @pytest.mark.system
 async def test_a_private_swarm_is_joined_through_a_public_relay_and_not_listed(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC.format(steps=100, merges=1))
+    spec_file.write_text(SPEC)
     founder, friend = (SingleNode(tmp_path, name) for name in ("founder", "friend"))
     options = ("--bootstrap-only", "--listen", "/ip4/127.0.0.1/tcp/0")
     async with open_network(1) as (bootstrap, (relay,)):

@@ -12,22 +12,16 @@ import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.daemon.control.socket import ControlError, MakeAdvert, MakeInvite, MergeNow, ask
-from gossamer.node.status import NodeStatus
 from gossamer.p2p.identity.advert import read_list
 from gossamer.p2p.identity.invite import Invite
 from tests.process.single_node import SingleNode
-from tests.process.swarm import SPEC, report_same_merge, until
-
-
-def merged(statuses: list[NodeStatus], contributors: int, height: int) -> bool:
-    return report_same_merge(statuses, height) and len(statuses[0].last_merge.contributors) == contributors
+from tests.process.swarm import SPEC, merged_together, until
 
 
 @pytest.mark.system
-@pytest.mark.slow
 async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path) -> None:
     spec_file = tmp_path / "run.toml"
-    spec_file.write_text(SPEC.format(steps=16_000, merges=64))
+    spec_file.write_text(SPEC)
     ports = free_ports(3)
     rendezvous = SingleNode(tmp_path, "rendezvous")
     rendezvous.home.config_file.write_text('advertise = "for everyone"\n')
@@ -41,7 +35,7 @@ async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path)
             (up,) = await until([rendezvous], lambda statuses: True)
             for node in trainers:
                 node.start([up.addresses[0]])
-            both = await until(trainers, lambda statuses: merged(statuses, 2, 1))
+            both = await until(trainers, merged_together)
             (seen,) = await until([rendezvous], lambda s: len(s[0].peers) == 2)
             assert seen.phase == "rendezvous"
             assert not any(loaded_torch(pid) for pid in [seen.pid])
@@ -70,7 +64,7 @@ async def test_trainers_meet_through_a_rendezvous_and_outlive_it(tmp_path: Path)
             assert invite.addresses[0] == seen.addresses[0]
 
         height = both[0].last_merge.height
-        after = await until(trainers, lambda statuses: merged(statuses, 2, height + 2))
+        after = await until(trainers, lambda statuses: merged_together(statuses, height + 2))
         assert all(now.step > then.step and not now.refusals for now, then in zip(after, both, strict=True))
     finally:
         for node in trainers:

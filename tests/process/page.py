@@ -1,24 +1,17 @@
-"""A real node's dashboard shows merges and dead peers in a real browser. Run with ``-s`` to see the delays."""
+"""Watches a real node's dashboard in a real browser. Run with ``-s`` to see the delays."""
 
 from __future__ import annotations
 
 import re
 import threading
 import time
-from pathlib import Path
 from typing import Any
-
-import pytest
-import trio
 
 from gossamer.cli.testnet.node_process import NodeProcess
 from gossamer.node.daemon.control.socket import call
 from gossamer.node.status import NodeStatus
-from tests.node.daemon.dashboard.chromium import browser, installed, window
-from tests.process.swarm import small_swarm, until
+from tests.node.daemon.dashboard.chromium import browser, window
 
-STEPS, MERGES = 16_000, 64
-"""More steps than the test has time for."""
 POLL_S = 0.05
 
 
@@ -59,17 +52,3 @@ def wait_for_dots(page: Any, *, up: int, silent: int) -> None:
     """Wait until the swarm diagram shows this many live and silent nodes."""
     while (page.locator("#swarm g.up").count(), page.locator("#swarm g.silent").count()) != (up, silent):
         page.wait_for_timeout(1000 * POLL_S)
-
-
-@pytest.fixture
-def require_chromium() -> None:
-    """Skip the test before any node is started if Chromium is missing."""
-    installed()
-
-
-@pytest.mark.system
-@pytest.mark.usefixtures("require_chromium")
-async def test_dashboard_shows_a_merge_and_a_killed_peer(tmp_path: Path) -> None:
-    async with small_swarm(tmp_path, nodes=3, steps=STEPS, merges=MERGES) as swarm:
-        await until(swarm, lambda statuses: all(len(status.peers) == 2 for status in statuses))
-        await trio.to_thread.run_sync(watch, swarm[0], swarm[2])

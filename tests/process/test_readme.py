@@ -1,0 +1,90 @@
+"""Two friends fine-tune a model with the README's commands: train new, run, invite, join, resume and export."""
+
+import json
+import shlex
+import signal
+from pathlib import Path
+
+import pytest
+import transformers
+import trio
+
+from gossamer.cli.main import main
+from gossamer.cli.testnet.node_process import free_ports
+from tests.process.single_node import SingleNode
+from tests.process.swarm import WAIT_S_MAX, gossamer, until
+from tests.training.tiny_models import CHATML, save_model
+
+STEPS = 40
+
+
+async def logged(node, event):
+    """Wait for the first log line about ``event``. All lines are JSON except the first ones of ``join``."""
+    with trio.fail_after(WAIT_S_MAX):
+        while True:
+            lines = (node.home.logs_folder / "node.log").read_text().split("\n")[:-1]
+            parsed = [json.loads(line) for line in lines if not line.startswith(("identity ", "run "))]
+            if matches := [line for line in parsed if line["event"] == event]:
+                return matches[0]
+            assert node.up, node.log_tail()
+            await trio.sleep(0.1)
+
+
+def output(*arguments):
+    done = gossamer(*arguments, "--json")
+    assert done.returncode == 0, done.stderr
+    assert "warning" not in done.stderr
+    return json.loads(done.stdout)
+
+
+def write_chats(file, numbers):
+    turns = (
+        [{"role": "user", "content": f"file {n}"}, {"role": "assistant", "content": f"line {n}"}]
+        for n in numbers
+    )
+    Path(file).write_text("".join(json.dumps({"messages": each}) + "\n" for each in turns))
+
+
+@pytest.fixture
+def new_run(tmp_path, monkeypatch):
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setenv("GOSSAMER_HOME", str(tmp_path / "ada"))
+    save_model(tmp_path / "model", "llama", chat=CHATML)
+    write_chats("chats.jsonl", range(600))
+    write_chats("more-chats.jsonl", range(600, 1200))
+    assert main(f"train new run.toml --model model --lora --data chats.jsonl --steps {STEPS}".split()) == 0
+
+
+@pytest.mark.timeout(600)
+async def test_two_friends_fine_tune_a_model_despite_a_crash(new_run, tmp_path):
+    ada, bo = SingleNode(tmp_path, "ada"), SingleNode(tmp_path, "bo")
+    for node, port in zip((ada, bo), free_ports(2), strict=True):
+        node.home.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{port}"]\n')
+    founding = ("--run", "run.toml", "--base", "model", "--data", "chats.jsonl", "--wait-for", "2")
+    with ada.running(*founding, "--display-name", "Ada"):
+        advice = await logged(ada, "next steps")
+        assert output("status", "--home", "ada")["phase"] in ("starting", "waiting")
+        invite = output(*shlex.split(advice["invite"])[1:])["invite"]
+        with bo.running(invite, "--data", "more-chats.jsonl", verb="join"):
+            (before,) = await until([bo], lambda s: s[0].last_merge and s[0].checkpoint_step)
+            bo.process.kill()
+        with bo.running("--data", "more-chats.jsonl", "--no-linger"):
+            assert (await logged(bo, "resumed"))["step"] >= before.checkpoint_step
+            ends = [await logged(node, "run finished") for node in (ada, bo)]
+            assert await trio.to_thread.run_sync(bo.process.wait, WAIT_S_MAX) == 0
+        for end in ends:
+            assert end["loss_after"] < end["loss_before"]
+            assert f"Ada ({ada.peer[-8:]})" in end["members"]
+            assert end["member_count"] == 2
+        exported = output(*shlex.split(ends[0]["export"])[1:])
+        ada.process.send_signal(signal.SIGINT)
+        assert await trio.to_thread.run_sync(ada.process.wait, WAIT_S_MAX) == 0
+    assert (await logged(ada, "stopped"))["finished"]
+
+    assert await trio.to_thread.run_sync(main, ["export", "--home", "bo", "--out", "tuned", "--merged"]) == 0
+    base, adas, bos = (
+        transformers.AutoModelForCausalLM.from_pretrained(folder).model.layers[0].mlp.up_proj.weight
+        for folder in ("model", exported["path"], "tuned")
+    )
+    assert adas.equal(bos)
+    assert not adas.equal(base)
