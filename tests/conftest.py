@@ -17,6 +17,7 @@ from typing import Any
 import pytest
 import structlog
 from hypothesis import HealthCheck, settings
+from hypothesis.internal.conjecture import providers
 from structlog.testing import capture_logs
 
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
@@ -34,6 +35,9 @@ CPU_INFO = Path("/proc/cpuinfo")
 if CPU_INFO.exists() and "avx512" in CPU_INFO.read_text():
     os.environ.update(DISABLE_AVX512)
 
+# Imports and simulations create mostly long-lived objects, which frequent collections would scan in vain.
+gc.set_threshold(50_000)
+
 structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.CRITICAL))
 
 # Hypothesis's timing checks depend on the machine and its load, so they are disabled.
@@ -42,6 +46,9 @@ settings.register_profile(
     "any machine", derandomize=True, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
 settings.load_profile("any machine")
+# Hypothesis also draws from the constants of all imported modules. Parsing those takes seconds, and makes the examples
+# depend on which other tests were collected.
+providers.is_local_module_file = lambda _: False
 
 SYSTEM_TEST_S_MAX = 600
 """Timeout for tests with real processes. It exceeds the tests' own timeouts, whose errors are more informative."""
@@ -142,6 +149,30 @@ def restore_logging() -> Iterator[None]:
     structlog.configure(**config)
     root.setLevel(level)
     root.handlers[:] = handlers
+
+
+@pytest.fixture(scope="session", autouse=True)
+def reused_template_processes() -> Iterator[None]:
+    """Pass the process of a closed chat-template renderer on to the next one, because starting it takes a second."""
+    from gossamer.training.models import chat_templates
+
+    idle = []
+    start, close = chat_templates._start_process, chat_templates.Renderer.close
+
+    def release(renderer: chat_templates.Renderer) -> None:
+        process = renderer._process
+        if process is not None and process.poll() is None and len(idle) < 2:
+            idle.append(process)
+            renderer._process = None
+        close(renderer)
+
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(chat_templates, "_start_process", lambda: idle.pop() if idle else start())
+        patch.setattr(chat_templates.Renderer, "close", release)
+        yield
+    for process in idle:
+        process.kill()
+        process.communicate()
 
 
 @pytest.fixture

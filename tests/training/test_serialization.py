@@ -89,6 +89,7 @@ def test_damaged_memory_is_rejected_or_read_like_bytes() -> None:
         assert shapes(memoryview(data)) == shapes(bytes(data)), data
 
 
+@pytest.mark.system
 def test_export_is_deterministic() -> None:
     program = (
         "import sys, torch; from gossamer.training.serialization import export_safetensors as e; "

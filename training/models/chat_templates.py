@@ -114,6 +114,9 @@ class Renderer:
         return rendered.samples[0].text
 
     def close(self) -> None:
+        self._kill()
+
+    def _kill(self) -> None:
         if self._process is not None:
             self._process.kill()
             self._process.communicate()
@@ -126,7 +129,7 @@ class Renderer:
         request = RenderRequest(self._setup, conversations, as_prompts)
         reply = self._ask(msgspec.json.encode(request) + b"\n", limit_s)
         if not reply.endswith(b"\n"):
-            self.close()
+            self._kill()
             raise DataError(
                 "the model's chat template did not finish",
                 why=f"it took more than {limit_s:.0f} s or {template_process.MEMORY_BYTES >> 30} GiB for "
@@ -153,7 +156,7 @@ class Renderer:
                 process.stdin.flush()
             return process.stdout.readline(REPLY_BYTES_MAX)
         except BaseException:
-            self.close()  # Otherwise the next request would get this one's reply.
+            self._kill()  # Otherwise the next request would get this one's reply.
             raise
         finally:
             timer.cancel()

@@ -72,6 +72,7 @@ def healthy(home: Home) -> Home:
 # --- the whole command ------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 def test_new_home_passes(gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = free_ports(1)
     monkeypatch.setenv("GOSSAMER_LISTEN", f"/ip4/127.0.0.1/tcp/{port}")
@@ -348,6 +349,7 @@ def test_clock_is_checked_against_incarnations(
 # --- accelerator ------------------------------------------------------------------------------------------------------
 
 
+@pytest.mark.system
 async def test_missing_device_fails(healthy: Home) -> None:
     subject = subject_of(healthy, config=NodeConfig(device="cuda:99"))
     (finding,) = await run_check(subject, "accelerator")

@@ -4,6 +4,7 @@ import json
 import random
 from functools import partial
 
+import pytest
 import torch
 import trio
 from msgspec.structs import replace
@@ -17,6 +18,8 @@ from gossamer.node.weights.evaluation.held_out_curve import TimeBudget
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
+
+pytestmark = pytest.mark.system
 
 SPEC = parse_run_spec("""
 name = "overfits"

@@ -213,6 +213,7 @@ def transformers_answer(folder, question, count):
     return tokenizer.decode([token for token in tokens.tolist() if token not in ends]).lstrip()
 
 
+@pytest.mark.system
 async def test_node_home_and_exports_give_the_answer_of_transformers(gossamer, home, tmp_path, pipe):
     def run(*arguments):
         return trio.to_thread.run_sync(partial(gossamer, *arguments))

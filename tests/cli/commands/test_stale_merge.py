@@ -3,6 +3,7 @@
 import json
 from functools import partial
 
+import pytest
 import trio
 
 from gossamer.cli.commands.node import prepare_home
@@ -11,6 +12,8 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main
+
+pytestmark = pytest.mark.system
 
 SPEC = parse_run_spec("""
 name = "long"

@@ -194,6 +194,7 @@ def started(*arguments: str, stdin: int, stdout: int) -> subprocess.Popen[bytes]
     )
 
 
+@pytest.mark.system
 def test_json_objects_are_streamed_to_a_pipe(node: FakeNode) -> None:
     node.status = status_of(0, bytes_sent=7)
     with started("--json", stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
@@ -206,6 +207,7 @@ def test_json_objects_are_streamed_to_a_pipe(node: FakeNode) -> None:
         assert snapshot["status"]["bytes_sent"] == 7
 
 
+@pytest.mark.system
 def test_closed_pipe_ends_top_without_a_traceback(node: FakeNode) -> None:
     with started(stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
         assert b"step 50/100" in top.stdout.readline()
@@ -215,6 +217,7 @@ def test_closed_pipe_ends_top_without_a_traceback(node: FakeNode) -> None:
 
 
 @pytest.mark.parametrize("arguments", [(), ("--json",)])
+@pytest.mark.system
 def test_top_without_a_node_exits_with_code_4(home: Home, arguments: tuple[str, ...]) -> None:
     with started(*arguments, stdin=subprocess.DEVNULL, stdout=subprocess.PIPE) as top:
         assert top.wait(SECONDS_MAX) == ExitCode.NO_DAEMON
@@ -272,6 +275,7 @@ def terminal(node: FakeNode) -> Iterator[Terminal]:
 
 
 @pytest.mark.parametrize(("keys", "code"), [(b"q", ExitCode.OK), (b"\x03", ExitCode.INTERRUPTED)])
+@pytest.mark.system
 def test_q_and_ctrl_c_restore_the_terminal(terminal: Terminal, keys: bytes, code: ExitCode) -> None:
     terminal.read_until(ENTER_SCREEN)
     terminal.read_until(b"q to quit")
@@ -280,6 +284,7 @@ def test_q_and_ctrl_c_restore_the_terminal(terminal: Terminal, keys: bytes, code
     assert terminal.mode_now() == terminal.mode
 
 
+@pytest.mark.system
 def test_top_waits_for_a_stopped_node_to_return(home: Home) -> None:
     with contextlib.ExitStack() as stack:
         with fake_node.running(home):

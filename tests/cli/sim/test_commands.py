@@ -213,6 +213,7 @@ def test_invalid_arguments_are_rejected_before_running(
     assert shown.out == ""
 
 
+@pytest.mark.system
 def test_ctrl_c_keeps_completed_seeds(gossamer: Gossamer, tmp_path: Path) -> None:
     """Interrupts a whole process group, as a terminal does."""
     script = tmp_path / "interrupted.py"
@@ -275,6 +276,7 @@ def test_replay_needs_either_scenario_or_results(gossamer: Gossamer) -> None:
     assert "No such file" in shown.err
 
 
+@pytest.mark.system
 def test_plot_is_written_next_to_the_results(gossamer: Gossamer, tmp_path: Path) -> None:
     gossamer("sim", "run", "churn", *SHORT, "--nodes", "3", "--out", "r.jsonl")
     assert "r.png" in gossamer("sim", "plot", "r.jsonl").out

@@ -21,6 +21,8 @@ from gossamer.netsim.results import (
 from gossamer.netsim.scenario import Scenario
 from tests.netsim.run.fake_runner import run_seed
 
+pytestmark = pytest.mark.system
+
 HEAL = msgspec.structs.replace(load_scenario("partition-heal"), sample_every_s=60.0)
 CHURN = msgspec.structs.replace(load_scenario("churn"), sample_every_s=60.0)
 

@@ -308,6 +308,7 @@ def assert_deterministic(*jobs: Job) -> None:
     assert first == second
 
 
+@pytest.mark.system
 def test_seed_gives_the_same_trace_in_every_process() -> None:
     """Covers churn, all kinds of faults, a real model and real keys."""
     assert_deterministic(("churn", SHORT, [0]), ("swarm-test", ALL_FAULTS, [0]), ("ideal", REAL, [0]))

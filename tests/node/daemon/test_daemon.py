@@ -40,6 +40,8 @@ from tests.scraping import scrape
 from tests.training.tiny_models import save_model
 from tests.training.tiny_models import spec_of as tiny_huggingface_spec
 
+pytestmark = pytest.mark.system
+
 SPEC = parse_run_spec("""
 name = "daemon-test"
 [model]

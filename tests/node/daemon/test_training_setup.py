@@ -33,6 +33,8 @@ from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.training.tiny_models import save_model
 
+pytestmark = pytest.mark.system
+
 TUNING = """
 name = "tuning"
 init = "shared"
@@ -106,7 +108,6 @@ def _data(tmp_path: Path) -> None:
         (tmp_path / "data" / f"{number}.txt").write_text("\n".join(lines))
 
 
-@pytest.mark.system
 async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
     model = tmp_path / "model"
     save_model(model, "llama")

@@ -107,6 +107,7 @@ def test_adamw_matches_torch() -> None:
 
 
 @pytest.mark.parametrize("kind", ["AdamWSpec", "MuonSpec"])
+@pytest.mark.system
 def test_a_step_does_not_import_torchs_compiler(kind: str) -> None:
     program = (
         f"import sys; from tests.training.inner.test_optimizers import {kind}, Bound;"
