@@ -64,6 +64,10 @@ class MachinesSpec(_Section, frozen=True, kw_only=True):
     """Disk capacity. The default grows automatically for large models."""
     disk_s: Range = 0.0
     """The duration of each disk operation."""
+    runs_ahead: Share = 0.0
+    """The share of machines whose trainer applies a merge only after its next steps, instead of pausing for it."""
+    large_model: Share = 0.0
+    """The share of machines that contribute without a snapshot, as they do for a model above 4M trained values."""
     signatures: Literal["stub", "ed25519"] = "stub"
     """``stub`` is a keyed hash that is 100 times cheaper than Ed25519. Use it unless the scenario tests forgery."""
 
@@ -116,6 +120,10 @@ class _Fault(_Section, frozen=True, kw_only=True, tag_field="kind"):
 
 class Kill(_Fault, frozen=True, kw_only=True, tag="kill"):
     """The process is killed (SIGKILL) and restarts after ``for_s``."""
+
+
+class KillTrainer(_Fault, frozen=True, kw_only=True, tag="kill-trainer"):
+    """The trainer's process is killed. The node keeps running, and has a new trainer after ``for_s``."""
 
 
 class PowerCut(_Fault, frozen=True, kw_only=True, tag="power-cut"):
@@ -200,6 +208,7 @@ class Attack(_Fault, frozen=True, kw_only=True, tag="attack"):
 
 Fault: TypeAlias = (
     Kill
+    | KillTrainer
     | PowerCut
     | Leave
     | Partition

@@ -31,7 +31,7 @@ class _Incarnation:
     saved_step: int = 0
     """The step of the newest checkpoint that the process loaded or saved."""
     refused: bool = False
-    """Whether the last save failed with a disk error."""
+    """Whether the last save failed, because of a disk error or a dead trainer."""
     begun_s: list[float] = field(default_factory=list)
     took_s_max: float = 0.0
     """The longest checkpoint so far. Nodes checkpoint less often if it takes long."""
@@ -95,6 +95,10 @@ class CheckpointDurability(BaseChecker):
                 self.fail(f"resumed from step {at}, but the disk holds {newest}", machine.number)
             incarnation.saved_step = at or 0
 
+        def capture() -> None:
+            incarnation.refused |= bool(node.mode.trainer_problem) or not node.mode.trainer.has_weights
+
+        self.hook(node.mode.trainer.checkpoint).before(capture)
         self.hook(node.checkpoints.save).before(save, raised=failed)
         self.hook(node.checkpoints.load).after(loaded)
         self.hook(node.mode.checkpointer.take).before(take)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 
 import numpy as np
 from torch import Tensor
@@ -27,6 +27,7 @@ from gossamer.netsim.checkers.contributions import (
     sends_full_weights,
     split_partitions,
 )
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.recipe import Recipe
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
@@ -60,27 +61,7 @@ class ExactAverage(BaseChecker):
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, partitions = node.mode.merge_host, partitions_of(node)
         self._check_initial_weights(machine, partitions, host.genesis, host.state)
-        snapshots: list[Values] = []
-        host.values.always_snapshots = True
-
-        def remember(snapshot: Tensor | None) -> None:
-            assert snapshot is not None
-            snapshots.append(snapshot.numpy().copy())
-
-        self.hook(host.snapshot).after(remember)
-
-        def contribute(
-            parent: bytes, moved: Sequence[int], precision: Precision
-        ) -> Callable[[Contribution | None], None]:
-            def done(contribution: Contribution | None) -> None:
-                if contribution is not None:
-                    self._check_contribution(
-                        machine, partitions, parent, ObservedContribution(contribution, snapshots[-1])
-                    )
-
-            return done
-
-        self.hook(host.contribute).before(contribute)
+        self._observe_contributions(machine, node, partitions)
         chain = node.mode.merger.chain
 
         def followed(_: None, digest: bytes) -> None:
@@ -90,6 +71,37 @@ class ExactAverage(BaseChecker):
 
         self.hook(chain.follow).after(followed)
         self.hook(host.adopted).after(lambda _, adoption: self._check_adoption(machine, partitions, adoption))
+
+    def _observe_contributions(self, machine: MachineView, node: WeightsNode, partitions: Partitions) -> None:
+        host, trainer = node.mode.merge_host, trainer_of(node)
+        last_read, sent = np.zeros((2, trainer.layout.total), np.float32)
+        unread: set[int] = set()
+        """Without a snapshot, each partition is read when it is first offered."""
+
+        def read(*_: object, **__: object) -> None:
+            weights = trainer.observe()
+            assert weights is not None
+            last_read[:] = weights.numpy()
+
+        def began(snapshot: Tensor | None) -> None:
+            sent[:] = last_read
+            unread.clear()
+            unread.update(range(len(partitions)) if snapshot is None else ())
+
+        def contributed(
+            contribution: Contribution | None, parent: bytes, moved: Sequence[int], precision: Precision
+        ) -> None:
+            if contribution is not None:
+                for at in map(partitions.slice_of, unread.intersection(moved)):
+                    sent[at] = last_read[at]
+                unread.difference_update(moved)
+                self._check_contribution(
+                    machine, partitions, parent, ObservedContribution(contribution, sent.copy())
+                )
+
+        self.hook(trainer.use_weights).after(read)
+        self.hook(host.snapshot).after(began)
+        self.hook(host.contribute).after(contributed)
 
     def _check_initial_weights(
         self, machine: MachineView, partitions: Partitions, genesis: bytes, initial: ModelOuterState | None

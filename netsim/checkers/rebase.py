@@ -12,6 +12,7 @@ from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.adoption import AdoptionPlan
 from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
@@ -20,13 +21,16 @@ from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import outer_optimizer_of
 
+ROUNDING = 1e-6
+
 
 class Rebase(BaseChecker):
     """No step is lost or counted twice: ``live <- global weights + (live - own contribution)``.
 
     The contribution must be the one that the node sent. With a lossy codec, it is what peers decode from
     those bytes. A node that is left out of the average keeps its progress since the previous global weights
-    if it was based on them, and otherwise restarts from the new global weights.
+    if it was based on them, and otherwise restarts from the new global weights. So does a node whose trainer died
+    after it had contributed.
     """
 
     name = "rebase"
@@ -37,13 +41,16 @@ class Rebase(BaseChecker):
         self._updates = outer_optimizer_of(world.spec.outer)
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
-        host, trainer, partitions = node.mode.merge_host, node.mode.trainer, partitions_of(node)
+        host, trainer, partitions = node.mode.merge_host, trainer_of(node), partitions_of(node)
         own_inputs: dict[bytes, list[BlobRef]] = {}
         """This incarnation's inputs to each round since its last rebase."""
         moved: list[torch.Tensor] = []
         """The global weights that the node rebased onto during the current ``take``."""
         own_values: list[torch.Tensor] = []
         """The node's own contribution to them, if known."""
+        lost_inputs: list[list[BlobRef]] = []
+        """The inputs that came from a trainer that has died since."""
+        is_orphaned = was_restarted = False
 
         def take(
             record: MergeRecord,
@@ -53,8 +60,10 @@ class Rebase(BaseChecker):
             rebase: bool,
             due_s: float | None,
         ) -> Callable[[None], None]:
+            nonlocal is_orphaned
             own = [c for c in record.contributors if c.peer == machine.identity.peer]
             observed = self._contributions.find(record.parent, own[0]) if own else None
+            is_orphaned = bool(own) and any(own_inputs.get(record.parent) is each for each in lost_inputs)
             if pending is None:
                 # An earlier incarnation's contribution does not apply to weights resumed from a checkpoint.
                 is_averaged = observed is not None and not restored_height(record)
@@ -62,10 +71,8 @@ class Rebase(BaseChecker):
                     self.fail(
                         f"forgot its own contribution to record {short_hash(record_hash)}", machine.number
                     )
-            elif (
-                observed is None
-                or (used := pending.values) is None
-                or used.numpy().tobytes() != observed.values.tobytes()
+            elif observed is None or (
+                pending.values is not None and pending.values.numpy().tobytes() != observed.values.tobytes()
             ):
                 self.fail(
                     f"used the wrong values as its contribution to record {short_hash(record_hash)}",
@@ -73,15 +80,23 @@ class Rebase(BaseChecker):
                 )
             if rebase:
                 own_inputs.clear()
+                lost_inputs.clear()
             moved.clear()
             own_values.clear()
             if observed is not None and pending is not None:
                 if pending.is_final and trainer.step < trainer.spec.train.steps:
                     self.fail("dropped unsent progress before its last step", machine.number)
                 last = pending.is_final and record.point >= host.shape.rules.points
-                own_values.append(self._as_decoded(node, partitions, record, observed, last=last))
+                own_values.append(
+                    self._as_decoded(
+                        node, partitions, record, observed, last=last, has_snapshot=pending.values is not None
+                    )
+                )
 
             def done(_: None) -> None:
+                nonlocal was_restarted
+                was_restarted = False
+                own_values.clear()
                 if rebase and not moved and not host.backstop.keeps_own(record):
                     self.fail("adopted global weights without rebasing its live weights", machine.number)
 
@@ -93,7 +108,12 @@ class Rebase(BaseChecker):
             global_weights = torch.cat(
                 [materialize(state_part.global_weights_at(slice(0, size))) for state_part, size in sized]
             )
-            before = trainer.read()
+            if (before := trainer.observe()) is None:
+                before, plan = global_weights, AdoptionPlan(plan.state, ())
+            if is_orphaned and plan.base is not None:
+                self.fail("subtracted the contribution of a trainer that has died", machine.number)
+            if was_restarted and plan.base is None:
+                own_values.clear()
             expected = before.clone()
             for partition in plan.moved:
                 at, part = partitions.slice_of(partition), slice(0, partitions.size(partition))
@@ -114,7 +134,11 @@ class Rebase(BaseChecker):
 
             def done(_: None) -> None:
                 moved.append(global_weights)
-                if not torch.equal(trainer.read(), expected):
+                # Adding a difference rounds differently from rebasing the weights themselves.
+                error = (
+                    ROUNDING * float(before.abs().max() + expected.abs().max()) if trainer.runs_ahead else 0.0
+                )
+                if (after := trainer.observe()) is not None and not (after - expected).abs().max() <= error:
                     self.fail("live weights are not the global weights plus the steps since", machine.number)
 
             return done
@@ -125,7 +149,17 @@ class Rebase(BaseChecker):
             if contribution is not None:
                 own_inputs[parent] = contribution.inputs
 
+        def killed(_: None) -> None:
+            if not trainer.has_weights:
+                lost_inputs.extend(own_inputs.values())
+
+        def restarted(*_: object, **__: object) -> None:
+            nonlocal was_restarted
+            was_restarted = True
+
         self.hook(host.contribute).after(contributed)
+        self.hook(trainer.kill).after(killed)
+        self.hook(host.replace_lost_weights).after(restarted)
         self.hook(host.take).before(take)
         self.hook(host.rebase).before(rebase)
 
@@ -137,6 +171,7 @@ class Rebase(BaseChecker):
         observed: ObservedContribution,
         *,
         last: bool,
+        has_snapshot: bool,
     ) -> torch.Tensor:
         """Return the weights that peers reconstruct from a contribution's bytes and the previous global weights."""
         values, state = torch.from_numpy(observed.values.copy()), node.mode.merge_host.state
@@ -146,7 +181,7 @@ class Rebase(BaseChecker):
         for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):
             at = slice(*partitions.bounds[partition : partition + 2])
             codec = codec_for(self._updates.codec, partitions.size(partition), [ref.size])
-            if not codec.lossless and (data := node.store.peek(ref)) is not None:
+            if not (codec.lossless and has_snapshot) and (data := node.store.peek(ref)) is not None:
                 values[at] = state.partition(partition).global_weights - codec.decode(
                     data, partitions.size(partition)
                 )

@@ -209,7 +209,7 @@ class Quadratic:
         if not np.isfinite(weights).all():
             raise _bad_checkpoint("an element is not finite")
         self._live[:] = weights
-        self.step, self.tokens = saved.step, saved.tokens
+        self.step, self.tokens, self.idle_steps = saved.step, saved.tokens, 0
 
 
 @lru_cache(maxsize=8)

@@ -29,6 +29,8 @@ class Hardware:
     down_bytes_per_s: float
     disk_s: float
     undiallable: bool
+    runs_ahead: bool
+    has_large_model: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,6 +99,8 @@ def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
         down_bytes_per_s=sample_range(rng, network.down_bytes_per_s, logarithmic=True) or math.inf,
         disk_s=sample_range(rng, scenario.machines.disk_s, logarithmic=True),
         undiallable=rng.random() < network.undiallable and number > 0,
+        runs_ahead=rng.random() < scenario.machines.runs_ahead,
+        has_large_model=rng.random() < scenario.machines.large_model,
     )
 
 
@@ -164,6 +168,7 @@ def _partition(rng: random.Random) -> Fault:
 
 RANDOM_FAULTS: dict[str, Callable[[random.Random], Fault]] = {
     "kill": lambda rng: schema.Kill(at_s=0.0, count=_target_count(rng)),
+    "kill-trainer": lambda rng: schema.KillTrainer(at_s=0.0, count=_target_count(rng)),
     "power-cut": lambda rng: schema.PowerCut(at_s=0.0, count=_target_count(rng)),
     "leave": lambda rng: schema.Leave(at_s=0.0, count=_target_count(rng)),
     "partition": _partition,

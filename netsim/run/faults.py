@@ -25,6 +25,7 @@ from gossamer.netsim.scenario import (
     DiskSlow,
     Join,
     Kill,
+    KillTrainer,
     Leave,
     Partition,
     PowerCut,
@@ -189,6 +190,11 @@ class FaultInjector:
             case Kill() | PowerCut() | Leave():
                 how = {Kill: "kill", PowerCut: "power-cut", Leave: "leave"}[type(fault)]
                 await self._take_down(targets, how, for_s, rng)
+            case KillTrainer():
+                restart_s = max(0.0, min(for_s or math.inf, self._plan.calm_at_s - trio.current_time()))
+                for machine in targets:
+                    self._world.kill_trainer(machine.number, restart_s)
+                await trio.sleep(restart_s)
             case Crash():
                 await self._crash(targets, int(sample_range(rng, fault.operation)), for_s, rng)
             case Partition():

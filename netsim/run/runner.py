@@ -227,6 +227,7 @@ class _Run:
             compute=SimCompute(slowness=own.slowness),
             costs=Costs(step_s=scenario.machines.step_s),
         )
+        machine.runs_ahead, machine.has_large_model = own.runs_ahead, own.has_large_model
         self._numbers[machine.peer] = number
         network = self._world.network
         network.set_bandwidth(

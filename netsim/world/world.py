@@ -18,7 +18,7 @@ from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
-from gossamer.netsim.world.trainer import SimTrainer
+from gossamer.netsim.world.trainer import SimLauncher, SimTrainer, trainer_of
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
@@ -26,7 +26,9 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.trainer.link import TrainerGone
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
+from gossamer.node.weights.supervisor import supervise
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.corpus import Corpus
@@ -50,6 +52,12 @@ class SimMachine:
     disk: SimDisk
     compute: SimCompute
     costs: Costs
+    runs_ahead: bool = False
+    """See ``SimTrainer``."""
+    has_large_model: bool = False
+    """If true, its nodes contribute without a snapshot, as they do for models above ``SNAPSHOT_VALUES_MAX``."""
+    launcher: SimLauncher | None = None
+    """Set once a trainer of the running node has been killed."""
     corrupt: Callable[[Any], None] | None = None
     """Patches each node on this machine to be Byzantine (``netsim.world.attackers``)."""
     bootstrap: tuple[int, ...] = ()
@@ -205,6 +213,23 @@ class World:
             self.network.crash(machine.peer)
         self._end(machine, "killed")
 
+    def kill_trainer(self, number: int, restart_s: float) -> None:
+        """Kill the trainer of the machine's node, if there is one. The next one takes ``restart_s`` to start."""
+        machine = self.machines[number]
+        if (node := machine.weights_node) is None:
+            return
+        if machine.launcher is None:
+            machine.launcher = SimLauncher(trainer_of(node), cast(Learner, self._learners(machine)).save())
+            self._nursery.start_soon(self._supervise_trainer, machine, node.mode, machine.launcher)
+        machine.launcher.kill(restart_s)
+
+    async def _supervise_trainer(self, machine: SimMachine, mode: WeightsMode, launcher: SimLauncher) -> None:
+        with launcher.scope, contextlib.suppress(TrainerGone):
+            await supervise(mode, launcher)
+        if machine.launcher is launcher and machine.process is not None:
+            machine.process.cancel()  # The node gives up and exits. It is started again if it is wanted.
+            self._on_process_exit(machine, "interrupted")
+
     def power_cut(self, number: int) -> None:
         """Cut the machine's power. Peers find out through a timeout, and unsynced writes may be lost."""
         machine = self.machines[number]
@@ -244,7 +269,9 @@ class World:
         machine.earlier_traffic = machine.traffic
         for observer in self.observers:
             observer.stopped(machine, how)
-        machine.node = None
+        if machine.launcher is not None:
+            machine.launcher.scope.cancel()
+        machine.node = machine.launcher = None
 
     async def _supervise(self, machine: SimMachine) -> None:
         """Run the process, and restart it while it is wanted. Startup itself can fail, for example on a full disk."""
@@ -300,6 +327,8 @@ class World:
                 measures=self.measures,
             )
             machine.node = self._build(machine, runtime, options, state)
+            if machine.has_large_model and machine.weights_node is not None:
+                machine.weights_node.mode.merge_host.values.always_snapshots = False
             if machine.corrupt is not None:
                 machine.corrupt(machine.node)
             for observer in self.observers:
@@ -312,7 +341,7 @@ class World:
     ) -> Node[Mode]:
         learner: Any = self._learners(machine)
         if not self.spec.one_byte:
-            learner = SimTrainer(learner, machine.compute, machine.costs)
+            learner = SimTrainer(learner, machine.compute, machine.costs, runs_ahead=machine.runs_ahead)
         return build_node(
             runtime,
             options,

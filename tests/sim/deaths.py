@@ -9,6 +9,7 @@ must hold if a timeout expires early at any task step.
 import math
 from collections.abc import Callable
 from dataclasses import dataclass, field
+from functools import partial
 
 import pytest
 import trio
@@ -70,6 +71,14 @@ class Death:
     moment: Moment = "before"
 
 
+@dataclass(frozen=True)
+class TrainerDeath:
+    """The trainer of the victim's last incarnation dies before a disk operation, and is back after ``restart_s``."""
+
+    operation: int
+    restart_s: float
+
+
 @dataclass
 class RunResult:
     """The problems found and the counts taken in one simulated run."""
@@ -108,13 +117,21 @@ def enclosing_timeout(task: trio.lowlevel.Task) -> trio.CancelScope | None:
     return status._scope if status is not None and status._scope.deadline > trio.current_time() else None
 
 
-def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1, spec: RunSpec = SPEC) -> RunResult:
+def run_with_deaths(
+    *deaths: Death,
+    trainer_death: TrainerDeath | None = None,
+    victim: int = 1,
+    seed: int = 1,
+    spec: RunSpec = SPEC,
+) -> RunResult:
     """Run the swarm while the victim dies once for each of ``deaths`` and then runs to completion."""
     result = RunResult()
 
     async def script(world: World) -> None:
         machine = world.machines[victim]
         for other in range(MACHINES):
+            world.machines[other].runs_ahead = spec is SPEC
+            world.machines[other].has_large_model = (other + seed) % 2 == 0
             if other != victim:
                 world.switch_on(other, bootstrap=(0,) if other else None)
         for death in deaths:
@@ -122,8 +139,12 @@ def run_with_deaths(*deaths: Death, victim: int = 1, seed: int = 1, spec: RunSpe
         counter = StepCounter(machine, action=lambda: None)
         trio.lowlevel.add_instrument(counter)
         operations = machine.disk.operations
+        if trainer_death is not None:
+            kill = partial(world.kill_trainer, victim, trainer_death.restart_s)
+            at_operation(machine.disk, operations + trainer_death.operation, "before", kill)
         switch_on(world, machine)
         problems = await until_done(world)
+        machine.disk.on_operation = None
         result.steps = counter.steps
         result.operations = machine.disk.operations - operations
         result.problems += problems or await merge_once_more(world)
@@ -233,6 +254,7 @@ def all_done(world: World) -> bool:
     nodes = running_nodes(world)
     return (
         len(nodes) == MACHINES
+        and all(node.mode.trainer.has_weights and not node.mode.trainer_problem for node in nodes)
         and all(len(node.contact.members.alive(trio.current_time())) == MACHINES - 1 for node in nodes)
         and not any(
             node.mode.merger.departures.own or node.mode.merger.departures.abstaining() for node in nodes

@@ -264,6 +264,11 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
     return patch.object(NodeMergeHost, "rebase", rebase)
 
 
+def dead_trainers_contribution_subtracted() -> contextlib.AbstractContextManager[object]:
+    """A merge subtracts a contribution from the weights of a new trainer, which never contained it."""
+    return patch.object(NodeMergeHost, "_orphaned", property(lambda _: [], lambda *_: None), create=True)
+
+
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
     """A node adopts new global weights without rebasing its live weights."""
     original = NodeMergeHost.take

@@ -21,7 +21,7 @@ from tests.sim.deaths import (
     run_with_early_timeout,
 )
 
-SAMPLED = 6
+SAMPLED = 2
 """Steps sampled for each way of ending a process. The slow tests try every step."""
 
 

@@ -1,7 +1,7 @@
 """After a power cut at any disk operation, promises hold, the disk loads, and the next merge includes all members.
 
 The crash points are the disk operations of a machine's first incarnation, from process start to its last
-checkpoint. Some tests interrupt the recovery with another power cut.
+checkpoint. Some tests interrupt the recovery with another power cut, and some kill only the trainer.
 """
 
 import itertools
@@ -12,9 +12,11 @@ import pytest
 from gossamer.netsim.world.crash_injection import Moment
 from gossamer.netsim.world.world import World
 from tests.sim import planted
-from tests.sim.deaths import EXCHANGING, MACHINES, SPEC, Death, both_specs, run_with_deaths
+from tests.sim.deaths import EXCHANGING, MACHINES, SPEC, Death, TrainerDeath, both_specs, run_with_deaths
 
 MOMENTS: tuple[Moment, ...] = get_args(Moment)
+RESTARTS_S = (0.001, 2.5)
+"""A new trainer is ready within the merge that is in progress, or only after the next."""
 RECOVERY_OPERATIONS = 10
 """Number of disk operations in which a restarted node loads its state and resumes."""
 
@@ -48,21 +50,41 @@ def all_points(operations: int) -> list[tuple[int, Moment]]:
 
 @both_specs
 def test_node_recovers_from_power_cut_at_sampled_operations(spec) -> None:
-    assert problems_after_cuts(all_points(count_operations(1, 1, spec))[::7], victim=1, spec=spec) == {}
+    assert problems_after_cuts(all_points(count_operations(1, 1, spec))[9::25], victim=1, spec=spec) == {}
 
 
 def test_bootstrap_node_recovers_from_power_cut_at_sampled_operations() -> None:
-    assert problems_after_cuts(all_points(count_operations(0, 1))[::9], victim=0) == {}
+    assert problems_after_cuts(all_points(count_operations(0, 1))[20::45], victim=0) == {}
 
 
 def test_node_recovers_from_power_cut_during_recovery() -> None:
     for first, second in zip(
-        range(4, count_operations(1, 1), 6), itertools.cycle(range(1, RECOVERY_OPERATIONS + 1))
+        range(4, count_operations(1, 1), 25), itertools.cycle(range(1, RECOVERY_OPERATIONS + 1, 3))
     ):
         result = run_with_deaths(
             power_cut_at(first, "after"), power_cut_at(second, "before"), power_cut_at(second, "after")
         )
         assert result.problems == [], (first, second)
+
+
+def problems_after_trainer_deaths(*deaths: Death, every: int, **swarm) -> dict[TrainerDeath, list[str]]:
+    operations = range(1, run_with_deaths(*deaths, **swarm).operations + 1)
+    points = list(itertools.starmap(TrainerDeath, itertools.product(operations, RESTARTS_S)))[
+        every // 2 :: every
+    ]
+    results = {point: run_with_deaths(*deaths, trainer_death=point, **swarm) for point in points}
+    return {point: result.problems for point, result in results.items() if result.problems}
+
+
+@both_specs
+def test_node_recovers_from_trainer_death_at_sampled_operations(spec) -> None:
+    assert problems_after_trainer_deaths(every=31, spec=spec) == {}
+
+
+def test_subtracting_a_dead_trainers_contribution_is_detected() -> None:
+    deaths = (TrainerDeath(operation, RESTARTS_S[0]) for operation in range(25, 100, 3))
+    with planted.dead_trainers_contribution_subtracted():
+        assert any("has died" in str(run_with_deaths(trainer_death=death).problems) for death in deaths)
 
 
 def test_deleting_the_old_checkpoint_first_is_detected() -> None:
@@ -98,3 +120,13 @@ def test_node_recovers_from_power_cut_at_every_recovery_operation() -> None:
         for second in range(1, RECOVERY_OPERATIONS + 1):
             result = run_with_deaths(power_cut_at(first, "after"), power_cut_at(second, "after"))
             assert result.problems == [], (first, second)
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(1800)
+@pytest.mark.parametrize("victim", range(MACHINES))
+@pytest.mark.parametrize("is_recovering", [False, True], ids=["first start", "after a power cut"])
+@both_specs
+def test_node_recovers_from_trainer_death_at_every_operation(victim: int, is_recovering: bool, spec) -> None:
+    deaths = [power_cut_at(count_operations(victim, 1, spec) * 2 // 3, "after")] if is_recovering else []
+    assert problems_after_trainer_deaths(*deaths, every=1, victim=victim, spec=spec) == {}

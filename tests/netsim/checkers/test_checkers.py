@@ -248,7 +248,7 @@ async def chain_lost(world: World) -> None:
 async def step_back(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(20)
-    node.mode.trainer.step -= 50  # type: ignore[misc]
+    node.mode.trainer.learner.step -= 50
     await trio.sleep(5)
 
 
@@ -347,7 +347,7 @@ def test_byzantine_machines_are_not_checked() -> None:
         world.machines[3].corrupt = lambda node: None
         nodes = await world.start_all()
         await trio.sleep(20)
-        nodes[3].mode.trainer.step -= 50  # type: ignore[misc]
+        nodes[3].mode.trainer.learner.step -= 50
         nodes[3].contact.reputation.penalize(nodes[2].contact.local, "hash")
         nodes[2].contact.reputation.penalize(nodes[3].contact.local, "hash")
         await trio.sleep(20)

@@ -85,7 +85,9 @@ def test_logarithmic_range_has_the_geometric_mean_as_median() -> None:
 
 def test_default_hardware_is_unlimited() -> None:
     hardware = draw.hardware(scenario(), 1, 1)
-    assert hardware == draw.Hardware(1.0, math.inf, math.inf, 0.0, undiallable=False)
+    assert hardware == draw.Hardware(
+        1.0, math.inf, math.inf, 0.0, undiallable=False, runs_ahead=False, has_large_model=False
+    )
 
 
 def test_adding_machines_does_not_change_existing_ones() -> None:

@@ -12,6 +12,7 @@ import trio
 
 from gossamer.netsim.report.metrics import MEMBER_AFTER_S, SimMetrics, dispersion
 from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.netsim.world.world import SimMachine
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsMode
@@ -31,8 +32,12 @@ class StubNode:
             merger=SimpleNamespace(due=lambda point, **_: self.due_points.append(point), head_height=0),
             merge_host=SimpleNamespace(adopt=self._adopt),
             exchanges=SimpleNamespace(exchanger=SimpleNamespace(mixes=0, mixes_failed=0)),
-            trainer=SimpleNamespace(
-                step=0, evaluate=lambda values=None: self.loss, read=lambda: torch.tensor(weights)
+            trainer=Mock(
+                SimTrainer,
+                step=0,
+                learner=SimpleNamespace(
+                    evaluate=lambda values=None: self.loss, read=lambda: torch.tensor(weights)
+                ),
             ),
         )
         self.contact = SimpleNamespace(members=SimpleNamespace(alive=lambda now_s: []))
