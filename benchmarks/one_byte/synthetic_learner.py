@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator
 
+import numpy as np
 import torch
 from blake3 import blake3
 from torch import Tensor, nn
@@ -18,6 +19,8 @@ from gossamer.training.one_byte.learner import OneByteLearner
 from gossamer.training.spec.run_spec import RunSpec
 
 PARAMETERS = 96
+_FEATURES = np.arange(256, dtype=np.float32) / 64 - 2
+_LABELS = torch.tensor([0]), torch.tensor([1])
 
 
 class _LinearClassifier(nn.Module):
@@ -48,8 +51,8 @@ class SyntheticTask:
     def batch(self, number: int) -> Batch:
         """Return one example, derived from the peer ID and the batch number."""
         random_bytes = blake3(f"{self._peer}/{number}".encode()).digest(length=PARAMETERS // 2 + 1)
-        x_BD = torch.frombuffer(bytearray(random_bytes[1:]), dtype=torch.uint8).float().view(1, -1) / 64 - 2
-        return x_BD, torch.tensor([random_bytes[0] % 2])
+        x_BD = torch.from_numpy(_FEATURES[None, np.frombuffer(random_bytes, np.uint8, offset=1)])
+        return x_BD, _LABELS[random_bytes[0] % 2]
 
     def held_out(self, bytes_max: int | None) -> Iterator[Batch]:
         """Yield one example, which is the same on every node."""

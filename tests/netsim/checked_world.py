@@ -44,6 +44,8 @@ period_s = 15
 """)
 """The same without a recipe: gossip exchanges, and plain averages on a fixed schedule."""
 STEP_S = 0.1
+LONG_STEP_S = 0.5
+"""Steps are half the cost of a simulation, so tests that last minutes take longer ones."""
 SAMPLE_S = 2.0
 PROBLEM = QuadraticProblem()
 
@@ -55,8 +57,8 @@ def with_merge(spec: RunSpec, **changes: object) -> RunSpec:
     return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, **changes))
 
 
-def merging_every(seconds: float, spec: RunSpec = SPEC) -> RunSpec:
-    exchange = msgspec.structs.replace(spec.exchange, every_steps=round(seconds / STEP_S))
+def merging_every(seconds: float, spec: RunSpec = SPEC, *, step_s: float = STEP_S) -> RunSpec:
+    exchange = msgspec.structs.replace(spec.exchange, every_steps=round(seconds / step_s))
     return msgspec.structs.replace(spec, exchange=exchange)
 
 
@@ -68,6 +70,7 @@ def simulate(
     spec: RunSpec = SPEC,
     checked: bool = True,
     problem: QuadraticProblem = PROBLEM,
+    step_s: float = STEP_S,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -76,7 +79,10 @@ def simulate(
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
     with deterministic_run(seed):
-        trio.run(partial(_simulate, script, machines, seed, spec, report, checked, problem), clock=SimClock())
+        trio.run(
+            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s),
+            clock=SimClock(),
+        )
     return failures
 
 
@@ -93,6 +99,7 @@ async def _simulate(
     report: ReportFailure,
     checked: bool,
     problem: QuadraticProblem,
+    step_s: float,
 ) -> None:
     def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
@@ -113,7 +120,7 @@ async def _simulate(
             )
             for number in range(machines):
                 machine = world.add_machine(disk=SimDisk(rng=random.Random(f"{seed}/{number}")))
-                machine.costs = type(machine.costs)(step_s=STEP_S)
+                machine.costs = type(machine.costs)(step_s=step_s)
             checkers = build(world, report) if checked else []
             world.observers.extend(checkers)
             nursery.start_soon(_sample, checkers)

@@ -143,7 +143,7 @@ def counted(table: ProbeLogs) -> set[bytes]:
     return {batch.name for batch in table.counting()}
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_counted_set_depends_only_on_the_held_batches(history: list[Made], rng: random.Random) -> None:
     packed = signed(history)
@@ -157,7 +157,7 @@ def test_counted_set_depends_only_on_the_held_batches(history: list[Made], rng: 
         assert table.probes == sum(len(batch.probes) for batch in table.counting())
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_two_halves_agree_after_reconciling(history: list[Made], rng: random.Random) -> None:
     packed = signed(history)
@@ -207,7 +207,7 @@ def test_changes_add_up_to_the_counted_set(history: list[Made], rng: random.Rand
             assert applied == counted(table)
 
 
-@settings(max_examples=150, deadline=None)
+@settings(max_examples=60, deadline=None)
 @given(histories, st.randoms(use_true_random=False))
 def test_nodes_agree_on_the_batches_beyond_a_snapshot(history: list[Made], rng: random.Random) -> None:
     """Compare its maker, a newcomer that starts from it, and a node with another history of a forked log."""

@@ -3,6 +3,8 @@
 These tests corrupt a running world directly. ``tests/sim`` plants bugs in the node's code.
 """
 
+from functools import partial
+
 import msgspec
 import pytest
 import torch
@@ -19,10 +21,13 @@ from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.persistent_state import PATH as NODE_STATE
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
-from tests.netsim.checked_world import EXCHANGING, Script, caught, merging_every, simulate, with_merge
+from tests.netsim import checked_world
+from tests.netsim.checked_world import EXCHANGING, LONG_STEP_S, Script, caught, merging_every, with_merge
+
+simulate = partial(checked_world.simulate, step_s=LONG_STEP_S)
 
 OFTEN = msgspec.structs.replace(
-    EXCHANGING, schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=60),))
+    EXCHANGING, schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, merges=300),))
 )
 """A merge every ten seconds."""
 BY_UPDATES = msgspec.structs.replace(OFTEN, init="shared", outer=NesterovSpec(wire="e3m0"))
@@ -125,7 +130,7 @@ SCRIPTS = (no_faults, crashes_and_restarts, bit_rot, a_long_partition, a_full_di
 
 @pytest.mark.parametrize("script", SCRIPTS)
 def test_checkers_are_silent_under_tolerated_faults(script: Script) -> None:
-    assert simulate(script, spec=merging_every(10)) == []
+    assert simulate(script, spec=merging_every(10, step_s=LONG_STEP_S)) == []
 
 
 @pytest.mark.parametrize(
@@ -248,7 +253,7 @@ async def chain_lost(world: World) -> None:
 async def step_back(world: World) -> None:
     node = (await world.start_all())[1]
     await trio.sleep(20)
-    node.mode.trainer.learner.step -= 50
+    node.mode.trainer.learner.step -= 20
     await trio.sleep(5)
 
 
@@ -347,7 +352,7 @@ def test_byzantine_machines_are_not_checked() -> None:
         world.machines[3].corrupt = lambda node: None
         nodes = await world.start_all()
         await trio.sleep(20)
-        nodes[3].mode.trainer.learner.step -= 50
+        nodes[3].mode.trainer.learner.step -= 20
         nodes[3].contact.reputation.penalize(nodes[2].contact.local, "hash")
         nodes[2].contact.reputation.penalize(nodes[3].contact.local, "hash")
         await trio.sleep(20)

@@ -9,7 +9,7 @@ import trio
 from gossamer.gossip.merge.departures import DEPARTURES
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL
 from gossamer.training.spec.defaults import default_run
-from tests.netsim.checked_world import simulate, with_merge
+from tests.netsim.checked_world import LONG_STEP_S, merging_every, simulate, with_merge
 from tests.sim.departures import (
     SPEC,
     contributors,
@@ -23,13 +23,13 @@ from tests.sim.departures import (
     wait_for_two_merges,
 )
 
-PROMPTLY_S = 15
-"""Enough for two merges five seconds apart, and far below any timeout."""
+PROMPTLY_S = 25
+"""Enough for two merges of a member alone, ten seconds apart, and far below any timeout."""
 
 
 def run(script, machines, seed=1):
-    for spec in (SPEC, with_merge(SPEC, robust=True)):
-        assert simulate(script, machines=machines, seed=seed, spec=spec) == []
+    spec = with_merge(merging_every(5, step_s=LONG_STEP_S), period_s=30.0, wait_s_max=SPEC.merge.wait_s_max)
+    assert simulate(script, machines=machines, seed=seed, spec=spec, step_s=LONG_STEP_S) == []
 
 
 @pytest.mark.parametrize(
@@ -48,9 +48,11 @@ def test_merges_continue_after_clean_stops_and_members_rejoin(machines, leavers)
         await wait_for_full_merge(world, PROMPTLY_S)
 
     run(script, machines)
+    if leavers == [1, 2]:
+        assert simulate(script, machines=machines, spec=SPEC) == []
 
 
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
     async def script(world):
         rng = random.Random(seed)

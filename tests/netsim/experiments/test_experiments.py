@@ -12,7 +12,7 @@ import pytest
 from gossamer.netsim.experiments import CRITERIA, ExperimentVerdict
 from gossamer.netsim.experiments.mixing_rates import lockstep_rho, staggered_rho
 from gossamer.netsim.experiments.verdict import VariantResults
-from gossamer.netsim.plan.registry import builtin_names, load_scenario, small_form, variant_of
+from gossamer.netsim.plan.registry import builtin_names, load_scenario, small_form, variant_of, with_changes
 from gossamer.netsim.plan.validation import check_scenario
 from gossamer.netsim.results import SeedResult
 from gossamer.netsim.run.runner import run_seed
@@ -46,14 +46,18 @@ def run_variants(scenario: Scenario, *, only: str = "", until_s: float | None = 
     return CRITERIA[scenario.experiment.criterion](results)
 
 
+def one_seed_of(name: str) -> Scenario:
+    return with_changes(small_form(load_scenario(name)), {"experiment.seeds": 1})
+
+
 def test_one_small_variant_reproduces_the_finding() -> None:
-    verdict = run_variants(small_form(load_scenario(FAST_EXPERIMENT)), only=CLEAREST_VARIANT)
+    verdict = run_variants(one_seed_of(FAST_EXPERIMENT), only=CLEAREST_VARIANT)
     assert verdict.passed, verdict.sentence
 
 
 @pytest.mark.parametrize("name", [name for name in PAPERS if name != FAST_EXPERIMENT])
 def test_truncated_experiment_is_judged_and_fails(name: str) -> None:
-    verdict = run_variants(small_form(load_scenario(name)), until_s=BEGINNING_S)
+    verdict = run_variants(one_seed_of(name), until_s=BEGINNING_S)
     assert not verdict.passed
     assert len(verdict.table) > 1
 

@@ -13,7 +13,7 @@ from gossamer.netsim.run.faults import FaultInjector
 from gossamer.netsim.scenario import Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import SimMachine, World
-from tests.netsim.checked_world import simulate
+from tests.netsim.checked_world import merging_every, simulate
 
 SEED = 1
 MACHINES = 4
@@ -80,7 +80,7 @@ class Scene:
         return states
 
 
-def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
+def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]], *, step_s: float = 1.0) -> None:
     """Inject the faults of ``spec`` while ``script`` runs."""
 
     async def main(world: World) -> None:
@@ -105,7 +105,14 @@ def play(spec: Scenario, script: Callable[[Scene], Awaitable[None]]) -> None:
             await script(scene)
             nursery.cancel_scope.cancel()
 
-    simulate(main, machines=MACHINES, seed=SEED, checked=False)
+    simulate(
+        main,
+        machines=MACHINES,
+        seed=SEED,
+        spec=merging_every(60, step_s=step_s),
+        checked=False,
+        step_s=step_s,
+    )
 
 
 ALL_PATHS = {(a, b) for a in ALL for b in ALL if a != b}
@@ -376,7 +383,7 @@ def test_a_suspended_machine_computes_nothing() -> None:
         assert nodes[1] is not None
         assert nodes[1].mode.trainer.step > steps[1] + 20
 
-    play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [1]'), script)
+    play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = 10\nmachines = [1]'), script, step_s=0.1)
 
 
 @pytest.mark.parametrize("for_s", [0, 500], ids=["permanent", "temporary"])
@@ -392,7 +399,7 @@ def test_a_suspension_lasts_until_the_faults_end(for_s: float) -> None:
         await trio.sleep(5)
         assert node.mode.trainer.step > before + 20
 
-    play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = {for_s}\nmachines = [1]'), script)
+    play(scenario(f'kind = "suspend"\nat_s = {FIRST_S}\nfor_s = {for_s}\nmachines = [1]'), script, step_s=0.1)
 
 
 def test_slow_fault_multiplies_the_step_time() -> None:
@@ -404,7 +411,11 @@ def test_slow_fault_multiplies_the_step_time() -> None:
         await trio.sleep(25)
         assert 8 <= node.mode.trainer.step - before <= 11
 
-    play(scenario(f'kind = "slow"\nat_s = {FIRST_S}\nfor_s = 30\nmachines = [1]\ntimes = 25'), script)
+    play(
+        scenario(f'kind = "slow"\nat_s = {FIRST_S}\nfor_s = 30\nmachines = [1]\ntimes = 25'),
+        script,
+        step_s=0.1,
+    )
 
 
 def test_bit_flip_damages_one_file_per_machine() -> None:

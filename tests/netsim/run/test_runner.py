@@ -46,6 +46,7 @@ name = "small"
 wait_s_max = 2
 {toml}
 """)
+    changes = {"machines__step_s": 0.5} | changes
     return with_changes(made, {key.replace("__", "."): value for key, value in changes.items()})
 
 
@@ -402,7 +403,7 @@ disk_s = [0.001, 0.1]
 up_bytes_per_s = [1e4, 1e6]
 undiallable = 0.5
 """
-    made = scenario(more)
+    made = scenario(more, machines__step_s=0.1)
     for seed in range(3):
         last = [line for line in lines_of(made, seed) if isinstance(line, Sample)][-1]
         expected = [26 / (0.1 * draw.hardware(made, seed, number).slowness) for number in range(3)]
@@ -425,7 +426,7 @@ def test_topology_restricts_mixing() -> None:
         for number in range(6):
             numbers[stub(1, number).peer] = number
         with patch.object(PeerExchanges, "_may_mix_with", seen):
-            lines_of(scenario(nodes=5, topology=topology))
+            lines_of(scenario(machines__step_s=0.1, nodes=5, topology=topology))
         return met
 
     assert partners("full") == {(a, b) for a in range(5) for b in range(5) if a != b}

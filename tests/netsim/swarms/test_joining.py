@@ -17,6 +17,7 @@ from gossamer.netsim.world.attackers import CorruptingStore
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.node.costs import Costs
 from gossamer.node.status import WeightsDownload
 from gossamer.node.weights.merging import retention
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
@@ -38,9 +39,9 @@ SPEC = parse_run_spec("""
 name = "joining"
 init = "shared"
 [train]
-steps = 16000
+steps = 800
 [exchange]
-every_steps = 400
+every_steps = 20
 [schedule]
 preset = "every"
 [merge]
@@ -70,7 +71,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
         async with open_sim_network(random.Random(1), link=link) as network, trio.open_nursery() as nursery:
             world = World(network, nursery, spec=SPEC, seed=1, learners=learner)
             for _ in range(MEMBERS):
-                world.add_machine()
+                world.add_machine(costs=Costs(step_s=0.5))
             nodes = await world.start_all()
             await until(lambda: all(node.mode.merges.count >= MERGES_BEFORE for node in nodes), seconds=600)
             await main(world)
@@ -82,7 +83,7 @@ def run_after_merges(main: Callable[[World], Awaitable[None]]) -> None:
 
 async def add_newcomer(world: World, bytes_per_s: float = LINK_BYTES_PER_S) -> tuple[WeightsNode, float]:
     """Start an additional member on a slow link, and return its node and start time."""
-    machine = world.add_machine()
+    machine = world.add_machine(costs=Costs(step_s=0.5))
     world.network.set_bandwidth(machine.peer, up_bytes_per_s=bytes_per_s, down_bytes_per_s=bytes_per_s)
     start_s = trio.current_time()
     node = await world.start(machine.number, bootstrap=0)

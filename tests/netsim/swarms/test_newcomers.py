@@ -3,6 +3,7 @@
 import statistics
 from collections.abc import Sequence
 
+import msgspec
 import pytest
 import trio
 
@@ -11,10 +12,11 @@ from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import TrainSpec
 from tests.gossip.merge.waiting import wait_adopted
 from tests.netsim.checked_world import EXCHANGING, merging_every, simulate, with_merge
 
-LIGHT = with_merge(EXCHANGING, newcomers="light")
+LIGHT = with_merge(msgspec.structs.replace(EXCHANGING, train=TrainSpec(steps=1000)), newcomers="light")
 BY_UPDATES = with_merge(merging_every(10), newcomers="light")
 
 Weights = dict[int, dict[str, int]]

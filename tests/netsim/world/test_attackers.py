@@ -21,6 +21,7 @@ from gossamer.netsim.world.attackers import ATTACKERS, ROBUST_RUN_ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, World
+from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
@@ -29,14 +30,15 @@ from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.world.test_world import finished, global_weights_by_node, until
 
 HONEST = 4
+COSTS = Costs(step_s=0.2)
 WORLDS_MAX = 16
 """The number of seeds to try before an attack must have been detected. In some seeds it never reaches a peer."""
 SPEC = parse_run_spec("""
 name = "besieged"
 [train]
-steps = 500
+steps = 60
 [exchange]
-every_steps = 10
+every_steps = 5
 fragments = 2
 [schedule]
 preset = "custom"
@@ -54,7 +56,7 @@ MAY_HAPPEN = {"not-held", "broken", "banned", "refused"}
 
 def quadratics(spec: RunSpec) -> LearnerFactory:
     # All machines share one optimum. Otherwise a fifth member would shift the mean even without attacking.
-    problem = QuadraticProblem(heterogeneity=0.0)
+    problem = QuadraticProblem(heterogeneity=0.0, learning_rate=0.3, noise=0.1)
 
     def build(machine: SimMachine) -> Quadratic:
         return Quadratic(
@@ -70,14 +72,14 @@ async def besieged_world(seed: int, spec: RunSpec = SPEC) -> AsyncIterator[World
     async with open_sim_network(random.Random(seed)) as network, trio.open_nursery() as nursery:
         world = World(network, nursery, spec=spec, seed=seed, learners=quadratics(spec))
         for _ in range(HONEST):
-            world.add_machine()
+            world.add_machine(costs=COSTS)
         yield world
         nursery.cancel_scope.cancel()
 
 
 async def attack(world: World, name: str) -> SimMachine:
     """Add and start an attacker."""
-    mallory = world.add_machine()
+    mallory = world.add_machine(costs=COSTS)
     mallory.corrupt = ATTACKERS[name].corrupt
     await world.start(mallory.number, bootstrap=0)
     return mallory

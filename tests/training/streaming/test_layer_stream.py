@@ -73,9 +73,10 @@ def test_a_buffer_is_reused_only_when_nothing_refers_to_it():
     assert pool.allocate([parameter])[parameter].data_ptr() == address
 
 
-@pytest.mark.slow
 @pytest.mark.parametrize("formats", [{}, {"base_dtype": "nf4", "autocast": "bf16"}], ids=["fp32", "nf4"])
-@pytest.mark.parametrize("name", FAMILIES)
+@pytest.mark.parametrize(
+    "name", [pytest.param(name, marks=() if name == "Gemma 4" else pytest.mark.slow) for name in FAMILIES]
+)
 def test_every_family_can_be_streamed(tmp_path, log_entries, name, formats):
     assert_streams_like_resident(make_run(tmp_path, FAMILIES[name]), **formats)
     # Gemma 4 computes an extra input for each layer, with a projection that has an adapter.
