@@ -24,7 +24,7 @@ SYSTEM_FILES = $(sort $(shell grep -rl --include 'test_*.py' mark.system tests))
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 
-demo: $(READY)  ## train four nodes and a single-node baseline on this machine (three to nine minutes)
+demo: $(READY)  ## train four nodes and a single-node baseline on this machine (about two minutes)
 	$(BIN)/gossamer testnet up --run examples/demo.toml --nodes 4 --alone 1 --fresh --dir demo
 	@echo "To watch a swarm train in your browser, run $(BIN)/gossamer testnet up and open the address that it prints."
 

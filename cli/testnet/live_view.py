@@ -147,7 +147,7 @@ def row_line(row: NodeRow, names: Mapping[str, str]) -> str:
     if status.doing:
         return f"{row.name:<8} {row.state}: {one_line(status.doing)}"
     line = f"{row.name:<8} {_state(row):<9} {progress_text(status)}"
-    if status.records is not None:
+    if status.records is not None or (status.last_merge and not status.mixing and not row.alone):
         line += f"  {exchange_text(status, names)}"
     elif status.last_mix is not None:
         line += f"  mix {mix_text(status.last_mix, names)}"

@@ -127,6 +127,11 @@ def test_speed_uses_the_unit_of_the_model() -> None:
     assert "12,345 tokens/s" in row_line(row(0, status_of(0, unit="token")), {})
 
 
+def test_a_plain_line_shows_the_last_merge() -> None:
+    status = status_of(0, mixing=False)
+    assert f"  merge {status.last_merge.height}" in row_line(row(0, status), {})
+
+
 def test_the_live_table_has_a_row_for_each_node_dead_or_alive() -> None:
     out = io.StringIO()
     console = Console(file=out, force_terminal=True, width=160, height=40)
