@@ -6,9 +6,10 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 import re
-from collections.abc import Sequence
+from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -25,6 +26,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import RUN_ID, read_invite
 from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
 from gossamer.common.errors import GossamerError
+from gossamer.common.imports import large_imports
 from gossamer.common.private_file import create_private
 from gossamer.node.home.config import NodeConfig, default_config_text
 from gossamer.node.home.config_file import load_config
@@ -34,6 +36,7 @@ from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.node_daemon import StartedBy
+    from gossamer.node.daemon.trainer_process import TrainerProcess
     from gossamer.p2p.identity.invite import Invite
     from gossamer.training.spec.run_spec import RunSpec
 
@@ -122,8 +125,12 @@ def run(
         common, config, trains=trains, supervised=parent is not None or for_program
     ) as startup:
         startup.begin(peer, "" if run_spec is None else run_spec.name)
+        trainer = None
         if run_spec is not None:
-            run_spec = resolve_base_model(run_spec, config, explicit=flags.base is not None, home=home)
+            trainer = startup.enter_context(inspecting_trainer(run_spec, home.adapt_commands))
+            run_spec = resolve_base_model(
+                run_spec, config, explicit=flags.base is not None, home=home, trainer=trainer
+            )
         if run_spec is not None and trains:
             _check_past_runs(common, run_spec)
         if run_spec is None and trains and not for_program:
@@ -139,6 +146,7 @@ def run(
             bootstrap=known,
             public_peers=public_peers,
             started_by="program" if for_program else "run",
+            trainer=trainer,
         )
 
 
@@ -246,31 +254,58 @@ def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
     return explicit and not spec.start
 
 
+@contextlib.contextmanager
+def inspecting_trainer(
+    spec: RunSpec, adapt_commands: Callable[[str], str] = str
+) -> Iterator[TrainerProcess | None]:
+    """Start the trainer early if ``spec`` has a Hugging Face model to resolve.
+
+    This process then neither imports the model's libraries nor occupies GPU memory by asking how much is free.
+    """
+    if isinstance(spec.one_byte, OneByteSpec) or not _needs_base_model(spec, explicit=False):
+        yield None
+        return
+    with large_imports():
+        from gossamer.node.daemon.trainer_process import TrainerProcess
+
+    trainer = TrainerProcess(adapt_commands)
+    try:
+        yield trainer
+    finally:
+        trainer.kill()
+
+
 def resolve_base_model(
-    spec: RunSpec, config: NodeConfig, *, explicit: bool, home: Home | None = None
+    spec: RunSpec,
+    config: NodeConfig,
+    *,
+    explicit: bool,
+    home: Home | None = None,
+    trainer: TrainerProcess | None = None,
 ) -> RunSpec:
     """Return ``spec`` with its base model resolved from ``base_path`` or the Hub, unless the spec already pins it.
 
     ``explicit`` is true if ``base_path`` comes from the command line rather than from a setting, which may be
-    meant for other runs. ``home`` is used to find runs that have already started.
+    meant for other runs. ``home`` is used to find runs that have already started. A ``trainer`` does the work
+    in its own process.
     """
     import trio
 
     if not _needs_base_model(spec, explicit=explicit):
         return spec
     # Imported late, because a rendezvous must not load torch.
-    from gossamer.node.daemon.context import run_with_status
-    from gossamer.node.daemon.fit_check import check_fits
-    from gossamer.node.model.base import spec_based_on
-    from gossamer.node.trainer.building import check_data
-
-    def has_run(run: bytes) -> bool:
-        return home is not None and home.run_folder(run).exists()
+    with large_imports():
+        from gossamer.node.daemon.context import run_with_status
+        from gossamer.node.model.resolving import resolve_spec
+        from gossamer.node.trainer.building import check_data
+        from gossamer.node.trainer.protocol import Resolve
+        from gossamer.training.spec.run_spec import canonical_bytes, spec_from_bytes
 
     async def find() -> RunSpec:
-        if config.base_path is None:
-            await check_fits(spec, config)
-        return await spec_based_on(spec, config.base_path, has_run=has_run)
+        folder = None if home is None else home.data_folder
+        if trainer is None:
+            return await resolve_spec(spec, config, folder)
+        return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder), bytes))
 
     if home is None:
         return trio.run(find)
@@ -286,8 +321,9 @@ def _check_past_runs(common: CommandContext, spec: RunSpec) -> None:
 
     Also warn the user if editing the run file has turned the last run into a new one.
     """
-    from gossamer.node.model.past_runs import copy_base_from_past_runs, past_run
-    from gossamer.training.spec.run_spec import run_id
+    with large_imports():
+        from gossamer.node.model.past_runs import copy_base_from_past_runs, past_run
+        from gossamer.training.spec.run_spec import run_id
 
     home = common.home
     past, run = past_run(home, home.remembered_run()), run_id(spec)
@@ -358,6 +394,7 @@ def _serve(
     bootstrap: Sequence[str],
     public_peers: Sequence[str],
     started_by: StartedBy,
+    trainer: TrainerProcess | None = None,
 ) -> None:
     if flags.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
@@ -366,7 +403,8 @@ def _serve(
             home, config, spec=spec, run=run, bootstrap=bootstrap, public_bootstrap=public_peers
         )
     else:
-        from gossamer.node.daemon.node_daemon import run_node
+        with large_imports():
+            from gossamer.node.daemon.node_daemon import run_node
 
         handed_over = run_node(
             home,
@@ -377,6 +415,7 @@ def _serve(
             public_bootstrap=public_peers,
             linger=flags.linger,
             started_by=started_by,
+            trainer=trainer,
         )
     if handed_over:
         raise typer.Exit(ExitCode.HANDED_OVER)

@@ -18,7 +18,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.dashboard import show_page
-from gossamer.cli.commands.node import resolve_base_model
+from gossamer.cli.commands.node import inspecting_trainer, resolve_base_model
 from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
@@ -380,7 +380,10 @@ def _spec(
                 "or export the weights and pass the file: --base FILE",
             ],
         )
-    spec = resolve_base_model(spec, NodeConfig(base_path=base), explicit=base is not None)
+    with inspecting_trainer(spec) as trainer:
+        spec = resolve_base_model(
+            spec, NodeConfig(base_path=base), explicit=base is not None, trainer=trainer
+        )
     check_startable(spec)
     check_fan_out(spec, nodes)
     return spec

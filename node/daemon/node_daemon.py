@@ -30,6 +30,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.program_gateway import ProgramGateway
+from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
 from gossamer.node.factory import build_node
 from gossamer.node.heap import keep_freed_memory, trim_heap
@@ -69,10 +70,14 @@ def run_node(
     public_bootstrap: Sequence[str] = (),
     linger: bool = True,
     started_by: StartedBy = "run",
+    trainer: TrainerProcess | None = None,
 ) -> bool:
-    """Run a node until it is stopped or, without ``linger``, until its run finishes. See ``start_daemon``."""
+    """Run a node until it is stopped or, without ``linger``, until its run finishes. See ``start_daemon``.
+
+    ``trainer`` is a process that has already been started to resolve ``spec``.
+    """
     keep_freed_memory()
-    node_main = partial(serve_node, linger=linger, started_by=started_by)
+    node_main = partial(serve_node, linger=linger, started_by=started_by, trainer=trainer)
     main = partial(
         start_daemon,
         home,
@@ -96,7 +101,13 @@ def _check_started_by(started_by: StartedBy, spec: RunSpec) -> None:
         raise needs_program(spec, "needs its training program", fix=[JOIN_WITH_PROGRAM, rendezvous])
 
 
-async def serve_node(context: DaemonContext, *, linger: bool, started_by: StartedBy = "run") -> bool:
+async def serve_node(
+    context: DaemonContext,
+    *,
+    linger: bool,
+    started_by: StartedBy = "run",
+    trainer: TrainerProcess | None = None,
+) -> bool:
     remove_startup_marker(context.home)
     ACTIVITY.follows_log = True
     ACTIVITY.set("loading the model")
@@ -107,7 +118,7 @@ async def serve_node(context: DaemonContext, *, linger: bool, started_by: Starte
             context.spec, context.identity.peer, services, owns_node=started_by == "program"
         )
         context.startup.handlers["attach"] = gateway.attach
-        return await _load_and_run(context, lobby, gateway, linger=linger)
+        return await _load_and_run(context, lobby, gateway, trainer, linger=linger)
 
 
 async def _open_lobby(context: DaemonContext) -> Lobby:
@@ -135,7 +146,12 @@ async def _open_lobby(context: DaemonContext) -> Lobby:
 
 
 async def _load_and_run(
-    context: DaemonContext, lobby: Lobby, gateway: ProgramGateway, *, linger: bool
+    context: DaemonContext,
+    lobby: Lobby,
+    gateway: ProgramGateway,
+    trainer: TrainerProcess | None,
+    *,
+    linger: bool,
 ) -> bool:
     config = context.config
     if context.spec.one_byte is UNSET:
@@ -174,7 +190,7 @@ async def _load_and_run(
     blobs = open_blobs(context.transport, context.disk, options)
     await blobs.store.load()
     blobs.serve()
-    async with open_training(context, blobs.store, runtime.compute, lobby.downloading) as training:
+    async with open_training(context, blobs.store, runtime.compute, lobby.downloading, trainer) as training:
         if context.spec.is_custom or not training.model.facts.held_out_bytes:
             options = replace(options, measures=(), keep_initial_weights=False)
             if context.spec.train.patience:

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import subprocess
+import threading
 from collections.abc import Callable, Sequence
 from typing import TypeVar
 
@@ -36,20 +37,19 @@ log = structlog.get_logger()
 
 
 class TrainerProcess:
-    """One incarnation of the trainer. The process exits by itself when the connection ends."""
+    """One incarnation of the trainer. It may outlive an event loop, and exits by itself when the connection ends."""
 
     link: TrainerLink
 
     def __init__(self, adapt_commands: Callable[[str], str] = str) -> None:
         self._adapt_commands = adapt_commands
-        self._token = trio.lowlevel.current_trio_token()
-        self._ended = trio.Event()
+        self._ended = threading.Event()
         self._crash: GossamerError | None = None
         self._process = subprocess.Popen(  # noqa: S603
             module_command(MODULE), stdin=subprocess.PIPE, env=module_environment()
         )
 
-    async def connect(self) -> None:
+    async def _connect(self) -> None:
         assert self._process.stdin is not None
         with contextlib.closing(ChannelListener()) as listener, trio.move_on_after(CONNECT_S):
             with contextlib.suppress(OSError), self._process.stdin as pipe:
@@ -62,17 +62,21 @@ class TrainerProcess:
 
     async def ask(self, command: Command, kind: type[T], payload: Sequence[Data] = ()) -> T:
         """Return the result of ``command``, which may take minutes. Raises GossamerError."""
+        if not hasattr(self, "link"):
+            await self._connect()
         try:
             return await in_thread(lambda: self.link.send(command, payload).result(kind))
         except TrainerGone:
             raise await self._cause_of_death() from None
 
     async def wait_ended(self) -> GossamerError:
-        await self._ended.wait()
+        await in_thread(self._ended.wait)
         return await self._cause_of_death()
 
     def kill(self) -> None:
         self._process.kill()
+        if self._process.stdin is not None:
+            self._process.stdin.close()
         with contextlib.suppress(subprocess.TimeoutExpired):
             self._process.wait(2.0)
 
@@ -108,5 +112,4 @@ class TrainerProcess:
             case Crash(failure=failure):
                 self._crash = failure.as_error()
             case None:
-                with contextlib.suppress(trio.RunFinishedError):
-                    self._token.run_sync_soon(self._ended.set)
+                self._ended.set()

@@ -71,6 +71,7 @@ async def open_training(
     store: BlobStore,
     compute: Compute,
     downloading: Callable[[], AbstractContextManager[None]] = nullcontext,
+    process: TrainerProcess | None = None,
 ) -> AsyncIterator[Training]:
     """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     spec, config = context.spec, context.config
@@ -86,7 +87,7 @@ async def open_training(
             learner = await _build_one_byte(context, source)
             training = Training(learner, OwnModel(ModelService(spec, learner.task), compute))
         else:
-            launcher = TrainerLauncher(context, source)
+            launcher = TrainerLauncher(context, source, process)
             stack.callback(launcher.close)
             training = await launcher.start(compute)
         await remember_base(context.disk, spec, config.base_path)
@@ -97,10 +98,10 @@ async def open_training(
 class TrainerLauncher:
     """Implements ``node.weights.supervisor.Launcher`` with real processes."""
 
-    def __init__(self, context: DaemonContext, source: BaseSource) -> None:
+    def __init__(self, context: DaemonContext, source: BaseSource, process: TrainerProcess | None) -> None:
         self._context = context
         self._source = source
-        self._process = TrainerProcess(context.home.adapt_commands)
+        self._process = process or TrainerProcess(context.home.adapt_commands)
 
     async def start(self, compute: Compute) -> Training:
         context, run = self._context, run_id(self._context.spec)
@@ -143,7 +144,6 @@ async def _load_model(context: DaemonContext, source: BaseSource, process: Train
     setup = Prepare(
         canonical_bytes(spec), context.config, home.data_folder, home.run_folder(run_id(spec)), peer
     )
-    await process.connect()
     await process.ask(setup, NoneType)
     if (files := files_ref(spec)) is None:
         await process.ask(Plan(), NoneType)

@@ -92,13 +92,18 @@ def start_ref(spec: RunSpec, trained: int) -> BlobRef | None:
 
 
 async def spec_based_on(
-    spec: RunSpec, path: Path | None, *, has_run: Callable[[bytes], bool] = lambda run: False
+    spec: RunSpec,
+    path: Path | None,
+    *,
+    has_run: Callable[[bytes], bool] = lambda run: False,
+    before_download: Callable[[str], None] = lambda config: None,
 ) -> RunSpec:
     """Return ``spec`` with the model at ``path`` as its base: a safetensors file or a Hugging Face model directory.
 
     Without a path, the model named in the spec is downloaded from the Hugging Face hub. One model can yield
     several specs, in the current and in older formats. An older one is chosen if ``has_run`` says that its run
-    already exists. Raises GossamerError if the model cannot be the run's base.
+    already exists. ``before_download`` receives the config of a model from the hub, and may refuse it. Raises
+    GossamerError if the model cannot be the run's base.
     """
     if isinstance(spec.model, HuggingFaceSpec):
         model, folder = spec.model, path
@@ -114,7 +119,7 @@ async def spec_based_on(
                 ],
             )
         if folder is None:
-            model, folder = await _from_hub(spec, spec.model)
+            model, folder = await _from_hub(spec, spec.model, before_download)
         return await _based_on_model(spec, model, folder, has_run)
     if path is None:
         return spec
@@ -248,7 +253,9 @@ def _validated(spec: RunSpec, origin: object) -> RunSpec:
     return parse_run_spec(spec_as_toml(spec), origin=f"for {origin}")
 
 
-async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceSpec, Path]:
+async def _from_hub(
+    spec: RunSpec, model: HuggingFaceSpec, before_download: Callable[[str], None] = lambda config: None
+) -> tuple[HuggingFaceSpec, Path]:
     """Download ``model``, validating it before fetching its weights. Return it with its revision, and its folder."""
     if model.name is UNSET:
         raise GossamerError(
@@ -267,6 +274,11 @@ async def _from_hub(spec: RunSpec, model: HuggingFaceSpec) -> tuple[HuggingFaceS
             raise
         log.info("the hub is not responding; using the cached model", folder=str(cached))
         return msgspec.structs.replace(model, revision=cached.name), cached
+    pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
+    if not _is_complete(folder):
+        info = await trio.to_thread.run_sync(huggingface.inspect_config, pretrained.config, model.context)
+        await trio.to_thread.run_sync(pretrained.check_tokenizer, info.vocabulary)
+    await trio.to_thread.run_sync(before_download, pretrained.config)
     await hub.download_large(hub_model, weights)
     return msgspec.structs.replace(model, revision=hub_model.revision), folder
 

@@ -8,11 +8,12 @@ from typing import NoReturn
 
 import msgspec
 import torch
+import trio
 
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
 from gossamer.node.heap import keep_freed_memory
-from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.resolving import resolve_spec
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
@@ -25,7 +26,7 @@ from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.learner import NO_STEPS, SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import spec_from_bytes
+from gossamer.training.spec.run_spec import canonical_bytes, spec_from_bytes
 
 UNATTENDED_S = 5.0
 """Training stops if the node has not asked for a report for this long, for example because it is suspended."""
@@ -177,8 +178,8 @@ class TrainerServer:
         """Return the result of ``command``. A memoryview becomes the reply's payload."""
         endpoint = self._endpoint
         match command:
-            case protocol.CheckFit():
-                plan_execution(command.config, spec_from_bytes(command.spec), command.model)
+            case protocol.Resolve(spec=spec, config=config, data_folder=folder):
+                return canonical_bytes(trio.run(resolve_spec, spec_from_bytes(spec), config, folder))
             case protocol.Prepare():
                 use_scratch_folder(command.run_folder)
                 self._builder = TrainerBuilder(

@@ -5,6 +5,8 @@ from __future__ import annotations
 import signal
 import sys
 
+from gossamer.common.imports import large_imports
+
 
 def main() -> None:
     # These signals reach the whole process group. The node needs the trainer for its last checkpoint, and the trainer
@@ -16,10 +18,11 @@ def main() -> None:
         return
     port, token = line.split()
 
-    if "--follower" in sys.argv:
-        from gossamer.node.trainer.follower import serve
-    else:
-        from gossamer.node.trainer.builtin import serve
+    with large_imports():
+        if "--follower" in sys.argv:
+            from gossamer.node.trainer.follower import serve
+        else:
+            from gossamer.node.trainer.builtin import serve
 
     serve(int(port), bytes.fromhex(token))
 

@@ -103,12 +103,12 @@ class Prepare(BetweenSteps, frozen=True):
     peer: str
 
 
-class CheckFit(BetweenSteps, frozen=True):
-    """Fail unless the Hugging Face model with the config text ``model`` fits on the first device."""
+class Resolve(BetweenSteps, frozen=True):
+    """-> bytes: the result of ``resolve_spec``. Both specs are in canonical form."""
 
     spec: bytes
     config: NodeConfig
-    model: str
+    data_folder: Path | None
 
 
 class Plan(BetweenSteps, frozen=True):
@@ -225,7 +225,7 @@ class Goodbye(Message, frozen=True):
 
 Command = (
     MapBuffer | Read | Write | Add | Withdraw | Train | Pause
-    | CheckFit | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
+    | Resolve | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
     | BeginCheckpoint | NextPart | Restore | UseModel
     | News | Resume | Goodbye
 )  # fmt: skip

@@ -1,45 +1,47 @@
-"""The check before a download must not leave a GPU context in the node's process."""
-
-from types import SimpleNamespace
+"""A founder's model is inspected by its trainer, so that the node holds neither its libraries nor a GPU context."""
 
 import psutil
 import pytest
+from huggingface_hub import constants
 
-from gossamer.node.daemon import fit_check, trainer_process
+from gossamer.cli.commands.node import inspecting_trainer, resolve_base_model
+from gossamer.node.daemon import trainer_process
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.inner.memory_plan import FitError
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models import huggingface
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.devices.stand_in import NAME
+from tests.devices import stand_in
+from tests.node.model.hub_mock import NAME, open_hub
 from tests.training.tiny_models import save_model
 
-SPEC = 'name = "fit"\ninit = "shared"\n[model]\nkind = "huggingface"\nname = "some/model"\ncontext = 32\n'
-
-
-@pytest.fixture(autouse=True)
-def _hub(tmp_path, monkeypatch):
-    save_model(tmp_path, "llama")
-
-    async def inspect_model(name, revision):
-        return SimpleNamespace(pretrained=Pretrained.read(tmp_path))
-
-    monkeypatch.setattr(fit_check, "inspect_model", inspect_model)
-
-
-async def test_a_cpu_is_checked_without_another_process(monkeypatch):
-    monkeypatch.delattr(fit_check, "TrainerProcess")
-    await fit_check.check_fits(parse_run_spec(SPEC), NodeConfig(device="cpu"))
-    with pytest.raises(FitError):
-        await fit_check.check_fits(parse_run_spec(SPEC), NodeConfig(device="cpu", memory_bytes_max=1000))
+SPEC = parse_run_spec(f"""
+name = "fit"
+recipe = 2
+model = {{ kind = "huggingface", name = "{NAME}", context = 16, lora = {{}} }}
+""")
 
 
 @pytest.mark.system
-async def test_a_gpu_is_checked_by_a_process_that_then_exits(monkeypatch):
+def test_the_trainer_resolves_the_model_and_downloads_only_one_that_fits(tmp_path, monkeypatch):
+    save_model(tmp_path / "model", "llama")
     monkeypatch.setattr(trainer_process, "MODULE", "tests.devices.stand_in_trainer")
-    monkeypatch.delattr(fit_check, "plan_execution")
     monkeypatch.setenv("FREE_BYTES", str(1 << 30))
     children = psutil.Process().children()
-    await fit_check.check_fits(parse_run_spec(SPEC), NodeConfig(device=NAME))
-    with pytest.raises(FitError, match="does not fit"):
-        await fit_check.check_fits(parse_run_spec(SPEC), NodeConfig(device=NAME, memory_bytes_max=1000))
+
+    def resolve(trainer, **settings):
+        return resolve_base_model(SPEC, NodeConfig(**settings), explicit=False, trainer=trainer)
+
+    with open_hub(tmp_path / "model", tmp_path / "cache", monkeypatch) as hub:
+        monkeypatch.setenv("HF_ENDPOINT", constants.ENDPOINT)
+        monkeypatch.setenv("HF_HUB_CACHE", constants.HF_HUB_CACHE)
+        monkeypatch.setenv("HF_HUB_OFFLINE", "0")
+        with inspecting_trainer(SPEC) as trainer, monkeypatch.context() as patched:
+            patched.delattr(huggingface, "libraries")
+            for device in ("cpu", stand_in.NAME):
+                with pytest.raises(FitError, match="does not fit"):
+                    resolve(trainer, device=device, memory_bytes_max=1000)
+            assert hub.requests
+            assert not list((tmp_path / "cache").rglob("*.safetensors"))
+            resolved = resolve(trainer, device=stand_in.NAME)
+        assert resolved == resolve(None, device="cpu")
     assert psutil.Process().children() == children

@@ -13,7 +13,6 @@ from collections.abc import Callable, Iterator, Sequence
 from typing import Any
 from unittest.mock import patch
 
-import torch
 import trio
 from blake3 import blake3
 
@@ -38,7 +37,6 @@ from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, MergeRecord, 
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.gossip.merge.record import MergeRound
 from gossamer.gossip.messages import BlobRef
-from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.weights.merging import values as merge_values
@@ -123,13 +121,11 @@ def results_not_synced() -> contextlib.AbstractContextManager[object]:
 def nan_check_gone() -> Iterator[None]:
     """Values from peers are not checked for NaNs or excessive norms."""
 
-    def add(learner: Quadratic, fragment: int | None, delta: torch.Tensor) -> None:
-        learner._slot(fragment)[:] += delta.numpy()
-
     with (
         patch.object(plain, "check_finite", lambda _: None),
         patch.object(MeasuredValues, "check_moments", lambda *_, **__: None),
-        patch.object(Quadratic, "add", add),
+        patch("gossamer.node.trainer.handle.check_values"),
+        patch("gossamer.netsim.learners.quadratic._checked", lambda values, _: values.numpy()),
     ):
         yield
 

@@ -24,6 +24,7 @@ from msgspec import UNSET, UnsetType
 from torch import nn
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.imports import large_imports
 from gossamer.training.models import four_bit, lora
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.hub_kernels import disable_hub_kernels
@@ -131,14 +132,17 @@ def build(config: str, device: torch.device) -> Any:
     transformers = libraries()[0]
     fields = model_fields(config)
     architectures = ", ".join(map(str, fields.get("architectures") or ())) or fields["model_type"]
-    if fields["model_type"] not in transformers.CONFIG_MAPPING:
+    with large_imports():
+        is_known = fields["model_type"] in transformers.CONFIG_MAPPING
+    if not is_known:
         raise PretrainedError(
             f"transformers {transformers.__version__} does not support {fields['model_type']}",
             why="that is the architecture of this model, and code that comes with a model is never run",
             fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"],
         )
     try:
-        model_config = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
+        with large_imports():
+            model_config = transformers.CONFIG_MAPPING[fields["model_type"]].from_dict(fields)
         layers = getattr(model_config.get_text_config(), "num_hidden_layers", 0)
         if layers > LAYERS_MAX:
             raise unusable(
@@ -157,6 +161,7 @@ def build(config: str, device: torch.device) -> Any:
         raise unusable("the config", first_line(error), fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"]) from error
 
 
+@large_imports()
 def _auto_class(config: Any) -> Any:
     """Return the auto class that builds the architecture named in ``config``, or None unless it continues text."""
     transformers = libraries()[0]
@@ -234,8 +239,9 @@ def libraries() -> tuple[Any, Any]:
     """Import and return transformers and tokenizers. Raises PretrainedError if they are missing."""
     disable_hub_kernels()
     try:
-        import tokenizers
-        import transformers
+        with large_imports():
+            import tokenizers
+            import transformers
     except ImportError as error:
         raise PretrainedError(
             "this run trains a Hugging Face model, but the required libraries are not installed",

@@ -8,6 +8,7 @@ parameter names and the file format, and is imported lazily.
 from __future__ import annotations
 
 import math
+import sys
 import warnings
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
@@ -18,6 +19,7 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
+from gossamer.common.imports import large_imports
 from gossamer.training.models import token_deltas
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.pretrained_config import PretrainedError
@@ -200,11 +202,15 @@ def initial_a(seed: int, path: str, shape: torch.Size) -> Tensor:
 
 def _library() -> Any:
     try:
-        import peft
+        with large_imports():
+            import peft
     except ImportError as error:
         raise PretrainedError(
             "this run trains adapters, but peft is not installed",
             why=f"it is an optional extra of gossamer ({error})",
             fix=INSTALL,
         ) from error
+    # peft imports bitsandbytes, and with it torch's compiler, only to recognize layers that cannot exist before then.
+    for check in ("is_bnb_available", "is_bnb_4bit_available"):
+        setattr(peft.tuners.lora.model, check, lambda: "bitsandbytes" in sys.modules)
     return peft

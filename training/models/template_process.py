@@ -18,6 +18,7 @@ from datetime import datetime, tzinfo
 import msgspec
 import psutil
 
+from gossamer.common.imports import large_imports
 from gossamer.training.data.documents import Conversation
 from gossamer.training.models.conversation_text import ConversationFormatter, Refusal, Rendered, RenderJinja
 
@@ -46,7 +47,8 @@ class RenderRequest(msgspec.Struct, frozen=True):
 
 
 def main() -> None:
-    from transformers.utils import chat_template_utils
+    with large_imports():
+        from transformers.utils import chat_template_utils
 
     # Freeze the date, or a template that prints it would tokenize differently every day.
     chat_template_utils.datetime = FixedDate

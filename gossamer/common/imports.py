@@ -1,0 +1,24 @@
+"""Imports large libraries without garbage collections, which would take about a fifth of the time."""
+
+from __future__ import annotations
+
+import contextlib
+import gc
+import sys
+from collections.abc import Iterator
+
+LARGE_MODULES = 100
+
+
+@contextlib.contextmanager
+def large_imports() -> Iterator[None]:
+    """Pause the collector. If the block loads many modules, exempt everything so far from later collections."""
+    modules, was_enabled = len(sys.modules), gc.isenabled()
+    gc.disable()
+    try:
+        yield
+    finally:
+        if len(sys.modules) - modules >= LARGE_MODULES:
+            gc.freeze()
+        if was_enabled:
+            gc.enable()

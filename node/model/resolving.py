@@ -1,0 +1,29 @@
+"""Completes a founder's run spec with the hashes of its base model."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+from msgspec import UNSET
+
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
+from gossamer.node.model.base import spec_based_on
+from gossamer.node.model.execution_plan import plan_execution
+from gossamer.training.spec.run_spec import RunSpec
+
+
+async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | None) -> RunSpec:
+    """Return ``spec`` with its base model pinned, in the form of any run of it in a home's ``data_folder``.
+
+    A model from the hub must fit on this machine before its weights are downloaded. Raises GossamerError.
+    """
+
+    def has_run(run: bytes) -> bool:
+        return data_folder is not None and Home.at(data_folder).run_folder(run).exists()
+
+    def check_fits(model: str) -> None:
+        if spec.one_byte is UNSET:
+            plan_execution(config, spec, model)
+
+    return await spec_based_on(spec, config.base_path, has_run=has_run, before_download=check_fits)
