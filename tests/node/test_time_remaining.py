@@ -11,7 +11,7 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.status import rough_duration
 from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
-from gossamer.node.weights.live import PIECE_STEPS
+from gossamer.node.trainer.evaluator import PIECE_STEPS
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.spec.schedules import Schedule
 from tests.netsim.checked_world import simulate
