@@ -36,10 +36,10 @@ async def test_exchange_happens_with_the_configured_probability(
         return []
 
     swarm: Any = SimpleNamespace(rng=random.Random(0))
-    live: Any = SimpleNamespace(trainer=SimpleNamespace(spec=RunSpec(name="x")))
+    trainer: Any = SimpleNamespace(spec=RunSpec(name="x"))
     exchanger = Exchanger(
         swarm,
-        live,
+        trainer,
         spec=RunSpec(
             name="x",
             schedule=ScheduleSpec(
