@@ -20,7 +20,7 @@ WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/trainin
 WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
 UNIT := -n $(WORKERS) --dist worksteal tests --ignore tests/benchmarks -m "not system and not slow"
 # Only these files are collected, because collecting all tests is slow.
-SYSTEM_FILES = $(sort $(shell grep -rl --include 'test_*.py' mark.system tests)) tests/benchmarks
+SYSTEM_FILES = tests/benchmarks $(sort $(shell grep -rl --include 'test_*.py' mark.system tests))
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 

@@ -121,6 +121,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     # These run in the stand-in's process, so reporting them as skipped would be misleading.
     config.hook.pytest_deselected(items=[item for item in items if _lacks_its_device(item)])
     items[:] = [item for item in items if not _lacks_its_device(item)]
+    items.sort(key=lambda item: item.path.name != "test_readme.py")  # The longest test starts first.
     for item in items:
         if item.get_closest_marker("system"):
             item.add_marker(pytest.mark.timeout(SYSTEM_TEST_S_MAX))

@@ -5,6 +5,7 @@ import os
 import shlex
 import subprocess
 import sys
+from datetime import UTC, datetime
 from pathlib import Path
 
 import pytest
@@ -107,7 +108,7 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
         invite = gossamer("invite", "--home", home.data_folder).stdout.strip()
 
         async def findings_of(home: Home, invite: str | None) -> dict[str, Finding]:
-            subject = doctor._subject(CommandContext(home_path=home.data_folder), invite, [])
+            subject = doctor._check_context(CommandContext(home_path=home.data_folder), invite, [])
             checks = {name: registry.CHECKS[name] for name in ("port", "peers", "node")}
             return {finding.check: finding for finding in await run_checks(subject, checks)}
 
@@ -122,11 +123,11 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
 
         subject = CheckContext(
             home=newcomer,
-            config=doctor._subject(CommandContext(home_path=newcomer.data_folder), None, []).config,
+            config=doctor._check_context(CommandContext(home_path=newcomer.data_folder), None, []).config,
             environ={},
             run=bytes.fromhex(status.run_id),
             bootstrap=[status.addresses[0]],
-            now_unix_s=doctor._now_unix_s() - DAY_S,
+            now_unix_s=datetime.now(UTC).timestamp() - DAY_S,
         )
         _, clock = await run_checks(subject, {"peers": registry.CHECKS["peers"]})
         assert (clock.level, "24.0 hours behind 1 of 1 members" in clock.found) == ("fail", True), clock
@@ -137,7 +138,7 @@ async def test_doctor_checks_a_running_swarm(home: Home, tmp_path: Path) -> None
             environ={},
             run=bytes(32),
             bootstrap=[status.addresses[0]],
-            now_unix_s=doctor._now_unix_s(),
+            now_unix_s=datetime.now(UTC).timestamp(),
         )
         peers, _ = await run_checks(stranger, {"peers": registry.CHECKS["peers"]})
         assert (peers.level, "0 of 1 answered" in peers.found) == ("fail", True)

@@ -128,7 +128,7 @@ def test_speed_uses_the_unit_of_the_model() -> None:
 
 
 def test_a_plain_line_shows_the_last_merge() -> None:
-    status = status_of(0, mixing=False)
+    status = status_of(0, mixing=False, last_merge=MERGE)
     assert f"  merge {status.last_merge.height}" in row_line(row(0, status), {})
 
 

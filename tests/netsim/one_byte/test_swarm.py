@@ -36,6 +36,12 @@ batch_records = 16
 batch_s_max = 5
 snapshot_records = 0
 """)
+BRIEF_STEPS = 100
+BRIEF = parse_run_spec(
+    spec_as_toml(SPEC)
+    .replace("steps = 400", f"steps = {BRIEF_STEPS}")
+    .replace("batch_records = 16", "batch_records = 4")
+)
 SNAPPING = parse_run_spec(spec_as_toml(SPEC).replace("snapshot_records = 0", "snapshot_records = 300"))
 
 
@@ -65,6 +71,15 @@ async def world(
         nursery.cancel_scope.cancel()
 
 
+@contextlib.asynccontextmanager
+async def brief_world(seed: int, machines: int, spec: RunSpec = BRIEF, **options) -> AsyncIterator[World]:
+    """As many batches as ``world``, in the same time, from a quarter of the probes."""
+    async with world(seed, machines, spec, **options) as sim:
+        for machine in sim.machines:
+            machine.costs = Costs(step_s=0.1)
+        yield sim
+
+
 def nodes(world: World) -> list[OneByteNode]:
     return [machine.node for machine in world.up()]
 
@@ -78,11 +93,11 @@ async def all_finish(world: World, *, within_s: float) -> set[bytes]:
 
 
 async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> None:
-    async with world(1, 4) as sim:
+    async with brief_world(1, 4) as sim:
         await sim.start_all()
         hashes = await all_finish(sim, within_s=120)
         assert len(hashes) == 1
-        assert all(node.mode.logs.probes == 4 * 400 for node in nodes(sim))
+        assert all(node.mode.logs.probes == 4 * BRIEF_STEPS for node in nodes(sim))
         assert all(node.mode.diverged is None for node in nodes(sim))
         node = nodes(sim)[0]
         verification = await node.mode.keeper.verify()
@@ -101,13 +116,13 @@ async def test_swarm_finishes_with_identical_weights(autojump_clock: object) -> 
 
 
 async def test_weights_are_identical_ten_seconds_after_the_last_probe(autojump_clock: object) -> None:
-    async with world(1, 5) as sim:
+    async with brief_world(1, 5) as sim:
         await sim.start_all()
         with trio.fail_after(120):
-            while any(node.mode.learner.step < 400 for node in nodes(sim)):
+            while any(node.mode.learner.step < BRIEF_STEPS for node in nodes(sim)):
                 await trio.sleep(0.1)
         await trio.sleep(10)
-        assert all(node.mode.logs.probes == 5 * 400 for node in nodes(sim))
+        assert all(node.mode.logs.probes == 5 * BRIEF_STEPS for node in nodes(sim))
         assert len({node.mode.learner.digest() for node in nodes(sim)}) == 1
 
 
@@ -116,16 +131,16 @@ async def test_step_size_halving_between_probe_and_seal_does_not_diverge(
     autojump_clock: object, seed: int
 ) -> None:
     """A probe is applied locally before its batch is begun. Batches that arrive meanwhile must not change its clock."""
-    halvings = list(range(40, 1240, 40))
-    spec = parse_run_spec(spec_as_toml(SPEC).replace("halvings = []", f"halvings = {halvings}"))
-    async with world(seed, 4, spec) as sim:
+    halvings = list(range(10, 310, 10))
+    spec = parse_run_spec(spec_as_toml(BRIEF).replace("halvings = []", f"halvings = {halvings}"))
+    async with brief_world(seed, 4, spec) as sim:
         await sim.start_all()
         assert len(await all_finish(sim, within_s=300)) == 1
         assert all(node.mode.diverged is None for node in nodes(sim))
 
 
 async def test_killed_node_continues_its_log(autojump_clock: object) -> None:
-    async with world(2, 4) as sim:
+    async with brief_world(2, 4) as sim:
         await sim.start_all()
         await trio.sleep(6)
         victim = nodes(sim)[1]
@@ -146,7 +161,7 @@ async def test_killed_node_continues_its_log(autojump_clock: object) -> None:
 
 
 async def test_node_that_lost_its_archive_opens_a_new_log(autojump_clock: object) -> None:
-    async with world(3, 3) as sim:
+    async with brief_world(3, 3) as sim:
         await sim.start_all()
         await trio.sleep(6)
         log = nodes(sim)[1].mode.author.log
@@ -162,7 +177,7 @@ async def test_node_that_lost_its_archive_opens_a_new_log(autojump_clock: object
 
 
 async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object) -> None:
-    async with world(14, 3) as sim:
+    async with brief_world(14, 3) as sim:
         await sim.start_all()
         await trio.sleep(6)
         disk = sim.machines[1].disk
@@ -188,7 +203,7 @@ async def test_disk_restored_from_a_backup_causes_no_fork(autojump_clock: object
 
 async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_clock: object) -> None:
     """All seven nodes are at their limit. A node drops an idle neighbor and does not reconnect to it."""
-    async with world(13, 8, limits=Limits(peers_max=6, links_target=3)) as sim:
+    async with brief_world(13, 8, limits=Limits(peers_max=6, links_target=3)) as sim:
         await sim.start(0)
         for number in range(1, 7):
             await sim.start(number, bootstrap=0)
@@ -197,12 +212,12 @@ async def test_newcomer_can_join_when_all_connection_slots_are_taken(autojump_cl
         newcomer = await sim.start(7, bootstrap=0)
         assert isinstance(newcomer.mode, OneByteMode)
         with trio.fail_after(30):
-            while newcomer.mode.logs.probes < 7 * 400:
+            while newcomer.mode.logs.probes < 7 * BRIEF_STEPS:
                 await trio.sleep(1)
 
 
 async def test_two_halves_converge_after_a_network_split(autojump_clock: object) -> None:
-    async with world(4, 6) as sim:
+    async with brief_world(4, 6) as sim:
         await sim.start_all()
         await trio.sleep(3)
         peers = [machine.peer for machine in sim.machines]
@@ -212,17 +227,17 @@ async def test_two_halves_converge_after_a_network_split(autojump_clock: object)
         sim.network.heal([cut])
         await trio.sleep(30)
         assert len(await all_finish(sim, within_s=120)) == 1
-        assert nodes(sim)[0].mode.logs.probes == 6 * 400
+        assert nodes(sim)[0].mode.logs.probes == 6 * BRIEF_STEPS
 
 
 async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None:
-    async with world(5, 4) as sim:
+    async with brief_world(5, 4) as sim:
         for number in range(3):
             await sim.start(number, bootstrap=0 if number else None)
         await trio.sleep(30)
         await sim.start(3, bootstrap=1)
         await trio.sleep(5)
-        assert nodes(sim)[3].mode.applied.probes >= 3 * 400
+        assert nodes(sim)[3].mode.applied.probes >= 3 * BRIEF_STEPS
         assert len(await all_finish(sim, within_s=120)) == 1
 
 

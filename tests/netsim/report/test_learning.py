@@ -54,13 +54,15 @@ duration_s = 50
 [run]
 name = "still"
 [run.exchange]
-every_steps = 50
+every_steps = 10
 rule = "mean"
 [run.schedule]
 preset = "custom"
 phases = [{ until = 1.0 }]
 [network]
 latency_s = 0.001
+[machines]
+step_s = 0.5
 [learner]
 noise = 0.0
 heterogeneity = 0.0
@@ -115,7 +117,9 @@ def test_steps_to_80_is_nan_if_never_reached() -> None:
 def test_plain_averaging_shrinks_layer_variance_to_one_over_n() -> None:
     still = {
         "duration_s": 15,
-        "run.train.steps": 75,
+        "run.train.steps": 15,
+        "run.exchange.every_steps": 1,
+        "machines.step_s": 0.5,
         "run.optimizer.learning_rate": 1e-9,
         "run.schedule.phases": [{"until": 1.0}],
     }

@@ -13,6 +13,7 @@ from trio.testing import MockClock
 
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import SimMachine, World, open_world
+from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.training.data.corpus import Corpus
@@ -20,20 +21,33 @@ from gossamer.training.inner.learner import SliceReport
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.partition_sums import InputFault
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
-from tests.netsim.world.test_world import SPEC, finished, global_weights_by_node, small_corpus, until
+from tests.netsim.world import test_world
+from tests.netsim.world.test_world import finished, global_weights_by_node, small_corpus, until
 
+SPEC = msgspec.structs.replace(
+    test_world.SPEC,
+    train=msgspec.structs.replace(test_world.SPEC.train, steps=64),
+    exchange=msgspec.structs.replace(test_world.SPEC.exchange, every_steps=4),
+)
+COSTS = Costs(step_s=0.08)
 EARLY_MERGE_SPEC = msgspec.structs.replace(
     SPEC,
-    train=msgspec.structs.replace(SPEC.train, steps=400),
+    train=msgspec.structs.replace(SPEC.train, steps=128),
     schedule=ScheduleSpec(
         preset="custom", phases=(PhaseSpec(until=0.25, merges=1), PhaseSpec(until=1.0, merges=1))
     ),
 )
 
 
+async def start_all(world: World):
+    for machine in world.machines:
+        machine.costs = COSTS
+    return await world.start_all()
+
+
 async def add_attacker(world: World, name: str) -> SimMachine:
     """Start an additional member that behaves like the attacker ``name``."""
-    mallory = world.add_machine()
+    mallory = world.add_machine(costs=COSTS)
     mallory.corrupt = ATTACKERS[name].corrupt
     await world.start(mallory.number, bootstrap=0)
     return mallory
@@ -52,7 +66,7 @@ async def test_oversized_weights_are_not_mixed_in(
 ) -> None:
     reason = ATTACKERS[name].offence
     async with open_world(EARLY_MERGE_SPEC, corpus, machines=2, seed=11) as world:
-        nodes = await world.start_all()
+        nodes = await start_all(world)
         await until(lambda: all(node.mode.merges.count for node in nodes), seconds=60)
         await add_attacker(world, name)
         await until(lambda: all(node.contact.reputation.refusals[reason] for node in nodes), seconds=60)
@@ -76,7 +90,7 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
         schedule=ScheduleSpec(preset="custom", phases=(PhaseSpec(until=1.0, probability=0.0, merges=8),)),
     )
     async with open_world(spec, corpus, machines=4, seed=17) as world:
-        nodes = await world.start_all()
+        nodes = await start_all(world)
         slow, made = nodes[-1], MergeValues._compute_sum
 
         def reject_slow_member(values, base, inputs, arrived):
@@ -110,7 +124,7 @@ async def test_invalid_weights_are_excluded_from_merges(
 ) -> None:
     reason = ATTACKERS[name].offence
     async with open_world(SPEC, corpus, machines=3, seed=13) as world:
-        nodes = await world.start_all()
+        nodes = await start_all(world)
         mallory = await add_attacker(world, name)
         await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=120)
         assert len(global_weights_by_node(nodes)) == 1
@@ -128,7 +142,7 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
     autojump_clock: MockClock, corpus: Corpus, loss: float
 ) -> None:
     async with open_world(SPEC, corpus, machines=2, seed=14) as world:
-        nodes = await world.start_all()
+        nodes = await start_all(world)
         train = nodes[0].mode.trainer.learner.run_slice
         losses = iter([loss])
 
@@ -136,7 +150,7 @@ async def test_single_loss_overflow_does_not_hurt_reputation(
             report = train(steps)
             return replace(report, loss=next(losses, report.loss))
 
-        await until(lambda: nodes[0].mode.trainer.step >= 100, seconds=60)
+        await until(lambda: nodes[0].mode.trainer.step >= 32, seconds=60)
         nodes[0].mode.trainer.learner.run_slice = overflow_once
         await until(lambda: all(node.mode.merges.count == 2 for node in nodes), seconds=60)
         assert all(

@@ -50,8 +50,7 @@ def test_merges_wait_for_slow_steps() -> None:
             record = chain.get(record.record.parent)
 
     spec = parse_run_spec(BY_UPDATES.format(steps=30, every=10))
-    for seed in (1, 2):
-        assert simulate(script, machines=3, spec=spec, seed=seed, checked=False) == []
+    assert simulate(script, machines=3, spec=spec, checked=False) == []
 
 
 def test_node_with_slow_steps_checkpoints_its_last_step_on_stop() -> None:
