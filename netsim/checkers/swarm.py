@@ -122,22 +122,24 @@ class MergeProgress(BaseChecker):
         super().__init__(world, report)
         self._points = Schedule.of(world.spec).merge_points
         self._timeout_s = world.spec.merge.wait_s_max + COMMIT_S
-        self._height = -1
+        self._rank = -1
+        """The best head's participants. Unlike its height, they also grow when a shorter branch wins."""
         self._steps: dict[PeerId, int] = {}
         """Each member's step at the last merge."""
         self._waiting_since_s: float | None = None
 
     def check(self, now_s: float) -> None:
         nodes = [node for _, node in self.running()]
-        height = max((node.mode.merger.head_height for node in nodes), default=-1)
-        if height > self._height:
+        rank = max((node.mode.merger.head_participants for node in nodes), default=-1)
+        if rank > self._rank:
             self._steps = {node.contact.local: node.mode.trainer.step for node in nodes}
         can_commit = is_fault_free(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
-        if height > self._height or not can_commit:
-            self._height, self._waiting_since_s = max(height, self._height), None
+        if rank > self._rank or not can_commit:
+            self._rank, self._waiting_since_s = max(rank, self._rank), None
         elif self._waiting_since_s is None:
             self._waiting_since_s = now_s
         elif now_s - self._waiting_since_s > self._timeout_s:
+            height = with_best_head(nodes).mode.merger.head_height
             problems = "; ".join(sorted({node.mode.merger.problem for node in nodes} - {""}))
             self.fail(
                 f"no merge for {self._timeout_s:g} s after merge {height}: {problems or 'no reason given'}"

@@ -394,6 +394,13 @@ def test_seed_chooses_the_outer_optimizer_and_init() -> None:
 # --- machines ---------------------------------------------------------------------------------------------------
 
 
+def test_merges_on_a_shorter_branch_that_has_won_count_as_progress() -> None:
+    """The survivor's own branch is longer than the one that the others continue when they return."""
+    smaller = {"nodes": 5, "fault.0.count": 4, "machines.step_s": 2.0}
+    lines = lines_of(with_changes(load_scenario("all-but-one"), smaller), 0, until_s=720)
+    assert result_of(lines).failures == []
+
+
 def test_machines_have_their_sampled_speed() -> None:
     more = """
 [machines]
