@@ -534,6 +534,7 @@ async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_i
     await node.host.persist_results(merge.record)
     assert torch.equal(node.learner.live, filled(1.0))
     await node.host.adopt(merge, record_hash(merge.record), is_included, due_s=None)
+    node.trainer.process.end_step()
     torch.testing.assert_close(
         changes, {record_hash(merge.record): node.learner.live - 1} if is_included else {}
     )

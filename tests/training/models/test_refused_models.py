@@ -20,7 +20,7 @@ from gossamer.training.data.structured_files import StructuredFiles
 from gossamer.training.data.text_files import TextFiles, find_files
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.models import chat_templates, pretrained_weights, template_process
-from gossamer.training.models.chat_templates import ChatTemplate, Renderer
+from gossamer.training.models.chat_templates import ChatTemplate, Renderer, _start_process
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.publish.model_folder import ModelFolderError, write_model
@@ -112,6 +112,7 @@ def test_oversized_template_and_failed_renderer_are_reported(monkeypatch: pytest
     with pytest.raises(PretrainedError, match="the limit is") as refused:
         ChatTemplate.of({"chat_template.jinja": long}, end=None)
     assert "write a shorter one to chat_template.jinja" in refused.value.fix
+    monkeypatch.setattr(chat_templates, "_start_process", _start_process)  # Reuse no other test's process.
     monkeypatch.setattr(template_process, "READY", b"something else\n")
     renderer = Renderer(ChatTemplate.of({}, end=None), ends=[])
     with pytest.raises(DataError, match="did not start") as started:
