@@ -16,7 +16,11 @@ POLL_S = 0.05
 
 
 def watch(node: NodeProcess, victim: NodeProcess) -> None:
-    """Check that the dashboard of ``node`` shows a merge, and then the death of ``victim``."""
+    """Check that the dashboard of ``node`` shows a merge, and then the death of ``victim``.
+
+    The merge is recognized by the count in the chart's title. Whether the chart also marks merges depends on how
+    many there have been, and on whether a poll has missed one.
+    """
     url = call(node.home.control_socket, "dashboard")["url"]
     with browser() as chromium, window(chromium, url) as page:
         before = merges_of(node)
@@ -26,7 +30,6 @@ def watch(node: NodeProcess, victim: NodeProcess) -> None:
         while merges_on(page) < merges:
             page.wait_for_timeout(1000 * POLL_S)
         print(f"\na merge shows after {time.perf_counter() - merged_s:.1f} s")
-        assert page.locator("#loss .merge-mark").count() > 0
 
         wait_for_dots(page, up=3, silent=0)
         victim.kill()

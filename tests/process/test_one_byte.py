@@ -113,6 +113,10 @@ async def test_killed_disconnected_and_late_nodes_export_identical_files(tmp_pat
             await until(live, all_finished)
             finished_s = trio.current_time()
             last = await until(live, states_agree, seconds=AGREED_S_MAX)
+            # The daemon and the forwarder count the same bytes. The daemon's count lies between these two readings.
+            least = cables.carried_bytes[first.name]
+            (counted,) = await until([first], lambda s: True)
+            assert 0.98 * least <= counted.bytes_received <= 1.02 * cables.carried_bytes[first.name]
             print(f"equal {trio.current_time() - finished_s:.1f} s after the last probe")
             assert last[0].records.applied >= len(live) * STEPS
             assert not any(status.refusals for status in last)
@@ -122,9 +126,6 @@ async def test_killed_disconnected_and_late_nodes_export_identical_files(tmp_pat
             for node, file in zip(live, files, strict=True):
                 await node.ask("export", Export(path=str(file)))
             assert len({hashlib.sha256(file.read_bytes()).hexdigest() for file in files}) == 1
-            # The daemon and the forwarder count the same bytes.
-            reported = last[0].bytes_received
-            assert cables.carried_bytes[first.name] == pytest.approx(reported, rel=0.02)
         finally:
             for node in swarm.nodes:
                 node.kill()
