@@ -73,22 +73,31 @@ def run_seed(
     run = _Run(
         fit_to_duration(scenario), seed, variant=variant, until_s=until_s, emit=emit, progress=progress
     )
-    torch.set_num_threads(1)
     with (
         run.traced(trace),
         capture_logged_errors(run.log_failure),
-        deterministic_scheduling(seed),
-        fast_sleep(),
-        memoize_registers(),
-        trust_own_encodings(),
         torch.inference_mode(scenario.learner.kind == "quadratic"),
-        _reduced_gc(),
+        simulating(seed),
     ):
         began_s = time.perf_counter()
         trio.run(run.main, clock=SimClock())
         result = run.result(time.perf_counter() - began_s)
     emit(result)
     return result
+
+
+@contextlib.contextmanager
+def simulating(seed: int) -> Iterator[None]:
+    """Within the block, ``trio.run`` on a SimClock is determined by ``seed``, and takes the simulator's shortcuts."""
+    torch.set_num_threads(1)
+    with (
+        deterministic_scheduling(seed),
+        fast_sleep(),
+        memoize_registers(),
+        trust_own_encodings(),
+        _reduced_gc(),
+    ):
+        yield
 
 
 @contextlib.contextmanager

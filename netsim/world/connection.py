@@ -16,6 +16,7 @@ from typing import Protocol
 import trio
 
 from gossamer.common.limits import Limits
+from gossamer.netsim.world.circuits import Circuit, MemberCircuit
 from gossamer.netsim.world.determinism import SimClock, sim_clock
 from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES, AccessLinks, Cuts, LinkModel
 from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FlowStream
@@ -91,6 +92,8 @@ class Endpoint:
         """The address that was dialled, or None for an inbound connection."""
         self.other: Endpoint = self
         """The remote endpoint, set by ``SimNetwork.connect``."""
+        self.circuit: Circuit | None = None
+        """Set on both endpoints of a relayed connection."""
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
@@ -156,7 +159,19 @@ class Endpoint:
         if link.jitter_s:
             due_s += network.rng.random() * link.jitter_s
         self._last_due_s = due_s = max(due_s, self._last_due_s)
-        network.clock.at(due_s, self.other.arrive, kind, stream_id, payload)
+        arrive = self.other.arrive if self.circuit is None else self._pass_relay
+        network.clock.at(due_s, arrive, kind, stream_id, payload)
+
+    def _pass_relay(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+        assert self.circuit is not None
+        if isinstance(self.circuit, MemberCircuit):
+            self.circuit.forward(self, len(payload), self.other.arrive, kind, stream_id, payload)
+        elif kind in (FrameType.CLOSE, FrameType.BREAK) or self.circuit.carries(stream_id, len(payload)):
+            self.other.arrive(kind, stream_id, payload)
+        else:
+            for side in (self, self.other):
+                if stream := side.streams.pop(stream_id, None):
+                    stream.mark_broken("the relay closed the circuit")
 
     def arrive(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
         """Pass an incoming frame through the downlink, behind any that are already queued."""

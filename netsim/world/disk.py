@@ -109,6 +109,10 @@ class SimDisk:
         self._free_at_s = -math.inf
         self._power_cuts = 0
 
+    @property
+    def used_bytes(self) -> int:
+        return self._used_bytes
+
     async def read(self, path: str) -> bytes:
         return await self.read_part(path, 0, sys.maxsize)
 

@@ -1,7 +1,7 @@
 """A simulated Transport whose latency, bandwidth, network partitions and crashes a scenario controls.
 
-Under ``netsim.world.determinism``, the given RNG determines all behaviour. Handshakes, NAT beyond which hosts
-can be dialled, bugs in the real library and Python's CPU cost are not modelled. Loss and reordering do not
+Under ``netsim.world.determinism``, the given RNG determines all behaviour. A scenario sets the outcome of
+NAT traversal. Handshakes, bugs in the real library and Python's CPU cost are not modelled. Loss and reordering do not
 exist above TCP, so a bad link is a slow one, and a network partition is a silence that ends connections after
 ``Limits.peer_silence_s``.
 """
@@ -9,6 +9,7 @@ exist above TCP, so a bad link is a slow one, and a network partition is a silen
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import math
 import random
 from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
@@ -18,6 +19,7 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import NotAllowed, PeerUnreachable, ProtocolUnsupported, SwarmKeyMismatch
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.netsim.world.circuits import Circuit, MemberCircuit, PublicCircuits, Route
 from gossamer.netsim.world.connection import Endpoint, NetworkState
 from gossamer.netsim.world.links import (
     AccessLink,
@@ -36,7 +38,7 @@ from gossamer.p2p.peer_events import PeerEvents
 from gossamer.p2p.streams.protocols import ProtocolRouter
 from gossamer.p2p.transport import PeerEvent, PeerId, PeerInfo, ProtocolName, StreamHandler, Traffic
 
-__all__ = ["LinkModel", "SimHost", "SimNetwork", "address_of", "open_sim_network"]
+__all__ = ["LinkModel", "Route", "SimHost", "SimNetwork", "address_of", "open_sim_network"]
 
 
 HOME_LINK = LinkModel()
@@ -74,6 +76,7 @@ class SimNetwork(NetworkState):
         self._default_link = link
         self._link_of: Callable[[PeerId, PeerId], LinkModel] | None = None
         self._links: dict[tuple[PeerId, PeerId], LinkModel] = {}
+        self._routes: dict[frozenset[PeerId], Route] = {}
         self._access_links: dict[PeerId, AccessLinks] = {}
         self._numbers: dict[PeerId, int] = {}
         self._closed = False
@@ -102,7 +105,18 @@ class SimNetwork(NetworkState):
         """Set the link model from ``source`` to ``target`` for all future frames."""
         self._links[source, target] = model
         if (host := self.hosts.get(source)) and (side := host.endpoint(target)):
-            side.link = model
+            side.link = self.link(source, target)
+
+    def set_route(self, one: PeerId, other: PeerId, route: Route) -> None:
+        """Set how two hosts can connect, even while they are off. If that changes, their connection breaks."""
+        if route is self.route(one, other):
+            return
+        self._routes[frozenset((one, other))] = route
+        if (host := self.hosts.get(one)) and (side := host.endpoint(other)):
+            self.break_connection(side)
+
+    def route(self, one: PeerId, other: PeerId) -> Route:
+        return self._routes.get(frozenset((one, other)), Route.DIRECT)
 
     def draw_links(self, link_of: Callable[[PeerId, PeerId], LinkModel]) -> None:
         self._link_of = link_of
@@ -179,10 +193,35 @@ class SimNetwork(NetworkState):
             action(*args)
 
     def reachable(self, source: PeerId, target: PeerId) -> bool:
-        """Return whether packets currently pass in both directions."""
-        return not (self.cuts.blocks(source, target) or self.cuts.blocks(target, source))
+        """Return whether packets currently pass in both directions, directly or through a relay."""
+        if self.cuts.blocks(source, target) or self.cuts.blocks(target, source):
+            return False
+        if (route := self.route(source, target)) is Route.MEMBER_RELAY:
+            return bool(self._possible_relays(source, target))
+        return route is not Route.BLOCKED
+
+    def can_dial(self, source: PeerId, target: PeerId, *, direct: bool) -> bool:
+        if self.route(source, target) is Route.DIRECT:
+            return target not in self.undiallable and self.reachable(source, target)
+        return not direct and self.reachable(source, target)
+
+    def _possible_relays(self, *ends: PeerId) -> list[PeerId]:
+        others = (peer for peer in self.hosts if peer not in ends)
+        return [peer for peer in others if all(self.can_dial(end, peer, direct=True) for end in ends)]
+
+    def break_circuits_through(self, relay: PeerId) -> None:
+        for host in list(self.hosts.values()) if self._routes else ():
+            for side in host.endpoints():
+                if side.circuit is not None and side.circuit.relay == relay:
+                    self.break_connection(side)
 
     def link(self, source: PeerId, target: PeerId) -> LinkModel:
+        """Return the model of the path between two hosts. A relay doubles its latency."""
+        model = self._direct_link(source, target)
+        is_direct = self.route(source, target) is Route.DIRECT
+        return model if is_direct else dataclasses.replace(model, latency_s=2 * model.latency_s)
+
+    def _direct_link(self, source: PeerId, target: PeerId) -> LinkModel:
         if (model := self._links.get((source, target))) is not None:
             return model
         return self._link_of(source, target) if self._link_of is not None else self._default_link
@@ -196,10 +235,21 @@ class SimNetwork(NetworkState):
         ours = Endpoint(near, peer, self.link(me, peer), outbound=True)
         theirs = Endpoint(far, me, self.link(peer, me), outbound=False)
         ours.other, theirs.other = theirs, ours
+        ours.circuit = theirs.circuit = self._open_circuit(ours, theirs)
         near.add(ours, outbound=True)
         far.add(theirs, outbound=False)
         if self.breaks_per_s:
             self.after(self.rng.expovariate(self.breaks_per_s), self.break_connection, ours)
+
+    def _open_circuit(self, ours: Endpoint, theirs: Endpoint) -> Circuit | None:
+        match self.route(ours.peer, theirs.peer):
+            case Route.MEMBER_RELAY:
+                relay = self.rng.choice(self._possible_relays(ours.peer, theirs.peer))
+                return MemberCircuit(relay, self._access_links_of(relay))
+            case Route.PUBLIC_RELAY:
+                round_trip_s = ours.link.latency_s + theirs.link.latency_s
+                return PublicCircuits(self.clock, round_trip_s, lambda: {*ours.streams, *theirs.streams})
+        return None
 
     def _expire(self, cut: Cut) -> None:
         # If the cut was healed, there is no timeout. A newer cut has its own timer.
@@ -260,7 +310,8 @@ class SimHost:
         return None if side is None else side.dialled
 
     def host_of(self, peer: PeerId) -> str | None:
-        host = self.network.hosts.get(peer) if peer in self._endpoints else None
+        is_direct = peer in self._endpoints and self.relay_of(peer) is None
+        host = self.network.hosts.get(peer) if is_direct else None
         return None if host is None else host.local.addresses[0].split("/")[2]
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
@@ -286,11 +337,11 @@ class SimHost:
             raise PeerUnreachable("that is this node's own id")
         if not self.gater.allows(peer):
             raise PeerUnreachable(f"{peer} is not on this node's allow-list")
-        if peer in self._endpoints:
+        if peer in self._endpoints and not (direct and self.relay_of(peer)):
             return await trio.lowlevel.checkpoint()
         if not info.addresses:
             raise PeerUnreachable(f"cannot reach {peer} (no address is known)")
-        if peer in network.undiallable or not network.reachable(me, peer):
+        if not network.can_dial(me, peer, direct=direct):
             await trio.sleep(network.limits.dial_timeout_s)
             raise PeerUnreachable(f"cannot reach {peer} (no address answered in time)")
         round_trip_s = network.link(me, peer).latency_s + network.link(peer, me).latency_s
@@ -331,7 +382,7 @@ class SimHost:
         network, me = self.network, self._local.peer
         if peer == me:  # Simulated hosts never share a key.
             raise PeerUnreachable("that is this node itself")
-        if peer in network.undiallable or not network.reachable(me, peer):
+        if not network.can_dial(me, peer, direct=True):
             await trio.sleep(network.limits.dial_timeout_s)
             raise PeerUnreachable(f"{address}: no answer in time")
         await trio.sleep(1.5 * (network.link(me, peer).latency_s + network.link(peer, me).latency_s))
@@ -371,19 +422,26 @@ class SimHost:
             del self.network.hosts[self._local.peer]
         for side in self.endpoints():
             side.close("this node is stopping", broken=broken)
+        self.network.break_circuits_through(self._local.peer)
         self._events.close()
         self.nursery.cancel_scope.cancel()
 
-    # Every simulated connection is direct, so the relay methods of Transport do nothing.
+    # The network chooses the relay of a connection, so there are no reservations.
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        """Return None."""
+        circuit = self._circuit_to(peer)
+        return None if circuit is None else circuit.relay
 
     def relays(self) -> frozenset[PeerId]:
-        return frozenset()
+        return frozenset(side.circuit.relay for side in self._endpoints.values() if side.circuit)
 
     async def request_size(self, peer: PeerId) -> int | None:
-        """Return None: no connection has a transfer limit."""
+        circuit = self._circuit_to(peer)
+        return await circuit.request_size() if isinstance(circuit, PublicCircuits) else None
+
+    def _circuit_to(self, peer: PeerId) -> Circuit | None:
+        side = self._endpoints.get(peer)
+        return None if side is None else side.circuit
 
     async def hold_reservation(self, relay: PeerId, held: Callable[[], None]) -> None:
         await trio.lowlevel.checkpoint()

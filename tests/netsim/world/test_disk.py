@@ -18,7 +18,7 @@ OLD, NEW = b"old bytes", b"the new ones"
 
 
 def free_bytes(disk):
-    return max(0, disk.capacity_bytes - disk._used_bytes)
+    return max(0, disk.capacity_bytes - disk.used_bytes)
 
 
 def run(function, *args):
@@ -273,7 +273,7 @@ async def test_hooks_run_before_and_after_each_numbered_operation() -> None:
     calls: list[tuple[str, int, str, str, int]] = []
 
     def hook(moment: str):
-        return lambda number, verb, path: calls.append((moment, number, verb, path, disk._used_bytes))
+        return lambda number, verb, path: calls.append((moment, number, verb, path, disk.used_bytes))
 
     disk.on_operation, disk.on_effect = hook("before"), hook("after")
     await disk.write_atomic("a/file", b"123")
