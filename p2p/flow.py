@@ -5,6 +5,9 @@ Returned credit is the sender's only evidence that the receiver is making progre
 
 Protocol negotiation is optimistic: the side that opens a stream may send immediately, but cannot read until
 the peer has accepted the protocol.
+
+A stream is *long* once it has sent a full frame's worth of bytes. A sink sends the frames of short streams first, so
+heartbeats and requests do not wait behind blobs.
 """
 
 from __future__ import annotations
@@ -38,17 +41,16 @@ window update every few seconds, while an exchange smaller than one step needs n
 Stream_contra = TypeVar("Stream_contra", contravariant=True)
 
 DATA_FRAMES_QUEUED = 8
-"""Maximum number of data frames queued in a sink. Further senders wait."""
+"""Maximum number of data frames queued in a sink, for short and for long streams each. Further senders wait."""
 
 
 class FrameSink(Protocol[Stream_contra]):
-    """The destination of a stream's frames. All methods but ``wait_sendable`` are non-blocking and preserve order."""
+    """The destination of a stream's frames. Only ``wait_sendable`` blocks, and only credit may overtake its stream."""
 
-    @property
-    def sendable(self) -> bool:
-        """True if another data frame may be queued now."""
+    def sendable(self, *, long: bool) -> bool:
+        """Return whether another data frame of a short or ``long`` stream may be queued now."""
 
-    async def wait_sendable(self) -> None:
+    async def wait_sendable(self, *, long: bool) -> None:
         """Wait until another data frame may be queued. The caller must queue it before its next checkpoint."""
 
     def send_data(self, stream: Stream_contra, payload: memoryview) -> None:
@@ -192,9 +194,9 @@ class FlowStream(trio.abc.HalfCloseableStream):
             with trio.move_on_after(self._timeout_s) as timeout:
                 while view:
                     await self._wait_credit()
-                    await self._sink.wait_sendable()
-                    self._check_open()
                     size = min(len(view), self._credit, self._frame_bytes)
+                    await self._sink.wait_sendable(long=self._is_long_after(size))
+                    self._check_open()
                     self._send_frame(view[:size])
                     view = view[size:]
                     renew(timeout, self._timeout_s)
@@ -213,13 +215,24 @@ class FlowStream(trio.abc.HalfCloseableStream):
         return True
 
     def can_send_now(self, size: int) -> bool:
-        return size <= self._credit and size <= self._frame_bytes and self._sink.sendable
+        return self._fits_one_frame(size) and self._sink.sendable(long=self._is_long_after(size))
+
+    def _fits_one_frame(self, size: int) -> bool:
+        return size <= self._credit and size <= self._frame_bytes
+
+    @property
+    def is_long(self) -> bool:
+        """Whether its frames wait behind those of short streams. It stays true, which keeps them in order."""
+        return self._is_long_after(0)
+
+    def _is_long_after(self, size: int) -> bool:
+        return self._bytes_sent + size >= FRAME_PAYLOAD_BYTES
 
     async def wait_queue_space(self, size: int) -> None:
         """Wait for space in the sink's queue, if that is all that prevents sending ``size`` bytes in one frame."""
-        if size <= self._credit and size <= self._frame_bytes and not self._sink.sendable:
+        if self._fits_one_frame(size) and not self.can_send_now(size):
             with trio.move_on_after(self._timeout_s):
-                await self._sink.wait_sendable()
+                await self._sink.wait_sendable(long=self._is_long_after(size))
 
     def _send_frame(self, payload: memoryview) -> None:
         self._credit -= len(payload)

@@ -1,4 +1,4 @@
-"""Simulated connections: two endpoints that exchange frames in order, and the streams on top of them.
+"""Simulated connections: two endpoints that exchange frames, and the streams on top of them.
 
 Streams are the production ``FlowStream``, so flow control, timeouts and errors are the real code. As on the
 real network, the frame that opens a stream also proposes its protocol, and data may follow immediately.
@@ -93,37 +93,64 @@ class Endpoint:
         self.other: Endpoint = self
         """The remote endpoint, set by ``SimNetwork.connect``."""
         self.circuit: Circuit | None = None
-        """Set on both endpoints of a relayed connection."""
+        """Set on both endpoints of a relayed connection. See ``reroute``."""
+        self._draining: Circuit | None = None
+        """Replaces ``circuit`` while earlier frames are queued at its relay, so that none is overtaken."""
+        self._frames_at_relay = self._bytes_at_relay = 0
+        self._was_relayed = False
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
-        self._held_outbound: deque[tuple[FrameType, int, bytes]] = deque()
+        self._held_outbound: deque[tuple[FrameType, int, bytes, bool]] = deque()
         """Outgoing frames held back by a network partition."""
         self._held_inbound: deque[tuple[FrameType, int, bytes]] = deque()
         """Incoming frames that were in flight when a network partition began."""
-        self._unsent = 0
-        """The number of data frames queued for the uplink."""
+        self._unsent = [0, 0]
+        """The numbers of data frames queued for the uplink: of short streams, and of long ones."""
         self._uplink_waiters = trio.lowlevel.ParkingLot()
 
-    def send_frame(self, kind: FrameType, stream_id: int, payload: bytes = b"") -> None:
-        """Send a frame through the local uplink, the network and the remote downlink, preserving order."""
+    def reroute(self, circuit: Circuit | None, link: LinkModel) -> None:
+        """Send further frames through ``circuit``, or directly. Open streams continue."""
+        self.circuit, self.link = circuit, link
+        self._was_relayed |= circuit is not None
+
+    def depends_on(self, relay: PeerId) -> bool:
+        circuits = (self.circuit, self._draining if self._frames_at_relay else None)
+        return any(circuit is not None and circuit.relay == relay for circuit in circuits)
+
+    @property
+    def hops(self) -> list[tuple[PeerId, PeerId]]:
+        """The pairs of hosts between which outgoing frames travel."""
+        relays = [self.circuit.relay] if isinstance(self.circuit, MemberCircuit) else []
+        return list(itertools.pairwise([self.host.local.peer, *relays, self.peer]))
+
+    @property
+    def is_cut(self) -> bool:
+        """Whether a network partition holds outgoing frames."""
+        return any(itertools.starmap(self._network.cuts.blocks, self.hops))
+
+    def send_frame(self, kind: FrameType, stream_id: int, payload: bytes = b"", long: bool = False) -> None:
+        """Send a frame through the local uplink, the network and the remote downlink.
+
+        On the uplink, it overtakes the frames of long streams unless it is ``long`` itself.
+        """
         network = self._network
-        if self._held_outbound or (
-            network.cuts.active and network.cuts.blocks(self.host.local.peer, self.peer)
-        ):
-            self._held_outbound.append((kind, stream_id, payload))
+        if self._held_outbound or (network.cuts.active and self.is_cut):
+            self._held_outbound.append((kind, stream_id, payload, long))
             return
         up = self.host.access_links.up
         if up.free:
             self._propagate(kind, stream_id, payload)
         elif kind is FrameType.DATA:
-            self._unsent += 1
-            up.transmit(self, len(payload), self._on_uplink_sent, stream_id, payload)
+            self._unsent[long] += 1
+            up.transmit(
+                self, len(payload), self._on_uplink_sent, stream_id, payload, long, overtakes=not long
+            )
         else:
-            up.transmit(self, len(payload), self._propagate, kind, stream_id, payload)
+            up.transmit(self, len(payload), self._propagate, kind, stream_id, payload, overtakes=not long)
 
-    def _on_uplink_sent(self, stream_id: int, payload: bytes) -> None:
-        self._unsent -= 1
+    def _on_uplink_sent(self, stream_id: int, payload: bytes, long: bool) -> None:
+        self._unsent[long] -= 1
         self._uplink_waiters.unpark_all()
         self._propagate(FrameType.DATA, stream_id, payload)
 
@@ -133,16 +160,14 @@ class Endpoint:
         The receiver does this, because the sender may have closed since, and its closing frame may be held too.
         """
         far = self.other
-        if not (self._held_inbound or far._held_outbound) or self._network.cuts.blocks(
-            self.peer, self.host.local.peer
-        ):
+        if not (self._held_inbound or far._held_outbound) or far.is_cut:
             return
         inbound, self._held_inbound = self._held_inbound, deque()
         for frame in inbound:
             self.deliver(*frame)
         held, far._held_outbound = far._held_outbound, deque()
-        for frame in held:
-            far.send_frame(*frame)
+        for outgoing in held:
+            far.send_frame(*outgoing)
 
     def lose_power(self) -> None:
         self._held_outbound.clear()
@@ -159,19 +184,31 @@ class Endpoint:
         if link.jitter_s:
             due_s += network.rng.random() * link.jitter_s
         self._last_due_s = due_s = max(due_s, self._last_due_s)
-        arrive = self.other.arrive if self.circuit is None else self._pass_relay
+        arrive = self._pass_relay if self._was_relayed else self.other.arrive
         network.clock.at(due_s, arrive, kind, stream_id, payload)
 
     def _pass_relay(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
-        assert self.circuit is not None
-        if isinstance(self.circuit, MemberCircuit):
-            self.circuit.forward(self, len(payload), self.other.arrive, kind, stream_id, payload)
-        elif kind in (FrameType.CLOSE, FrameType.BREAK) or self.circuit.carries(stream_id, len(payload)):
+        circuit = self._draining = self._draining if self._frames_at_relay else self.circuit
+        if isinstance(circuit, MemberCircuit):
+            self._frames_at_relay += 1
+            self._bytes_at_relay += len(payload)
+            circuit.forward(self, len(payload), self._leave_relay, kind, stream_id, payload)
+        elif (
+            circuit is None
+            or kind in (FrameType.CLOSE, FrameType.BREAK)
+            or circuit.carries(stream_id, len(payload))
+        ):
             self.other.arrive(kind, stream_id, payload)
         else:
             for side in (self, self.other):
                 if stream := side.streams.pop(stream_id, None):
                     stream.mark_broken("the relay closed the circuit")
+
+    def _leave_relay(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+        self._frames_at_relay -= 1
+        self._bytes_at_relay -= len(payload)
+        self._uplink_waiters.unpark_all()
+        self.other.arrive(kind, stream_id, payload)
 
     def arrive(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
         """Pass an incoming frame through the downlink, behind any that are already queued."""
@@ -186,7 +223,7 @@ class Endpoint:
         if self.closed:
             return
         network = self._network
-        if network.cuts.active and network.cuts.blocks(self.peer, self.host.local.peer):
+        if network.cuts.active and self.other.is_cut:
             self._held_inbound.append((kind, stream_id, payload))
             return
         network.deliveries += 1
@@ -229,7 +266,7 @@ class Endpoint:
         self._network.messages += 1
         stream = self.streams.get(stream_id)
         if stream is None:
-            self.send_frame(FrameType.RESET, stream_id)
+            self.send_frame(FrameType.RESET, stream_id, long=True)
         elif stream.accept_bytes(len(payload)):
             stream.deliver(payload)
         else:
@@ -267,7 +304,7 @@ class Endpoint:
 
         ``broken`` marks an abnormal close: the process died or the peer violated the protocol.
         """
-        self.send_frame(FrameType.BREAK if broken else FrameType.CLOSE, 0)
+        self.send_frame(FrameType.BREAK if broken else FrameType.CLOSE, 0, long=True)
         self.abort(reason, broken=False)
 
     def abort(self, reason: str, *, broken: bool = True) -> None:
@@ -283,28 +320,28 @@ class Endpoint:
 
     # --- FrameSink --------------------------------------------------------------------------------------------
 
-    @property
-    def sendable(self) -> bool:
-        """Whether the uplink queue can take another data frame. It is short because credit frames wait behind it."""
-        return self._unsent < DATA_FRAMES_QUEUED
+    def sendable(self, *, long: bool) -> bool:
+        """Return whether the uplink queue can take another data frame. A relay buffers one stream's window."""
+        is_relay_full = long and self._bytes_at_relay >= self._network.limits.receive_window_bytes
+        return self._unsent[long] < DATA_FRAMES_QUEUED and not is_relay_full
 
-    async def wait_sendable(self) -> None:
+    async def wait_sendable(self, *, long: bool) -> None:
         """Wait for space in the uplink queue, as for a socket buffer. Streams take turns."""
-        while self._unsent >= DATA_FRAMES_QUEUED and not self.closed:
+        while not self.sendable(long=long) and not self.closed:
             await self._uplink_waiters.park()
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         """Send data. The receiver closes the connection if the data exceeds its window."""
-        self.send_frame(FrameType.DATA, stream.stream_id, bytes(payload))
+        self.send_frame(FrameType.DATA, stream.stream_id, bytes(payload), stream.is_long)
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         self.send_frame(FrameType.CREDIT, stream.stream_id, count.to_bytes(8, "big"))
 
     def send_eof(self, stream: FlowStream) -> None:
-        self.send_frame(FrameType.EOF, stream.stream_id)
+        self.send_frame(FrameType.EOF, stream.stream_id, long=stream.is_long)
 
     def send_reset(self, stream: FlowStream) -> None:
-        self.send_frame(FrameType.RESET, stream.stream_id)
+        self.send_frame(FrameType.RESET, stream.stream_id, long=stream.is_long)
 
     def forget(self, stream: FlowStream) -> None:
         self.streams.pop(stream.stream_id, None)

@@ -15,6 +15,8 @@ from gossamer.p2p.transport import PeerId
 
 FRAME_OVERHEAD_BYTES = 48
 """The bytes that a frame takes on a link in addition to its payload."""
+SMALL_FRAME_BYTES = 4096
+"""A frame up to this size is a few packets, which do not wait for whole frames of other connections."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -28,18 +30,22 @@ class LinkModel:
     """The path's bandwidth per connection, independent of the access links at both ends."""
 
 
-_Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...]]
-"""A frame's size, and the callback and arguments to run once it has been transmitted."""
+_Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...], bool]
+"""A frame's size, the callback and arguments to run once it has been transmitted, and whether it overtakes."""
 
 
 class AccessLink:
-    """A machine's uplink or downlink. Flows share it round-robin, one frame of at most 64 KiB per turn."""
+    """A machine's uplink or downlink. Flows share it round-robin, one frame of at most 64 KiB per turn.
+
+    Small frames do not end a turn, and need none if their flow has nothing else queued.
+    """
 
     def __init__(self, clock: SimClock, bytes_per_s: float) -> None:
         self._clock = clock
         self.bytes_per_s = bytes_per_s
         """May be changed at any time. The frame being transmitted finishes at the old rate."""
         self._flows: dict[object, deque[_Queued]] = {}
+        self._unqueued: deque[_Queued] = deque()
         self._sending: _Queued | None = None
 
     @property
@@ -47,32 +53,51 @@ class AccessLink:
         """Whether a frame would pass without delay."""
         return self.bytes_per_s == math.inf and self._sending is None
 
-    def transmit(self, flow: object, size: int, arrived: Callable[..., None], *args: Any) -> None:
-        """Queue a frame of ``size`` bytes, and call ``arrived(*args)`` once it has been transmitted."""
-        self._flows.setdefault(flow, deque()).append((size, arrived, args))
+    def transmit(
+        self, flow: object, size: int, arrived: Callable[..., None], *args: Any, overtakes: bool = False
+    ) -> None:
+        """Queue a frame of ``size`` bytes, and call ``arrived(*args)`` once it has been transmitted.
+
+        A frame that ``overtakes`` goes ahead of the flow's queued frames that do not.
+        """
+        frame, queue = (size, arrived, args, overtakes), self._flows.get(flow)
+        if queue is None and size <= SMALL_FRAME_BYTES:
+            self._unqueued.append(frame)
+        elif queue is None:
+            self._flows[flow] = deque([frame])
+        elif overtakes:
+            queue.insert(sum(queued[3] for queued in queue), frame)
+        else:
+            queue.append(frame)
         if self._sending is None:
             self._next()
 
     def clear(self) -> None:
         """Drop all frames, including the one being transmitted, as in a power cut."""
         self._flows.clear()
+        self._unqueued.clear()
         self._sending = None
 
     def _next(self) -> None:
+        frame = self._sending = self._unqueued.popleft() if self._unqueued else self._take_turn()
+        if frame is not None:
+            done_s = self._clock.current_time() + (frame[0] + FRAME_OVERHEAD_BYTES) / self.bytes_per_s
+            self._clock.at(done_s, self._on_transmitted, frame)
+
+    def _take_turn(self) -> _Queued | None:
         if not self._flows:
-            self._sending = None
-            return
+            return None
         flow, queue = next(iter(self._flows.items()))
-        frame = self._sending = queue.popleft()
-        del self._flows[flow]
-        if queue:
-            self._flows[flow] = queue  # to the back of the queue
-        done_s = self._clock.current_time() + (frame[0] + FRAME_OVERHEAD_BYTES) / self.bytes_per_s
-        self._clock.at(done_s, self._on_transmitted, frame)
+        frame = queue.popleft()
+        if not queue:
+            del self._flows[flow]
+        elif frame[0] > SMALL_FRAME_BYTES:
+            self._flows[flow] = self._flows.pop(flow)  # to the back of the queue
+        return frame
 
     def _on_transmitted(self, frame: _Queued) -> None:
         if frame is self._sending:
-            _, arrived, args = frame
+            _, arrived, args, _ = frame
             arrived(*args)
             self._next()
 

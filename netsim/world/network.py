@@ -105,14 +105,13 @@ class SimNetwork(NetworkState):
         """Set the link model from ``source`` to ``target`` for all future frames."""
         self._links[source, target] = model
         if (host := self.hosts.get(source)) and (side := host.endpoint(target)):
-            side.link = self.link(source, target)
+            side.link = self.link(source, target, relayed=side.circuit is not None)
 
     def set_route(self, one: PeerId, other: PeerId, route: Route) -> None:
-        """Set how two hosts can connect, even while they are off. If that changes, their connection breaks."""
-        if route is self.route(one, other):
-            return
+        """Set how two hosts can connect, even while they are off. A worse route breaks their connection."""
         self._routes[frozenset((one, other))] = route
-        if (host := self.hosts.get(one)) and (side := host.endpoint(other)):
+        side = host.endpoint(other) if (host := self.hosts.get(one)) else None
+        if side is not None and route is not Route.DIRECT and not isinstance(side.circuit, MemberCircuit):
             self.break_connection(side)
 
     def route(self, one: PeerId, other: PeerId) -> Route:
@@ -210,45 +209,59 @@ class SimNetwork(NetworkState):
         return [peer for peer in others if all(self.can_dial(end, peer, direct=True) for end in ends)]
 
     def break_circuits_through(self, relay: PeerId) -> None:
-        for host in list(self.hosts.values()) if self._routes else ():
-            for side in host.endpoints():
-                if side.circuit is not None and side.circuit.relay == relay:
-                    self.break_connection(side)
+        for host in list(self.hosts.values()):
+            host.break_circuits_through(relay)
 
-    def link(self, source: PeerId, target: PeerId) -> LinkModel:
+    def link(self, source: PeerId, target: PeerId, *, relayed: bool = False) -> LinkModel:
         """Return the model of the path between two hosts. A relay doubles its latency."""
         model = self._direct_link(source, target)
-        is_direct = self.route(source, target) is Route.DIRECT
-        return model if is_direct else dataclasses.replace(model, latency_s=2 * model.latency_s)
+        return dataclasses.replace(model, latency_s=2 * model.latency_s) if relayed else model
+
+    def round_trip_s(self, one: PeerId, other: PeerId, *, relayed: bool = False) -> float:
+        return (
+            self.link(one, other, relayed=relayed).latency_s
+            + self.link(other, one, relayed=relayed).latency_s
+        )
 
     def _direct_link(self, source: PeerId, target: PeerId) -> LinkModel:
         if (model := self._links.get((source, target))) is not None:
             return model
         return self._link_of(source, target) if self._link_of is not None else self._default_link
 
-    def connect(self, near: SimHost, far: SimHost) -> None:
-        """Connect ``near``, the dialler, to ``far``, replacing any older connection between them."""
+    def connect(self, near: SimHost, far: SimHost, relay: PeerId | None = None) -> None:
+        """Connect ``near``, the dialler, to ``far``: by their route, or through the member ``relay``.
+
+        An open connection between them is rerouted, and one that only one side knows of is replaced.
+        """
         me, peer = near.local.peer, far.local.peer
+        if (ours := near.endpoint(peer)) is not None and not ours.other.closed:
+            return self._route_connection(ours, relay)
         for host, other in ((near, peer), (far, me)):
             if stale := host.endpoint(other):
                 stale.abort("a newer connection took its place")
         ours = Endpoint(near, peer, self.link(me, peer), outbound=True)
         theirs = Endpoint(far, me, self.link(peer, me), outbound=False)
         ours.other, theirs.other = theirs, ours
-        ours.circuit = theirs.circuit = self._open_circuit(ours, theirs)
+        self._route_connection(ours, relay)
         near.add(ours, outbound=True)
         far.add(theirs, outbound=False)
         if self.breaks_per_s:
             self.after(self.rng.expovariate(self.breaks_per_s), self.break_connection, ours)
 
-    def _open_circuit(self, ours: Endpoint, theirs: Endpoint) -> Circuit | None:
-        match self.route(ours.peer, theirs.peer):
-            case Route.MEMBER_RELAY:
-                relay = self.rng.choice(self._possible_relays(ours.peer, theirs.peer))
-                return MemberCircuit(relay, self._access_links_of(relay))
-            case Route.PUBLIC_RELAY:
-                round_trip_s = ours.link.latency_s + theirs.link.latency_s
-                return PublicCircuits(self.clock, round_trip_s, lambda: {*ours.streams, *theirs.streams})
+    def _route_connection(self, ours: Endpoint, relay: PeerId | None) -> None:
+        circuit = self._open_circuit(ours, ours.other, relay)
+        for side in (ours, ours.other):
+            side.reroute(circuit, self.link(side.other.peer, side.peer, relayed=circuit is not None))
+
+    def _open_circuit(self, ours: Endpoint, theirs: Endpoint, relay: PeerId | None) -> Circuit | None:
+        route = self.route(ours.peer, theirs.peer)
+        if relay is None and route is Route.MEMBER_RELAY:
+            relay = self.rng.choice(self._possible_relays(ours.peer, theirs.peer))
+        if relay is not None:
+            return MemberCircuit(relay, self._access_links_of(relay))
+        if route is Route.PUBLIC_RELAY:
+            round_trip_s = self.round_trip_s(ours.peer, theirs.peer, relayed=True)
+            return PublicCircuits(self.clock, round_trip_s, lambda: {*ours.streams, *theirs.streams})
         return None
 
     def _expire(self, cut: Cut) -> None:
@@ -257,7 +270,7 @@ class SimNetwork(NetworkState):
             return
         for host in list(self.hosts.values()):
             for side in host.endpoints():
-                if cut.touches(host.local.peer, side.peer):
+                if any(cut.touches(*hop) for hop in side.hops):
                     side.abort(timeout_reason(self.limits))
 
     def _number(self, peer: PeerId) -> int:
@@ -288,6 +301,7 @@ class SimHost:
         self._local = PeerInfo(peer, (network.addresses.get(peer) or address_of(peer),))
         self._events = PeerEvents(network.limits.peer_events_max)
         self._endpoints: dict[PeerId, Endpoint] = {}
+        self._is_member: Callable[[PeerId], bool] = lambda peer: False
 
     # --- Transport ----------------------------------------------------------------------------------------------
 
@@ -310,8 +324,7 @@ class SimHost:
         return None if side is None else side.dialled
 
     def host_of(self, peer: PeerId) -> str | None:
-        is_direct = peer in self._endpoints and self.relay_of(peer) is None
-        host = self.network.hosts.get(peer) if is_direct else None
+        host = self.network.hosts.get(peer) if self.is_directly_connected(peer) else None
         return None if host is None else host.local.addresses[0].split("/")[2]
 
     def peer_events(self) -> trio.MemoryReceiveChannel[PeerEvent]:
@@ -344,17 +357,51 @@ class SimHost:
         if not network.can_dial(me, peer, direct=direct):
             await trio.sleep(network.limits.dial_timeout_s)
             raise PeerUnreachable(f"cannot reach {peer} (no address answered in time)")
-        round_trip_s = network.link(me, peer).latency_s + network.link(peer, me).latency_s
-        await trio.sleep(1.5 * round_trip_s)
+        is_relayed = network.route(me, peer) is not Route.DIRECT
+        await trio.sleep(1.5 * network.round_trip_s(me, peer, relayed=is_relayed))
         target = network.hosts.get(peer)
         at = [] if target is None else [a for a in info.addresses if a in target.local.addresses]
         if target is None or not at:
             raise PeerUnreachable(f"cannot reach {peer} (connection refused)")
-        if peer in self._endpoints:  # the peer dialled us at the same moment
+        if peer in self._endpoints and (
+            is_relayed or not self.relay_of(peer)
+        ):  # The peer dialled us meanwhile.
             return None
         if not network.reachable(me, peer):
             await trio.sleep(network.limits.dial_timeout_s)
             raise PeerUnreachable(f"cannot reach {peer} (no address answered in time)")
+        self._check_admitted_by(target)
+        network.connect(self, target)
+        self._endpoints[peer].dialled = at[0]
+        return None
+
+    async def connect_through(self, peer: PeerId, neighbour: PeerId) -> None:
+        """Open a detour, which takes a round trip to ``neighbour`` and 1.5 to ``peer``. Raises PeerUnreachable."""
+        network, me = self.network, self._local.peer
+        await trio.sleep(network.round_trip_s(me, neighbour))
+        self._detour_target(peer, neighbour)
+        await trio.sleep(1.5 * network.round_trip_s(me, peer, relayed=True))
+        target = self._detour_target(peer, neighbour)
+        if not self.is_directly_connected(peer):
+            self._check_admitted_by(target)
+            network.connect(self, target, neighbour)
+
+    def allow_detours(self, is_member: Callable[[PeerId], bool]) -> None:
+        self._is_member = is_member
+
+    def _detour_target(self, peer: PeerId, neighbour: PeerId) -> SimHost:
+        """Return the host of ``peer`` if ``neighbour`` can and will relay to it. Raises PeerUnreachable."""
+        network, ends = self.network, (self._local.peer, peer)
+        relay, target = network.hosts.get(neighbour), network.hosts.get(peer)
+        if relay is None or target is None or not self.gater.allows(peer):
+            raise PeerUnreachable(f"cannot reach {peer} through {neighbour}")
+        has_legs = all(relay.is_directly_connected(end) and network.reachable(end, neighbour) for end in ends)
+        if not (has_legs and all(map(relay._is_member, ends)) and target._is_member(neighbour)):
+            raise PeerUnreachable(f"{neighbour} does not relay to {peer}")
+        return target
+
+    def _check_admitted_by(self, target: SimHost) -> None:
+        network, me, peer = self.network, self._local.peer, target.local.peer
         if network.swarm_keys.get(me) != network.swarm_keys.get(peer):
             if peer in network.swarm_keys:
                 target.gater.refuse("swarm-key", f"refused {me}")
@@ -362,14 +409,11 @@ class SimHost:
         if not target.gater.allows(me):
             target.gater.refuse("not-allowed", f"{me} is not on the allow-list")
             raise NotAllowed(f"cannot reach {peer} (it hung up when it knew who dials)")
-        if (
+        if peer not in self._endpoints and (
             max(len(self._endpoints), len(target._endpoints)) >= network.limits.peers_max
             or target.inbound_full()
         ):
             raise PeerUnreachable(f"cannot reach {peer} (too many connections)")
-        network.connect(self, target)
-        self._endpoints[peer].dialled = at[0]
-        return None
 
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
         await trio.lowlevel.checkpoint_if_cancelled()
@@ -385,7 +429,7 @@ class SimHost:
         if not network.can_dial(me, peer, direct=True):
             await trio.sleep(network.limits.dial_timeout_s)
             raise PeerUnreachable(f"{address}: no answer in time")
-        await trio.sleep(1.5 * (network.link(me, peer).latency_s + network.link(peer, me).latency_s))
+        await trio.sleep(1.5 * network.round_trip_s(me, peer))
         target = network.hosts.get(peer)
         if target is None or address not in target.local.addresses:
             raise PeerUnreachable(f"{address}: connection refused")
@@ -403,6 +447,14 @@ class SimHost:
     def endpoint(self, peer: PeerId) -> Endpoint | None:
         return self._endpoints.get(peer)
 
+    def is_directly_connected(self, peer: PeerId) -> bool:
+        return peer in self._endpoints and self.relay_of(peer) is None
+
+    def break_circuits_through(self, relay: PeerId) -> None:
+        for side in self.endpoints():
+            if side.depends_on(relay):
+                self.network.break_connection(side)
+
     def inbound_full(self) -> bool:
         inbound = sum(side.dialled is None for side in self._endpoints.values())
         return inbound >= self.network.limits.peers_inbound_max
@@ -415,6 +467,7 @@ class SimHost:
         if self._endpoints.get(side.peer) is side:
             del self._endpoints[side.peer]
             self._events.down(side.peer, reason, broken=broken)
+            self.break_circuits_through(side.peer)
 
     def stop(self, *, broken: bool) -> None:
         """Stop the host and cancel its tasks and its block. With ``broken``, peers see their connections break."""

@@ -9,15 +9,15 @@ from __future__ import annotations
 
 import logging
 import struct
-from collections import deque
 from collections.abc import Callable
 from typing import Final
 
 import trio
 
 from gossamer.common.limits import Limits
-from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
+from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES, FlowStream
 from gossamer.p2p.libp2p.mux.bulk_stream import LONG_FRAME_BYTES, BulkStream
+from gossamer.p2p.libp2p.mux.outbox import Outbox
 from gossamer.p2p.libp2p.security.noise_stream import BulkNoiseStream
 
 DATA, WINDOW_UPDATE, PING, GO_AWAY = range(4)
@@ -30,10 +30,10 @@ HEADER: Final = struct.Struct(">BBHII")  # version, type, flags, stream id, leng
 INITIAL_WINDOW_BYTES = 256 << 10
 """The initial window of every stream, per the specification. The opening frame grants more."""
 
-BULK_SLOT_BYTES = 256 << 10
-"""A queued bulk frame occupies one extra queue slot per this many bytes."""
 WRITE_BYTES = 4 * (HEADER.size + FRAME_PAYLOAD_BYTES)
 """Maximum size of one batched write. Full frames fill whole Noise messages, and small frames share one."""
+SLOW_WRITE_S = 0.05
+"""After a write that took longer, the next has only one full frame, because nothing can overtake a write."""
 CONTROL_FRAMES_MAX = 1024
 """Maximum number of queued control frames. A peer that triggers more without reading them is disconnected."""
 FLUSH_TIMEOUT_S = 1.0
@@ -76,11 +76,11 @@ class YamuxSession:
             limits.streams_per_peer_max
         )
 
-        self._outbox: deque[bytes | memoryview] = deque()
-        """Queued frames. A memoryview is the ciphertext of the bulk frame whose header precedes it."""
-        self._control_frames = 0
-        self._data_frames = 0
+        self._outbox = Outbox()
+        self._write_bytes = WRITE_BYTES
         self._writing = False
+        self._senders = {long: trio.lowlevel.ParkingLot() for long in (False, True)}
+        """The short and the long streams that wait for room in the outbox."""
         self._outbox_filled = trio.lowlevel.ParkingLot()
         self._outbox_drained = trio.lowlevel.ParkingLot()
 
@@ -119,13 +119,15 @@ class YamuxSession:
         for stream in self._streams.values():
             stream.mark_broken(self.reason)
         self._streams.clear()
+        for senders in self._senders.values():
+            senders.unpark_all()
         self._outbox_drained.unpark_all()
 
     async def aclose(self, reason: str) -> None:
         """End the connection gracefully, flushing queued frames for up to FLUSH_TIMEOUT_S."""
         if not self.reason:
             self.reason = reason
-            self._queue_control(GO_AWAY, 0, 0, GO_AWAY_NORMAL)
+            self._queue_control(GO_AWAY, 0, 0, GO_AWAY_NORMAL, long=True)
             with trio.move_on_after(FLUSH_TIMEOUT_S):
                 while (self._outbox or self._writing) and not self.closed.is_set():
                     await self._outbox_drained.park()
@@ -147,23 +149,25 @@ class YamuxSession:
 
     # --- FrameSink ------------------------------------------------------------------------------------------
 
-    @property
-    def sendable(self) -> bool:
-        return self._data_frames < DATA_FRAMES_QUEUED and not self.reason
+    def sendable(self, *, long: bool) -> bool:
+        return self._outbox.room(long=long) > 0 and not self._senders[long] and not self.reason
 
-    async def wait_sendable(self) -> None:
-        while self._data_frames >= DATA_FRAMES_QUEUED and not self.reason:
-            await self._outbox_drained.park()
+    async def wait_sendable(self, *, long: bool) -> None:
+        if not self.sendable(long=long) and not self.reason:
+            await self._senders[long].park()
+
+    def _admit_senders(self) -> None:
+        """Wake the senders that have waited longest. If all competed for the room, some would never get any."""
+        for long, senders in self._senders.items():
+            senders.unpark(count=max(0, self._outbox.room(long=long)))
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         if self._bulk is not None and len(payload) > FRAME_PAYLOAD_BYTES:
-            ciphertext = self._bulk.seal_bulk(payload)
-            self._data_frames += 1 + len(ciphertext) // BULK_SLOT_BYTES
             header = HEADER.pack(0, DATA, BULK, stream.stream_id, len(payload))
-            self._outbox += header, ciphertext
+            self._outbox.put_bulk(header, self._bulk.seal_bulk(payload))
         else:
-            self._data_frames += 1
-            self._outbox.append(HEADER.pack(0, DATA, 0, stream.stream_id, len(payload)) + payload)
+            header = HEADER.pack(0, DATA, 0, stream.stream_id, len(payload))
+            self._outbox.put_data(header + payload, long=stream.is_long)
         self._outbox_filled.unpark()
 
     @property
@@ -179,10 +183,10 @@ class YamuxSession:
         self._queue_control(WINDOW_UPDATE, 0, stream.stream_id, count)
 
     def send_eof(self, stream: FlowStream) -> None:
-        self._queue_control(WINDOW_UPDATE, FIN, stream.stream_id, 0)
+        self._queue_control(WINDOW_UPDATE, FIN, stream.stream_id, 0, long=stream.is_long)
 
     def send_reset(self, stream: FlowStream) -> None:
-        self._queue_control(WINDOW_UPDATE, RST, stream.stream_id, 0)
+        self._queue_control(WINDOW_UPDATE, RST, stream.stream_id, 0, long=stream.is_long)
 
     def forget(self, stream: FlowStream) -> None:
         self._streams.pop(stream.stream_id, None)
@@ -199,25 +203,21 @@ class YamuxSession:
             except (trio.BrokenResourceError, trio.ClosedResourceError):
                 return self.end("the connection broke", broken=True)
             self._writing = False
+            self._admit_senders()
             self._outbox_drained.unpark_all()
 
     async def _write_next(self) -> None:
-        """Write the payload of one bulk frame, or one batch of ordinary frames."""
-        outbox = self._outbox
-        first = outbox.popleft()
-        if isinstance(first, memoryview):
+        """Write one batch of frames, and then the bulk payload that its last frame may announce."""
+        began_s = trio.current_time()
+        frames, ciphertext = self._outbox.take(self._write_bytes)
+        await self._carrier.send_all(frames)
+        if ciphertext is not None:
             assert self._bulk is not None
-            self._data_frames -= len(first) // BULK_SLOT_BYTES
-            return await self._bulk.send_bulk(first)
-        batch: list[bytes | memoryview] = [first]
-        size = len(first)
-        while outbox and isinstance(outbox[0], bytes) and size + len(outbox[0]) <= WRITE_BYTES:
-            batch.append(outbox.popleft())
-            size += len(batch[-1])
-        data_frames = sum(frame[1] == DATA for frame in batch)
-        self._data_frames -= data_frames
-        self._control_frames -= len(batch) - data_frames
-        return await self._carrier.send_all(b"".join(batch))
+            self._admit_senders()
+            await self._bulk.send_bulk(ciphertext)
+        if len(frames) >= FRAME_PAYLOAD_BYTES:
+            is_slow = trio.current_time() - began_s > SLOW_WRITE_S
+            self._write_bytes = HEADER.size + FRAME_PAYLOAD_BYTES if is_slow else WRITE_BYTES
 
     async def _watch_silence(self) -> None:
         # Count intervals instead of comparing clocks, so that the peer is not blamed if this process was suspended.
@@ -287,8 +287,9 @@ class YamuxSession:
                     self._end_frame(stream, flags)
                     continue
                 if stream is None:
-                    # The stream was closed locally while the data was in flight; stop the sender.
-                    self._queue_control(WINDOW_UPDATE, RST, stream_id, 0)
+                    # The stream was closed locally while the data was in flight; stop the sender. Our own last
+                    # frames on it may still be queued.
+                    self._queue_control(WINDOW_UPDATE, RST, stream_id, 0, long=True)
                 if flags & BULK:
                     if offset < len(data) or not await self._receive_bulk(stream, length):
                         return self._protocol_error("the peer sent an invalid or unrequested bulk frame")
@@ -358,11 +359,13 @@ class YamuxSession:
         elif flags & FIN:
             stream.deliver_eof()
 
-    def _queue_control(self, kind: int, flags: int, stream_id: int, value: int) -> None:
-        self._control_frames += 1
-        if self._control_frames > CONTROL_FRAMES_MAX:
+    def _queue_control(
+        self, kind: int, flags: int, stream_id: int, value: int, *, long: bool = False
+    ) -> None:
+        """Queue a frame without payload. With ``long``, it follows all frames that are already queued."""
+        if self._outbox.control_frames >= CONTROL_FRAMES_MAX:
             return self.end("the peer does not read its control frames")
-        self._outbox.append(HEADER.pack(0, kind, flags, stream_id, value))
+        self._outbox.put_control(HEADER.pack(0, kind, flags, stream_id, value), long=long)
         self._outbox_filled.unpark()
 
     def _protocol_error(self, reason: str) -> None:

@@ -174,3 +174,18 @@ async def test_a_crash_is_seen_by_the_peers_and_cancels_the_block(
         await hosts[A].connect(record)
         assert await events.receive() == PeerUp(B, outbound=True)
     assert await events.receive() == PeerDown(B, "the peer closed the connection", broken=False)
+
+
+async def test_small_messages_do_not_wait_behind_blobs(
+    autojump_clock: Clock, network: SimNetwork, hosts: dict[PeerId, SimHost]
+) -> None:
+    frame_s = 0.5
+    network.set_bandwidth(A, up_bytes_per_s=65_536 / frame_s)
+    async with trio.open_nursery() as nursery:
+        for peer in (B, C):
+            await hosts[A].connect(hosts[peer].local)
+            for _ in range(4):
+                nursery.start_soon(round_trip_s, hosts[A], hosts[peer], 500_000)
+        await trio.sleep(2)
+        assert await round_trip_s(hosts[A], hosts[B]) < 2 * frame_s + 0.25
+        nursery.cancel_scope.cancel()

@@ -27,8 +27,6 @@ class Text(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_fields=True
 class Wire:
     """A FrameSink that delivers to the stream at the other end in chunks of ``chunk_bytes``."""
 
-    sendable = True
-
     def __init__(self, chunk_bytes: int) -> None:
         self._chunk_bytes = chunk_bytes
         self.far: FlowStream | None = None
@@ -38,7 +36,10 @@ class Wire:
         assert self.far is not None
         return self.far
 
-    async def wait_sendable(self) -> None:
+    def sendable(self, *, long: bool) -> bool:
+        return True
+
+    async def wait_sendable(self, *, long: bool) -> None:
         pass
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:

@@ -99,12 +99,13 @@ async def test_malformed_negotiation_is_rejected(data: bytes) -> None:
 class Sink:
     """Records what a stream sends."""
 
-    sendable = True
-
     def __init__(self) -> None:
         self.sent: list[bytes | str] = []
 
-    async def wait_sendable(self) -> None:
+    def sendable(self, *, long: bool) -> bool:
+        return True
+
+    async def wait_sendable(self, *, long: bool) -> None:
         pass
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:

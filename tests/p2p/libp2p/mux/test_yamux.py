@@ -323,9 +323,9 @@ async def test_blocked_socket_blocks_senders_and_bounds_queue(
         for _ in range(4):
             senders.start_soon(send)
         await trio.testing.wait_all_tasks_blocked()
-        assert 0 < session._data_frames <= DATA_FRAMES_QUEUED
+        assert not session.sendable(long=True)
         # The socket holds one write, the queue is full, and the senders hold the rest.
-        queued_bytes = sum(map(len, session._outbox))
+        queued_bytes = len(session._outbox.take(1 << 30)[0])
         assert queued_bytes <= DATA_FRAMES_QUEUED * (HEADER.size + FRAME_PAYLOAD_BYTES)
         assert WRITE_BYTES + queued_bytes < 4 * INITIAL_WINDOW_BYTES
     assert trio.current_time() - started <= LIMITS.stream_timeout_s
@@ -390,6 +390,66 @@ async def test_streams_share_connection_fairly(autojump_clock: Clock, nursery: t
         if kind == DATA:
             sent[stream_id] += 1
     assert sum(sent.values()) < 3 * DATA_FRAMES_QUEUED
+
+
+FRAME_S = 0.1
+
+
+def slowly_linked(nursery: trio.Nursery) -> tuple[YamuxSession, YamuxSession]:
+    """Return two running sessions. The first takes ``FRAME_S`` to send a full frame."""
+    ours, theirs = trio.testing.memory_stream_pair()
+    send_all = ours.send_stream.send_all
+
+    async def send_slowly(data: bytes) -> None:
+        await trio.sleep(FRAME_S * len(data) / FRAME_PAYLOAD_BYTES)
+        await send_all(data)
+
+    ours.send_stream.send_all = send_slowly
+    near = YamuxSession(ours, initiator=True, limits=LIMITS, admit=lambda: True)
+    far = YamuxSession(theirs, initiator=False, limits=LIMITS, admit=lambda: True)
+    nursery.start_soon(near.run)
+    nursery.start_soon(far.run)
+    return near, far
+
+
+async def send_on_new_stream(session: YamuxSession, data: bytes) -> None:
+    async with await session.open_stream() as stream:
+        await stream.send_all(data)
+
+
+async def read_to_end(stream: trio.abc.ReceiveStream) -> bytes:
+    return b"".join([part async for part in stream])
+
+
+async def test_a_short_stream_overtakes_a_long_one(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+    near, far = slowly_linked(nursery)
+    blob = bytes(range(256)) * 8192
+    nursery.start_soon(send_on_new_stream, near, blob)
+    blob_stream = await far.accept_stream()
+    await trio.sleep(5 * FRAME_S)
+    began_s = trio.current_time()
+    await send_on_new_stream(near, b"heartbeat")
+    assert await read_to_end(await far.accept_stream()) == b"heartbeat"
+    assert trio.current_time() - began_s < 2.5 * FRAME_S
+    assert await read_to_end(blob_stream) == blob, "the end does not overtake the data"
+
+
+async def test_long_streams_take_turns_on_a_slow_link(autojump_clock: Clock, nursery: trio.Nursery) -> None:
+    near, far = slowly_linked(nursery)
+    streams, longest_pause_s = 5, 0.0
+
+    async def read(stream: trio.abc.ReceiveStream) -> None:
+        nonlocal longest_pause_s
+        await trio.sleep(4 * DATA_FRAMES_QUEUED * FRAME_S)  # The first ones fill the queue.
+        last_s = trio.current_time()
+        async for _ in stream:
+            longest_pause_s, last_s = max(longest_pause_s, trio.current_time() - last_s), trio.current_time()
+
+    async with trio.open_nursery() as transfers:
+        for _ in range(streams):
+            transfers.start_soon(send_on_new_stream, near, bytes(2 << 20))
+            transfers.start_soon(read, await far.accept_stream())
+    assert 0 < longest_pause_s < (streams + DATA_FRAMES_QUEUED) * FRAME_S
 
 
 async def test_tiny_payloads_are_coalesced_in_memory(autojump_clock: Clock, nursery: trio.Nursery) -> None:
