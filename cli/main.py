@@ -5,6 +5,7 @@ Startup must stay fast, so commands import torch, libp2p and trio only when they
 
 from __future__ import annotations
 
+import copy
 import io
 import os
 import sys
@@ -134,7 +135,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
         # On a Latin-1 terminal, replace characters such as progress bars instead of failing.
         sys.stdout.reconfigure(errors="replace")
     try:
-        code = app(args=arguments, prog_name="gossamer", standalone_mode=False)
+        code = _app_for(arguments)(args=arguments, prog_name="gossamer", standalone_mode=False)
     except SystemExit as end:
         code = end.code
     except KeyboardInterrupt:
@@ -146,6 +147,17 @@ def main(arguments: Sequence[str] | None = None) -> int:
     except BaseException as error:
         return _explain(error, arguments)
     return code if isinstance(code, int) else ExitCode.OK
+
+
+def _app_for(arguments: Sequence[str]) -> typer.Typer:
+    """Return ``app`` with only the command that ``arguments`` begin with, because typer builds every parser first."""
+    commands = [each for each in app.registered_commands if each.name in arguments[:1]]
+    groups = [each for each in app.registered_groups if each.name in arguments[:1]]
+    if not commands and not groups:
+        return app
+    narrowed = copy.copy(app)
+    narrowed.registered_commands, narrowed.registered_groups = commands, groups
+    return narrowed
 
 
 def _usage(text: str, context: typer.Context | None, arguments: Sequence[str]) -> GossamerError:
