@@ -148,7 +148,8 @@ def restore_logging() -> Iterator[None]:
     yield
     ACTIVITY.follows_log = True
     structlog.configure(**config)
-    root.setLevel(level)
+    if root.level != level:  # Setting it visits every logger.
+        root.setLevel(level)
     root.handlers[:] = handlers
 
 

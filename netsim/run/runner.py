@@ -102,8 +102,11 @@ def simulating(seed: int) -> Iterator[None]:
 
 @contextlib.contextmanager
 def _reduced_gc() -> Iterator[None]:
-    """Collect garbage 100 times less often within the block, because most objects of a simulation are long-lived."""
-    before, frozen = gc.get_threshold(), gc.get_freeze_count()
+    """Collect garbage 100 times less often within the block, because most objects of a simulation are long-lived.
+
+    Objects that exist before the block stay frozen after it, because unfreezing would include the caller's.
+    """
+    before = gc.get_threshold()
     gc.collect()
     gc.freeze()
     gc.set_threshold(GC_THRESHOLD, before[1], GC_FULL_EVERY // before[1])
@@ -111,8 +114,6 @@ def _reduced_gc() -> Iterator[None]:
         yield
     finally:
         gc.set_threshold(*before)
-        if not frozen:  # Otherwise the caller had frozen objects too, and unfreezing cannot be selective.
-            gc.unfreeze()
 
 
 def fit_to_duration(scenario: Scenario) -> Scenario:
