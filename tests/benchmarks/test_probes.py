@@ -23,9 +23,13 @@ def probe(value):
     return [doubled(value)]
 """
 PRINT_KEYS = """
+from msgspec.structs import replace
 from benchmarks.endurance import campaign
 from benchmarks.quality import methods as quality
-print(campaign.keys_of(campaign.load_scenario(campaign.SCENARIO), [0])[0])
+scenario = campaign.load_scenario(campaign.SCENARIO)
+# The probe's faults and merges with one set of merge rules, and with fewer steps between them.
+scenario = replace(scenario, merges=scenario.merges[:1], machines=replace(scenario.machines, step_s=6.0))
+print(campaign.keys_of(scenario, [0])[0])
 print(quality.digest(quality.trial_of(quality.TABLES[0], quality.BEST_MUON, 1), "swarm"))
 """
 PRINT_OTHER_KEYS = """
@@ -86,9 +90,7 @@ def test_campaign_key_depends_on_the_scenario_but_not_on_its_description():
 
 def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path):
     for package in ("gossamer", "benchmarks"):
-        shutil.copytree(
-            ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("__pycache__", "node_modules")
-        )
+        shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("node_modules"))
     members, muon = (
         tmp_path / "gossamer/gossip/membership/members.py",
         tmp_path / "gossamer/training/inner/muon.py",
