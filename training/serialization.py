@@ -44,23 +44,13 @@ class _Entry(msgspec.Struct, frozen=True):
     data_offsets: tuple[int, int]
 
 
-def export_safetensors(
-    weights: Mapping[str, Tensor],
-    spec: RunSpec,
-    *,
-    dtype: ExportType = "fp32",
-    metadata: Mapping[str, str],
-) -> bytes:
-    """Serialize named fp32 ``weights`` as ``dtype``. Equal weights give identical bytes."""
-    return b"".join(export_parts(weights, spec, dtype=dtype, metadata=metadata))
-
-
 def export_parts(
     weights: Mapping[str, Tensor], spec: RunSpec, *, dtype: ExportType, metadata: Mapping[str, str]
 ) -> Iterator[Data]:
-    """Yield the bytes of ``export_safetensors``, converting only a few million values at a time.
+    """Yield ``weights`` as a safetensors file, converting only a few million values at a time to ``dtype``.
 
-    64-bit integers keep their type. They come first, because a tensor must be aligned to its item size.
+    Equal weights give identical bytes. 64-bit integers keep their type. They come first, because a tensor must
+    be aligned to its item size.
     """
     types = {name: _INT64 if each.dtype == torch.int64 else _DTYPES[dtype] for name, each in weights.items()}
     names = sorted(weights, key=lambda name: (types[name] != _INT64, name))

@@ -36,7 +36,7 @@ from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.models.base_weights import base_to_bytes
 from gossamer.training.one_byte.byte_code import SIZE_MAX
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
-from gossamer.training.serialization import export_safetensors
+from gossamer.training.serialization import export_parts
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 from gossamer.training.spec.sections import OneByteSpec
 
@@ -135,7 +135,7 @@ def gossip_base(spec: RunSpec, *, machines: int) -> bytes:
             merged = [await node.mode.weights("anchor") for node in nodes]
             assert len({weights.hash for weights in merged}) == 1, "the nodes hold different merged weights"
             metadata = {"run": nodes[0].contact.run_id.hex(), "weights": merged[0].hash.hex()}
-            return export_safetensors(merged[0].tensors, spec, metadata=metadata)
+            return b"".join(export_parts(merged[0].tensors, spec, dtype="fp32", metadata=metadata))
 
     torch.set_num_threads(1)
     with deterministic_scheduling(spec.seed):

@@ -476,9 +476,6 @@ class OneByteMode:
         self._node.changed.notify()
 
 
-OneByteNode = Node[OneByteMode]
-
-
 def _nothing_to_merge() -> GossamerError:
     return GossamerError(
         "there is nothing to merge in one-byte mode",

@@ -1,4 +1,4 @@
-"""Reads an exported model back, so that tests can compare it with the weights that were exported."""
+"""Exports a model and reads it back, so that tests can compare it with the weights that were exported."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ import torch
 from torch import Tensor
 
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.serialization import read_safetensors
+from gossamer.training.serialization import export_parts, read_safetensors
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 
 
@@ -31,3 +31,7 @@ def load_exported(data: bytes, layout: ParameterLayout) -> Exported:
         raise ValueError("the export has another model's tensors")
     values = torch.cat([tensors[span.name].float().flatten() for span in layout.spans])
     return Exported(parse_run_spec(metadata["spec"]), values, metadata)
+
+
+def export_safetensors(weights, spec: RunSpec, *, dtype="fp32", metadata) -> bytes:
+    return b"".join(export_parts(weights, spec, dtype=dtype, metadata=metadata))

@@ -13,9 +13,9 @@ from safetensors import safe_open
 from safetensors.torch import save
 
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.serialization import export_safetensors, read_safetensors
+from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.training.exports import load_exported
+from tests.training.exports import export_safetensors, load_exported
 
 
 def exported(trainer: Trainer, **options: str) -> bytes:
@@ -92,10 +92,10 @@ def test_damaged_memory_is_rejected_or_read_like_bytes() -> None:
 @pytest.mark.system
 def test_export_is_deterministic() -> None:
     program = (
-        "import sys, torch; from gossamer.training.serialization import export_safetensors as e; "
+        "import sys, torch; from gossamer.training.serialization import export_parts as e; "
         "from gossamer.training.spec.run_spec import RunSpec; "
         "w = {name: torch.arange(9.0) for name in 'cab'}; m = {str(k): str(k) for k in range(20)}; "
-        "sys.stdout.buffer.write(e(w, RunSpec(name='x'), metadata=m))"
+        "sys.stdout.buffer.writelines(e(w, RunSpec(name='x'), dtype='fp32', metadata=m))"
     )
     files = {subprocess.run([sys.executable, "-c", program], stdout=-1, check=True).stdout for _ in range(2)}
     assert len(files) == 1

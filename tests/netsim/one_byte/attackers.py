@@ -28,7 +28,8 @@ from gossamer.gossip.probes.messages import (
     WantBatches,
     WantHeads,
 )
-from gossamer.node.one_byte.mode import OneByteNode
+from gossamer.node.node import Node
+from gossamer.node.one_byte.mode import OneByteMode
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.streams.frames import receive_message, send_message
 from gossamer.p2p.transport import PeerId
@@ -46,18 +47,18 @@ class ProbeAttacker:
     """A one-line description."""
     offence: str
     """The offense that honest members count. Empty if the attack is ineffective but breaks no rule."""
-    corrupt: Callable[[OneByteNode], None]
+    corrupt: Callable[[Node[OneByteMode]], None]
 
 
-def _periodically(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[OneByteNode], None]:
+def _periodically(act: Callable[[Node[OneByteMode]], Awaitable[None]]) -> Callable[[Node[OneByteMode]], None]:
     """Return a patch that makes a node run ``act`` periodically in the background."""
 
-    async def keep_on(node: OneByteNode) -> None:
+    async def keep_on(node: Node[OneByteMode]) -> None:
         while True:
             await trio.sleep(PAUSE_S)
             await act(node)
 
-    def spoil(node: OneByteNode) -> None:
+    def spoil(node: Node[OneByteMode]) -> None:
         def begin(honest: Callable[[trio.Nursery], None], nursery: trio.Nursery) -> None:
             honest(nursery)
             nursery.start_soon(keep_on, node)
@@ -67,7 +68,7 @@ def _periodically(act: Callable[[OneByteNode], Awaitable[None]]) -> Callable[[On
     return spoil
 
 
-async def _push(node: OneByteNode, batches: Sequence[bytes]) -> None:
+async def _push(node: Node[OneByteMode], batches: Sequence[bytes]) -> None:
     """Push ``batches`` to every connected peer."""
     if not batches:
         return
@@ -81,7 +82,7 @@ async def _push(node: OneByteNode, batches: Sequence[bytes]) -> None:
 # --- batches --------------------------------------------------------------------------------------------------------
 
 
-async def _forge(node: OneByteNode) -> None:
+async def _forge(node: Node[OneByteMode]) -> None:
     """Push the next batch of other authors' logs, signed with this node's key."""
     ends = [node.mode.logs.last(head.log) for head in node.mode.logs.heads()]
     signer = node.runtime.signer
@@ -95,12 +96,12 @@ async def _forge(node: OneByteNode) -> None:
     )
 
 
-async def _replay(node: OneByteNode) -> None:
+async def _replay(node: Node[OneByteMode]) -> None:
     """Push the first batches of every log many times."""
     await _push(node, 20 * [batch.packed for batch in node.mode.logs.batches() if batch.number < 3])
 
 
-async def _decrease_clock(node: OneByteNode) -> None:
+async def _decrease_clock(node: Node[OneByteMode]) -> None:
     """Push a log whose clock decreases after its first batch."""
     incarnation = int(trio.current_time())
     signer = node.runtime.signer
@@ -109,7 +110,7 @@ async def _decrease_clock(node: OneByteNode) -> None:
     await _push(node, [packed, make_batch(node.contact.run_id, signer, first, incarnation, 4, b"\x70")])
 
 
-async def _use_huge_clock(node: OneByteNode) -> None:
+async def _use_huge_clock(node: Node[OneByteMode]) -> None:
     """Push one log with a huge clock and more batches than a node keeps waiting."""
     if node.mode.logs.head(log_name(node.contact.run_id, node.contact.local, 1)) is not None:
         return
@@ -122,7 +123,7 @@ async def _use_huge_clock(node: OneByteNode) -> None:
     await _push(node, packed)
 
 
-async def _flood(node: OneByteNode) -> None:
+async def _flood(node: Node[OneByteMode]) -> None:
     """Push a log that exceeds the allowance for a clock of 0."""
     size = node.mode._rules.probes_max
     last = node.mode.logs.last(log_name(node.contact.run_id, node.contact.local, 2))
@@ -136,7 +137,7 @@ async def _flood(node: OneByteNode) -> None:
     await _push(node, [make_batch(node.contact.run_id, node.runtime.signer, last, 2, 0, b"\x01" * size)])
 
 
-async def _open_logs(node: OneByteNode) -> None:
+async def _open_logs(node: Node[OneByteMode]) -> None:
     """Open two hundred more logs on every call."""
     start = FAR - 200 * int(trio.current_time())
     await _push(
@@ -148,13 +149,13 @@ async def _open_logs(node: OneByteNode) -> None:
     )
 
 
-def _checked(node: OneByteNode, packed: bytes, before: ProbeBatch | None) -> ProbeBatch:
+def _checked(node: Node[OneByteMode], packed: bytes, before: ProbeBatch | None) -> ProbeBatch:
     return check_batch(
         node.contact.run_id, packed, parse_batch(packed), before, node.mode._rules, node.runtime.signer
     )
 
 
-def _serve_other_bytes(node: OneByteNode) -> None:
+def _serve_other_bytes(node: Node[OneByteMode]) -> None:
     """Serve requested batches with one probe changed and the original signature."""
 
     def after(honest: Callable[..., list[bytes]], *asked: Any) -> list[bytes]:
@@ -172,7 +173,7 @@ def _altered(packed: bytes) -> bytes:
 # --- version vectors ------------------------------------------------------------------------------------------------
 
 
-def _advertise_false_vectors(node: OneByteNode) -> None:
+def _advertise_false_vectors(node: Node[OneByteMode]) -> None:
     """Advertise a random version vector in every heartbeat, and rows for logs that do not exist."""
 
     def beat(honest: Callable[[], Heartbeat]) -> Heartbeat:
@@ -187,7 +188,7 @@ def _advertise_false_vectors(node: OneByteNode) -> None:
     _patch(node.mode.logs, "rows", rows)
 
 
-def _stall(node: OneByteNode) -> None:
+def _stall(node: Node[OneByteMode]) -> None:
     """Accept sync requests, send half a reply and hang."""
 
     async def answer(_: PeerId, stream: FlowStream) -> None:
@@ -201,7 +202,7 @@ def _stall(node: OneByteNode) -> None:
     _patch(node.mode.broadcast.sync, "serve", serve)
 
 
-def _advertise_false_state(node: OneByteNode) -> None:
+def _advertise_false_state(node: Node[OneByteMode]) -> None:
     """Advertise the correct probes with a false state hash."""
 
     def beat(honest: Callable[[], Heartbeat]) -> Heartbeat:
@@ -214,7 +215,7 @@ def _advertise_false_state(node: OneByteNode) -> None:
 # --- snapshots ------------------------------------------------------------------------------------------------------
 
 
-def _vote_for_false_snapshots(node: OneByteNode) -> None:
+def _vote_for_false_snapshots(node: Node[OneByteMode]) -> None:
     """Vote for real probes with a state that they do not yield."""
 
     async def state_of(
@@ -226,7 +227,7 @@ def _vote_for_false_snapshots(node: OneByteNode) -> None:
     _patch(node.mode.keeper, "state_of", state_of)
 
 
-def _vote_for_the_future(node: OneByteNode) -> None:
+def _vote_for_the_future(node: Node[OneByteMode]) -> None:
     """Vote for probes that do not exist, attributed to real logs."""
 
     def settlement(honest: Callable[[], Settlement]) -> Settlement:

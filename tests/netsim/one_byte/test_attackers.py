@@ -20,7 +20,8 @@ from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import World, ed25519_signer
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
-from gossamer.node.one_byte.mode import FINISH_S, OneByteMode, OneByteNode
+from gossamer.node.node import Node
+from gossamer.node.one_byte.mode import FINISH_S, OneByteMode
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import LogEntries, deterministic_run
 from tests.netsim.one_byte.attackers import PROBE_ATTACKERS
@@ -50,7 +51,7 @@ snapshot that others have not heard of.
 @contextlib.asynccontextmanager
 async def swarm_under_attack(
     seed: int, name: str, liars: int = 1
-) -> AsyncIterator[tuple[World, list[OneByteNode]]]:
+) -> AsyncIterator[tuple[World, list[Node[OneByteMode]]]]:
     """Start honest members and attackers in random order."""
     async with open_sim_network(random.Random(seed)) as network, trio.open_nursery() as nursery:
         world = World(
@@ -113,7 +114,7 @@ async def run_with_attacker(seed: int, name: str, log_entries: LogEntries, refus
             assert (attacker.offence in reasons) == bool(refusals[attacker.offence])
 
 
-def agree(nodes: list[OneByteNode]) -> bool:
+def agree(nodes: list[Node[OneByteMode]]) -> bool:
     """Return whether all nodes hold the same probes and the same state."""
     if len({node.mode.logs.digest() for node in nodes}) > 1:
         return False

@@ -11,14 +11,15 @@ from gossamer.gossip.probes.archive import BASE
 from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.checkpoints import checkpoint_step_of
 from gossamer.node.costs import Costs
-from gossamer.node.one_byte.mode import OneByteMode, OneByteNode
+from gossamer.node.node import Node
+from gossamer.node.one_byte.mode import OneByteMode
 from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 from tests.netsim.one_byte.test_swarm import SNAPPING, all_finish, nodes, world
 
 STEPS = 400
 
 
-def records_of(node: OneByteNode) -> int:
+def records_of(node: Node[OneByteMode]) -> int:
     """Return the number of the node's own applied probes, which is one per step."""
     return node.mode.applied.probes_of(node.contact.local)
 

@@ -19,7 +19,8 @@ from gossamer.gossip.probes.messages import LOG_PROTOCOL, Push
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
-from gossamer.node.one_byte.mode import OneByteMode, OneByteNode
+from gossamer.node.node import Node
+from gossamer.node.one_byte.mode import OneByteMode
 from gossamer.p2p.streams.frames import send_message
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
@@ -80,7 +81,7 @@ async def brief_world(seed: int, machines: int, spec: RunSpec = BRIEF, **options
         yield sim
 
 
-def nodes(world: World) -> list[OneByteNode]:
+def nodes(world: World) -> list[Node[OneByteMode]]:
     return [machine.node for machine in world.up()]
 
 
@@ -241,7 +242,7 @@ async def test_a_newcomer_replays_what_it_missed(autojump_clock: object) -> None
         assert len(await all_finish(sim, within_s=120)) == 1
 
 
-async def wait_first_step(node: OneByteNode) -> None:
+async def wait_first_step(node: Node[OneByteMode]) -> None:
     while not node.step:
         await trio.sleep(0.1)
 
@@ -270,7 +271,7 @@ async def test_first_member_behind_a_rendezvous_starts_and_later_ones_catch_up(
             await wait_first_step(third)
 
 
-async def forge(liar: OneByteNode, recipients: list[OneByteNode]) -> None:
+async def forge(liar: Node[OneByteMode], recipients: list[Node[OneByteMode]]) -> None:
     """Push a rival of the liar's last batch to ``recipients``."""
     last = liar.mode.logs.last(liar.mode.author.log)
     assert last is not None

@@ -29,8 +29,8 @@ from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from tests.training.exports import export_safetensors
 from tests.training.tiny_models import save_model
 
 pytestmark = pytest.mark.system

@@ -31,11 +31,11 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.gpt import GPT
 from gossamer.training.models.pretrained import Pretrained, PretrainedError
-from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec, check_startable, parse_run_spec, run_id
 from tests.bare import async_returning
 from tests.gossip.world import IDENTITIES, RUN, MemoryDisk
+from tests.training.exports import export_safetensors
 from tests.training.tiny_models import POSITIONS, TUNED, edit_json, save_model, spec_of
 
 LIMITS = Limits()

@@ -28,8 +28,8 @@ from gossamer.training.models.pretrained import Pretrained, PretrainedError
 from gossamer.training.models.tuned_checkpoint import decoder_keys
 from gossamer.training.one_byte.directions import direction_words, signs_of
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeRun, build_one_byte_task
-from gossamer.training.serialization import export_safetensors
 from gossamer.training.spec.run_spec import RunSpec, SpecError, check_startable, parse_run_spec
+from tests.training.exports import export_safetensors
 from tests.training.tiny_models import CHATML, CONTEXT, POSITIONS, save_model, spec_of, tokenizer
 
 RUN = bytes(32)
