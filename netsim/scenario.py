@@ -172,6 +172,23 @@ class Throttle(_Fault, frozen=True, kw_only=True, tag="throttle"):
     bytes_per_s: Range = 16384.0
 
 
+class SlowUplink(_Fault, frozen=True, kw_only=True, tag="slow-uplink"):
+    """The machine's uplink is limited to ``bytes_per_s`` for ``for_s``. Its downlink is unchanged."""
+
+    bytes_per_s: Range = 16384.0
+
+
+class BlockPair(_Fault, frozen=True, kw_only=True, tag="block-pair"):
+    """The machines, two by default, have no path to each other for ``for_s``. Each still reaches all others."""
+
+
+class RelayPair(_Fault, frozen=True, kw_only=True, tag="relay-pair"):
+    """The machines, two by default, reach each other only through a relay for ``for_s``."""
+
+    relay: Literal["public", "member"] = "public"
+    """A public relay closes each circuit after 128 KiB or two minutes. A member relays on its own links."""
+
+
 class Break(_Fault, frozen=True, kw_only=True, tag="break"):
     """All connections of the machines break. They may reconnect immediately."""
 
@@ -216,6 +233,9 @@ Fault: TypeAlias = (
     | Suspend
     | Slow
     | Throttle
+    | SlowUplink
+    | BlockPair
+    | RelayPair
     | Break
     | DiskFull
     | DiskSlow

@@ -9,6 +9,7 @@ from gossamer.netsim.checkers.departures import Departures
 from gossamer.netsim.checkers.disks import CheckpointDurability
 from gossamer.netsim.checkers.equal_bits import EqualBits
 from gossamer.netsim.checkers.exact_average import ExactAverage
+from gossamer.netsim.checkers.lost_work import LostWork
 from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.reputation import HonestNotBanned
@@ -37,5 +38,6 @@ def build(world: WorldView, report: ReportFailure) -> list[Checker]:
         CheckpointDurability(world, report),
         MembershipConvergence(world, report),
         MergeProgress(world, report),
+        LostWork(world, report),
         FinalAgreement(world, report),
     ]

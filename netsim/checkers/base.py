@@ -13,7 +13,9 @@ from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Typ
 
 import trio
 
+from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.identity.keys import Signer
@@ -45,6 +47,10 @@ class MachineView(Protocol):
         """The machine's disk, which outlives its processes."""
 
     @property
+    def compute(self) -> SimCompute:
+        """The machine's processor."""
+
+    @property
     def weights_node(self) -> WeightsNode | None:
         """The running node, if the run is in weights mode."""
 
@@ -57,6 +63,10 @@ class WorldView(Protocol):
     @property
     def machines(self) -> Sequence[MachineView]:
         """All machines, indexed by number. The list may grow."""
+
+    @property
+    def network(self) -> SimNetwork:
+        """The network that connects the machines."""
 
     @property
     def spec(self) -> RunSpec:

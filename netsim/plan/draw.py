@@ -178,6 +178,13 @@ RANDOM_FAULTS: dict[str, Callable[[random.Random], Fault]] = {
     "throttle": lambda rng: schema.Throttle(
         at_s=0.0, count=_target_count(rng), bytes_per_s=math.exp(rng.uniform(math.log(4e3), math.log(1e6)))
     ),
+    "slow-uplink": lambda rng: schema.SlowUplink(
+        at_s=0.0, count=_target_count(rng), bytes_per_s=sample_range(rng, (4e3, 1e5), logarithmic=True)
+    ),
+    "block-pair": lambda rng: schema.BlockPair(at_s=0.0, count=rng.choice((2, 2, 3))),
+    "relay-pair": lambda rng: schema.RelayPair(
+        at_s=0.0, count=rng.choice((2, 2, 3)), relay=rng.choice(("public", "member"))
+    ),
     "break": lambda rng: schema.Break(at_s=0.0, count=_target_count(rng)),
     "disk-full": lambda rng: schema.DiskFull(at_s=0.0, count=_target_count(rng)),
     "disk-slow": lambda rng: schema.DiskSlow(

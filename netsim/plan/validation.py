@@ -20,7 +20,19 @@ from gossamer.netsim.experiments import CRITERIA, VARIANTS
 from gossamer.netsim.plan.draw import RANDOM_FAULTS
 from gossamer.netsim.plan.registry import ScenarioError, small_form, variant_of
 from gossamer.netsim.results import METRICS
-from gossamer.netsim.scenario import NODES_MAX, Attack, ExperimentSpec, Fault, Join, Range, Scenario, Throttle
+from gossamer.netsim.scenario import (
+    NODES_MAX,
+    Attack,
+    BlockPair,
+    ExperimentSpec,
+    Fault,
+    Join,
+    Range,
+    RelayPair,
+    Scenario,
+    SlowUplink,
+    Throttle,
+)
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.node.home.config import format_bytes
@@ -234,11 +246,18 @@ def _fault_problems(scenario: Scenario, fault: Fault, where: str) -> Iterator[Pr
             "each of them selects the affected machines",
             "keep one of them",
         )
-    if isinstance(fault, Throttle) and not _lowest(fault.bytes_per_s):
+    if isinstance(fault, Throttle | SlowUplink) and not _lowest(fault.bytes_per_s):
         yield (
             f"{where}.bytes_per_s may be 0",
             "a throttled link must still carry data",
             'use a number above 0, or kind = "stall" to block all traffic',
+        )
+    names_one = len(set(fault.machines)) == 1 and "all" not in fault.machines
+    if isinstance(fault, BlockPair | RelayPair) and (fault.count == 1 or names_one):
+        yield (
+            f"{where} ({kind}) affects one machine",
+            "a pair has two",
+            "name two machines, or use count = 2",
         )
     if isinstance(fault, Join) and not fault.count:
         yield (f"{where} (join) adds no machines", "it has no count", f"for example count = 4 in {where}")

@@ -7,6 +7,7 @@ cannot make in advance, because they depend on which machines are up, use the fa
 from __future__ import annotations
 
 import contextlib
+import itertools
 import math
 import random
 import zlib
@@ -19,6 +20,7 @@ from gossamer.netsim.plan.draw import ScheduledFault, SeedPlan, generator, hardw
 from gossamer.netsim.scenario import (
     Attack,
     BitFlip,
+    BlockPair,
     Break,
     Crash,
     DiskFull,
@@ -29,20 +31,24 @@ from gossamer.netsim.scenario import (
     Leave,
     Partition,
     PowerCut,
+    RelayPair,
     Scenario,
     Slow,
+    SlowUplink,
     Stall,
     Suspend,
     Throttle,
 )
 from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.crash_injection import at_operation
 from gossamer.netsim.world.links import PartOf
 from gossamer.netsim.world.world import SimMachine, World
+from gossamer.p2p.transport import PeerId
 
 RecordEvent = Callable[[str, Sequence[int], str, float | None], None]
 """Records an event, given its kind, machines, detail and end time."""
-Degradation: TypeAlias = Slow | Throttle | DiskFull | DiskSlow
+Degradation: TypeAlias = Slow | Throttle | SlowUplink | DiskFull | DiskSlow
 """A fault that degrades a machine's hardware while it lasts."""
 
 
@@ -68,6 +74,8 @@ class FaultInjector:
         self._active_faults = 0
         self._degradations: dict[int, list[tuple[Degradation, float]]] = {}
         """Each machine's active degradations and their severities. Faults of the same kind may overlap."""
+        self._routes: dict[tuple[PeerId, PeerId], list[Route]] = {}
+        """The routes that active faults impose on each pair."""
 
     async def run(self) -> None:
         """Run arrivals, faults and churn until they finish or the safety phase is cancelled."""
@@ -161,7 +169,8 @@ class FaultInjector:
             for name in fault.machines:
                 named |= {"all": {machine.number for machine in up}, "founder": {0}}.get(str(name), {name})
             return [machine for machine in up if machine.number in named]
-        count = math.ceil(fault.share * len(up)) if fault.share else max(1, fault.count)
+        usual_count = 2 if isinstance(fault, BlockPair | RelayPair) else 1
+        count = math.ceil(fault.share * len(up)) if fault.share else fault.count or usual_count
         count = min(count, len(up))
         if fault.pick == "hubs":
             # Shuffle first, so that ties are broken randomly and not by machine number.
@@ -202,6 +211,11 @@ class FaultInjector:
             case Stall():
                 alone = {machine.peer: index for index, machine in enumerate(targets)}
                 await self._split(lambda peer: alone.get(peer, len(alone)), for_s)
+            case BlockPair():
+                await self._reroute(targets, Route.BLOCKED, for_s)
+            case RelayPair():
+                route = Route.PUBLIC_RELAY if fault.relay == "public" else Route.MEMBER_RELAY
+                await self._reroute(targets, route, for_s)
             case Break():
                 for machine in targets:
                     self._world.network.break_all(machine.peer)
@@ -209,7 +223,7 @@ class FaultInjector:
                 await self._suspend(targets, for_s)
             case Slow():
                 await self._degrade(fault, targets, [sample_range(rng, fault.times)] * len(targets), for_s)
-            case Throttle():
+            case Throttle() | SlowUplink():
                 await self._degrade(
                     fault, targets, [sample_range(rng, fault.bytes_per_s)] * len(targets), for_s
                 )
@@ -294,6 +308,23 @@ class FaultInjector:
                 await trio.sleep(turn_s)
             await self._split(part_of, turn_s, one_way=fault.one_way)
 
+    async def _reroute(self, targets: list[SimMachine], route: Route, for_s: float) -> None:
+        pairs = list(itertools.combinations([machine.peer for machine in targets], 2))
+        for pair in pairs:
+            self._routes.setdefault(pair, [Route.DIRECT]).append(route)
+            self._update_route(pair)
+        try:
+            await trio.sleep(for_s or math.inf)
+        finally:
+            for pair in pairs:
+                self._routes[pair].remove(route)
+                self._update_route(pair)
+
+    def _update_route(self, pair: tuple[PeerId, PeerId]) -> None:
+        worst = max(self._routes[pair], key=list(Route).index)
+        if worst is not self._world.network.route(*pair):
+            self._world.network.set_route(*pair, worst)
+
     async def _suspend(self, targets: list[SimMachine], for_s: float) -> None:
         for machine in targets:
             machine.compute.suspend()
@@ -330,7 +361,7 @@ class FaultInjector:
         machine.disk.capacity_bytes = min([self._scenario.disk_bytes, *map(int, amounts(DiskFull))])
         self._world.network.set_bandwidth(
             machine.peer,
-            up_bytes_per_s=min([own.up_bytes_per_s, *amounts(Throttle)]),
+            up_bytes_per_s=min([own.up_bytes_per_s, *amounts(Throttle), *amounts(SlowUplink)]),
             down_bytes_per_s=min([own.down_bytes_per_s, *amounts(Throttle)]),
         )
 

@@ -20,7 +20,7 @@ RENEWAL_ROUND_TRIPS = 3
 
 
 class Route(Enum):
-    """The best way in which two hosts can connect."""
+    """The best way in which two hosts can connect, from better to worse."""
 
     DIRECT = "direct"
     MEMBER_RELAY = "member-relay"

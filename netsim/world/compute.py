@@ -77,6 +77,10 @@ class SimCompute:
             else:
                 queue.busy = False
 
+    @property
+    def is_suspended(self) -> bool:
+        return self._suspensions > 0
+
     def suspend(self) -> None:
         """Pause both workers, including work in progress, until a matching ``resume``. Calls may nest."""
         if not self._suspensions:

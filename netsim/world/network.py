@@ -204,6 +204,14 @@ class SimNetwork(NetworkState):
             return target not in self.undiallable and self.reachable(source, target)
         return not direct and self.reachable(source, target)
 
+    def cut_off_hosts(self) -> set[PeerId]:
+        """Return the hosts that may have no path to another, even through a common neighbour."""
+        if self.cuts.active:
+            return set(self.hosts)
+        indirect = (pair for pair, route in self._routes.items() if route is not Route.DIRECT)
+        running = (pair for pair in indirect if pair <= self.hosts.keys())
+        return {peer for pair in running if not self._possible_relays(*pair) for peer in pair}
+
     def _possible_relays(self, *ends: PeerId) -> list[PeerId]:
         others = (peer for peer in self.hosts if peer not in ends)
         return [peer for peer in others if all(self.can_dial(end, peer, direct=True) for end in ends)]

@@ -41,7 +41,7 @@ from gossamer.node import persistent_state
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.weights.merging import values as merge_values
 from gossamer.node.weights.merging.adoption import AdoptionPlan
-from gossamer.node.weights.merging.host import NodeMergeHost
+from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
@@ -273,6 +273,28 @@ def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
         await original(host, *args, rebase=False, due_s=due_s)
 
     return patch.object(NodeMergeHost, "take", take)
+
+
+def progress_dropped() -> contextlib.AbstractContextManager[object]:
+    """A node counts the steps that it took during a merge as merged."""
+    original = NodeMergeHost.adopted
+
+    def adopted(host: NodeMergeHost, adoption: Adoption) -> None:
+        host.tokens_at_last_merge = host._trainer.tokens
+        original(host, adoption)
+
+    return patch.object(NodeMergeHost, "adopted", adopted)
+
+
+def member_never_planned() -> contextlib.AbstractContextManager[object]:
+    """One member never has a contribution to offer."""
+    original, hosts = NodeMergeHost.contribute, set()
+
+    async def contribute(host: NodeMergeHost, *args: Any, **keys: Any) -> Any:
+        hosts.add(host.local)
+        return None if len(hosts) > 1 and host.local == max(hosts) else await original(host, *args, **keys)
+
+    return patch.object(NodeMergeHost, "contribute", contribute)
 
 
 def old_checkpoints_deleted_first() -> contextlib.AbstractContextManager[object]:

@@ -74,6 +74,11 @@ BY_UPDATES = """
 init = "shared"
 outer = { kind = "nesterov", rate = 0.7, momentum = 0.5, wire = "e3m0" }
 """
+RECIPE = "recipe = 2"
+FAR_APART = """
+[network]
+latency_s = 0.2
+"""
 UNEQUAL = """slowness = [1, 10]
 """
 
@@ -117,6 +122,8 @@ BUGS = [
     Bug(planted.acceptance_forgotten, "agreement", STALLS, seconds=45, first_seed=3),
     Bug(planted.contribution_subtracted_twice, "rebase"),
     Bug(planted.live_weights_left_behind, "rebase"),
+    Bug(planted.progress_dropped, "lost-work", FAR_APART, seconds=60, run=RECIPE),
+    Bug(planted.member_never_planned, "lost-work", seconds=240, run=RECIPE),
     Bug(planted.old_checkpoints_deleted_first, "checkpoints", CRASHES, seconds=75, first_seed=3),
     Bug(planted.honest_peer_banned, "honest-not-banned", STALLS, seconds=90),
 ]
@@ -136,7 +143,9 @@ def run_quietly(scenario: Scenario, seed: int) -> SeedResult:
     return run_seed(scenario, seed, emit=lambda line: None)
 
 
-@pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.plant.__name__ + "-by-updates" * bool(bug.run))
+@pytest.mark.parametrize(
+    "bug", BUGS, ids=lambda bug: bug.plant.__name__ + "-by-updates" * (bug.run == BY_UPDATES)
+)
 def test_planted_bug_is_caught_by_its_checker(bug: Bug) -> None:
     scenario = parse_scenario(scenario_toml(bug))
     for seed in range(bug.first_seed, SEEDS_MAX):

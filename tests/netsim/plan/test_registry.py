@@ -292,6 +292,8 @@ def test_variants_are_selected_by_name() -> None:
         (['fault=[{kind="attack", at_s=1, attacker="unknown"}]'], "fault[0].attacker: there is no unknown"),
         (['fault=[{kind="kill", at_s=1, count=1, share=0.5}]'], "more than one of machines, count and share"),
         (['fault=[{kind="slow", at_s=1, count=1, times=0}]'], "fault[0].times may be 0"),
+        (['fault=[{kind="block-pair", at_s=1, machines=[2]}]'], "affects one machine"),
+        (['fault=[{kind="slow-uplink", at_s=1, bytes_per_s=0}]'], "fault[0].bytes_per_s may be 0"),
         (['fault=[{kind="throttle", at_s=1, bytes_per_s=0}]'], "fault[0].bytes_per_s may be 0"),
         (['fault=[{kind="throttle", at_s=1, bytes_per_s=[0, 9]}]'], 'kind = "stall"'),
         (["run.one_byte={probes=1}", "run.init=shared"], "leave out the section run.one_byte"),

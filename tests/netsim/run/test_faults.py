@@ -12,6 +12,7 @@ from gossamer.netsim.plan.registry import parse_scenario
 from gossamer.netsim.run.faults import FaultInjector
 from gossamer.netsim.scenario import Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
+from gossamer.netsim.world.circuits import Route
 from gossamer.netsim.world.world import SimMachine, World
 from tests.netsim.checked_world import merging_every, simulate
 
@@ -466,6 +467,34 @@ def test_degradations_of_different_kinds_are_independent() -> None:
         assert degraded == HEALTHY
 
     play(scenario(*faults), script)
+
+
+def test_slow_uplink_leaves_the_downlink_alone() -> None:
+    async def script(scene: Scene) -> None:
+        await trio.sleep(FIRST_S + 1)
+        assert scene.hardware()[2][-2:] == (1e4, math.inf)
+        await scene.closed.wait()
+        assert scene.hardware() == [HEALTHY] * 4
+
+    play(
+        scenario(f'kind = "slow-uplink"\nat_s = {FIRST_S}\nfor_s = 2\nmachines = [2]\nbytes_per_s = 1e4'),
+        script,
+    )
+
+
+def test_a_pair_has_the_worst_route_of_its_active_faults() -> None:
+    relayed = f'kind = "relay-pair"\nrelay = "member"\nat_s = {FIRST_S}\nfor_s = 6\nmachines = [1, 2]'
+    blocked = f'kind = "block-pair"\nat_s = {FIRST_S + 2}\nfor_s = 2\nmachines = [2, 1]'
+
+    async def script(scene: Scene) -> None:
+        network, peers = scene.world.network, [machine.peer for machine in scene.world.machines]
+        await trio.sleep(FIRST_S - 1)
+        for route in (Route.MEMBER_RELAY, Route.BLOCKED, Route.MEMBER_RELAY, Route.DIRECT):
+            await trio.sleep(2)
+            assert network.route(peers[1], peers[2]) is route
+            assert network.route(peers[0], peers[1]) is Route.DIRECT
+
+    play(scenario(relayed, blocked), script)
 
 
 def test_worst_overlapping_degradation_applies() -> None:
