@@ -1,25 +1,32 @@
 """The worth benchmark tunes its baselines, pads merges, reuses stored trials and checks its targets."""
 
+import json
 import math
 from dataclasses import replace
 
 import pytest
 import torch
+import transformers
 
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.spec import base_spec, muon_recipe
+from benchmarks.quality.untrained_model import TINY, model_folder
 from benchmarks.quality.worth import __main__ as command
-from benchmarks.quality.worth import baselines, rows, swarms, workloads
+from benchmarks.quality.worth import baselines, gpu_spec, rows, swarms, workloads
 from benchmarks.quality.worth.baselines import Baseline, Baselines
+from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from benchmarks.quality.worth.padding import PaddedCodec
 from benchmarks.quality.worth.report import RowResult, missed_targets
 from benchmarks.quality.worth.rows import ROWS, Row
 from benchmarks.quality.worth.store import NotMeasured, Outcome, Trials
-from benchmarks.quality.worth.workloads import BATCH, CODE_14M, FULL, SCRATCH, miniature
+from benchmarks.quality.worth.workloads import CHAT_1000, CHAT_4000, CODE_14M, FULL, SCRATCH, miniature
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, block_slices, encode_difference
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.models.lora import add_adapters
+from gossamer.training.models.packed_inputs import PackedInputs, take_packed_inputs
+from gossamer.training.spec.models import LoraSpec
 from tests.netsim.world.test_world import small_corpus
 
 ROW = {row.name: row for row in ROWS}
@@ -32,7 +39,7 @@ def trained(monkeypatch):
 
     def train(workload, spec):
         specs.append(spec)
-        optimizer, machines = spec.optimizer, spec.train.batch // BATCH
+        optimizer, machines = spec.optimizer, spec.train.batch // workload.batch
         best_rate = workload.first_rate * machines * workload.steps / spec.train.steps
         mistuning = math.log(optimizer.learning_rate / best_rate) ** 2 + (optimizer.momentum - 0.5) ** 2
         return Outcome(loss=10 - math.log(spec.train.steps * machines**0.5) + mistuning)
@@ -46,6 +53,55 @@ def test_each_baseline_gets_its_own_rate_and_momentum(trained, tmp_path):
     settings = [(best.steps, best.rate, best.momentum) for best in (*tuned.alone(), tuned.data_parallel(4))]
     assert settings == [(300, 0.02, 0.5), (600, 0.01, 0.5), (1200, 0.005, 0.5), (300, 0.08, 0.5)]
     assert len(trained) == len(set(trained))
+
+
+def test_batch_is_tuned_at_equal_duration_and_a_longer_workload_starts_from_it(tmp_path, monkeypatch):
+    def train(workload, spec):
+        rate, batch = spec.optimizer.learning_rate, spec.train.batch
+        mistuning = math.log(rate / (workload.first_rate * batch**0.5)) ** 2 + math.log(batch / 2) ** 2
+        return Outcome(loss=mistuning + (spec.optimizer.beta1 - 0.75) ** 2)
+
+    monkeypatch.setattr(baselines, "_train", train)
+    monkeypatch.setattr(baselines, "probe_digest", lambda *_: b"")
+    short = replace(CHAT_1000, conversations=0, steps=10)
+    long = replace(CHAT_4000, conversations=0, steps=40, lengths=(2, 4), tuned_like=short)
+    tuned = Baselines(long, Trials(tmp_path / "kept", run_missing=True))
+    found = [(best.steps, best.steps_taken, best.batch, best.rate, best.momentum) for best in tuned.alone()]
+    assert found == [(80, 40, 2, 0.00099, 0.75), (160, 80, 2, 0.00099, 0.75)]
+    parallel = tuned.data_parallel(4)
+    assert (parallel.steps_taken, parallel.batch, parallel.rate) == (40, 4, 0.0014)
+
+
+def test_gpu_row_has_the_smallest_steps_and_one_epoch(tmp_path, monkeypatch):
+    base = model_folder(TINY._replace(context=1024), 1)
+    records = ({"prompt": f"{number:03}" + "é" * 80, "completion": "é" * 35} for number in range(200))
+    (tmp_path / "train.jsonl").write_text("\n".join(map(json.dumps, records)))
+    (tmp_path / "valid.jsonl").write_text(json.dumps({"prompt": "a", "completion": "b"}))
+    monkeypatch.setattr(gpu_spec, "base_folder", lambda _: base)
+    monkeypatch.setattr(gpu_spec, "data_path", lambda _: tmp_path)
+    spec = gpu_spec.gpu_spec(replace(CHAT_1000, name="test"), members=4, seed=2)
+    # Each byte of the accented letters is a token, so two records fill a sequence.
+    assert (spec.seed, spec.train.steps, spec.train.batch, spec.model.context) == (2, 200 / 2 / 4, 1, 512)
+
+
+def test_fast_decoder_has_the_logits_and_gradients_of_transformers():
+    torch.manual_seed(0)
+    sizes = {"hidden_size": 32, "intermediate_size": 48, "num_hidden_layers": 2, "num_attention_heads": 2}
+    config = transformers.GPTNeoXConfig(vocab_size=50, initializer_range=0.3, **sizes)
+    model = transformers.GPTNeoXForCausalLM(config)
+    add_adapters(model, LoraSpec(), seed=1)
+    take_packed_inputs(model)
+    adapters = [torch.nn.init.normal_(each, std=0.1) for each in model.parameters() if each.requires_grad]
+    inputs = PackedInputs(torch.randint(50, (2, 6)), torch.tensor([[0, 1, 2, 3, 0, 1], [0, 1, 2, 3, 4, 5]]))
+
+    def results():
+        logits = model(inputs)
+        return logits, *torch.autograd.grad(logits.logsumexp(-1).sum(), adapters)
+
+    expected = results()
+    use_fast_decoder(model)
+    torch.testing.assert_close(results(), expected, rtol=1e-3, atol=1e-3)
+    torch.testing.assert_close(model(inputs.tokens[1:]), expected[0][1:], rtol=1e-3, atol=1e-3)
 
 
 def test_best_rate_at_the_edge_of_the_grid_is_an_error(trained, tmp_path, monkeypatch):
@@ -72,6 +128,7 @@ def test_command_writes_the_page_and_keeps_baselines_when_the_recipe_changes(tra
 
     monkeypatch.setattr(swarms, "train", train_swarm)
     monkeypatch.setattr(command, "ROWS", [ROW["scratch/4"]])
+    monkeypatch.setattr(command, "TABLES", {"worth": command.ROWS})
     monkeypatch.setattr(command, "_set_up_process", lambda: None)
     page, kept = tmp_path / "page.md", tmp_path / "kept"
     page.write_text(command.PAGE.read_text("utf-8"), "utf-8")
@@ -107,7 +164,8 @@ def result_of(name, worth, data_parallel=4.0):
         ("14m-code/4", 4.0, 3.0),
         ("14m-code/4", 3.0, 2.7),
         ("14m-code/2", 1.5, 1.7),
-        ("14m-code/8b", 4.0, 3.2),
+        ("gpu-4000/4", 4.0, 2.6),
+        ("gpu-1000/4", 2.0, 1.8),
         ("14m-code/uneven", 4.0, 1.95),
         ("full/4", 4.0, 1.15),
     ],
@@ -118,7 +176,7 @@ def test_rows_are_checked_against_their_targets(name, data_parallel, target):
     assert missed == f"{name} is worth {target - 0.01:.2f}, but its target is {target:.2f}"
 
 
-@pytest.mark.parametrize("wire", ["nf2", "e3m0", "int8"])
+@pytest.mark.parametrize("wire", ["nf2", "e3m0", "int8", "fp32"])
 def test_padding_changes_the_size_but_not_the_values(wire):
     plain, count = UPDATE_CODECS[wire], STREAM_BLOCK + 1001
     padded, values = PaddedCodec(plain, 6.3), torch.randn(count, generator=torch.Generator().manual_seed(1))
@@ -146,7 +204,7 @@ def test_padded_merges_cross_the_simulated_network(monkeypatch):
 @pytest.mark.parametrize("workload", [CODE_14M, FULL], ids=["adapters", "all weights"])
 def test_reduced_model_has_the_logits_of_the_whole_one_for_its_tokens(workload):
     tiny = miniature(workload)
-    spec = workloads.baseline_spec(tiny, steps=1, batch=BATCH, seed=1)
+    spec = workloads.baseline_spec(tiny, steps=1, batch=tiny.batch, seed=1)
     whole = workloads._language_task(LanguageTask, tiny, spec, b"1")
     reduced, vocabulary = workloads.task_of(tiny, spec, seed=b"1"), workloads._frequent_tokens(tiny)
     (inputs, targets), (_, ranks) = whole.batch(0), reduced.batch(0)

@@ -5,8 +5,8 @@
 
 A swarm's worth is the time that one tuned machine needs to reach the swarm's held-out loss, divided by the
 swarm's time. Results are stored in docs/quality/worth.jsonl (``benchmarks.stored_results``), so an interrupted
-run resumes, and several processes can work on different rows. The page is written only by a run of all rows.
-The exit code is 1 if a row misses its target.
+run resumes, and several processes can work on different rows. A table in the page is written only by a run of all
+its rows. The exit code is 1 if a row misses its target.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from __future__ import annotations
 import argparse
 import contextlib
 import sys
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from fnmatch import fnmatchcase
 from pathlib import Path
 
@@ -24,9 +24,10 @@ from benchmarks.quality.methods import set_up_process
 from benchmarks.quality.worth import swarms
 from benchmarks.quality.worth.baselines import Baseline, Baselines
 from benchmarks.quality.worth.report import RowResult, baseline_table, missed_targets, worth_table
-from benchmarks.quality.worth.rows import ROWS, Row
+from benchmarks.quality.worth.rows import ROWS, TABLES, Row
 from benchmarks.quality.worth.store import NotMeasured, Trials
 from benchmarks.sim.experiments import replace_section
+from gossamer.node.heap import keep_freed_memory
 
 PAGE = Path("docs/QUALITY.md")
 RESULTS_FILE = Path("docs/quality/worth.jsonl")
@@ -35,37 +36,44 @@ RESULTS_FILE = Path("docs/quality/worth.jsonl")
 def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parse(argv)
     _set_up_process()
-    trials = Trials(arguments.kept, run_missing=True)
-    skips_baselines = arguments.only == "swarms" or bool(arguments.set)
-    baseline_trials = Trials(arguments.kept, run_missing=not skips_baselines)
-    results, all_baselines = [], {}
-    for row in arguments.selected:
-        seeds = arguments.seeds or row.workload.seeds
-        baselines = _baselines_of(row, baseline_trials, sorted({*row.workload.seeds, *seeds}))
-        all_baselines.update(baselines)
-        if arguments.only != "baselines":
-            outcomes = [
-                swarms.outcome_with(row, seed, arguments.set)
-                if arguments.set
-                else swarms.stored_outcome(row, seed, trials)
-                for seed in seeds
-            ]
-            results.append(RowResult(row, outcomes, baselines))
-    sections = {"worth": worth_table(results), "worth-baselines": baseline_table(all_baselines)}
-    print("\n\n".join(sections.values()), flush=True)
-    if not (arguments.rows or arguments.only or arguments.set):
-        page = arguments.page.read_text(encoding="utf-8")
-        for name, section in sections.items():
-            page = replace_section(page, name, section, by="make worth")
-        arguments.page.write_text(page, encoding="utf-8")
+    results = [_result_of(row, arguments) for row in arguments.selected]
+    for name, rows in TABLES.items():
+        in_table = [result for result in results if result.row in rows]
+        if not in_table:
+            continue
+        sections = {name: worth_table(in_table), f"{name}-baselines": baseline_table(in_table)}
+        print("\n\n".join(sections.values()), flush=True)
+        if len(in_table) == len(rows) and not (arguments.only or arguments.set):
+            _write_sections(arguments.page, sections)
     missed = list(missed_targets(results))
     for message in missed:
         print(message, file=sys.stderr)
     return 1 if missed else 0
 
 
+def _result_of(row: Row, arguments: argparse.Namespace) -> RowResult:
+    seeds = arguments.seeds or row.workload.seeds
+    skips_baselines = arguments.only == "swarms" or bool(arguments.set)
+    baseline_trials = Trials(arguments.kept, run_missing=not skips_baselines)
+    baselines = _baselines_of(row, baseline_trials, sorted({*row.workload.seeds, *seeds}))
+    if arguments.only == "baselines":
+        return RowResult(row, [], baselines)
+    if arguments.set:
+        return RowResult(row, [swarms.outcome_with(row, seed, arguments.set) for seed in seeds], baselines)
+    trials = Trials(arguments.kept, run_missing=True)
+    return RowResult(row, [swarms.stored_outcome(row, seed, trials) for seed in seeds], baselines)
+
+
+def _write_sections(file: Path, sections: Mapping[str, str]) -> None:
+    page = file.read_text(encoding="utf-8")
+    for name, section in sections.items():
+        page = replace_section(page, name, section, by="make worth")
+    file.write_text(page, encoding="utf-8")
+
+
 def _set_up_process() -> None:
     set_up_process()
+    keep_freed_memory()
     torch.set_flush_denormal(True)  # Pythia's attention produces denormals, which CPUs process slowly.
 
 
@@ -86,7 +94,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     names = ", ".join(row.name for row in ROWS)
     parser.add_argument(
-        "--rows", nargs="+", metavar="PATTERN", help=f"such as '14m-*/4'. The rows are: {names}"
+        "--rows", nargs="+", metavar="PATTERN", help=f"such as 'gpu-*'. The rows are: {names}"
     )
     parser.add_argument("--seeds", nargs="+", type=int, metavar="N", help="by default, those of each row")
     parser.add_argument("--only", choices=("baselines", "swarms"), help="run only these trials")

@@ -1,7 +1,8 @@
 """The baselines: one machine, and data-parallel training on an infinitely fast network.
 
 Each gets its own learning rate and momentum (AdamW's beta1, or Muon's momentum) from a coordinate search on
-seed 1. The search ends at a setting whose neighbours on the grid have all been tried and are no better.
+seed 1, and in some workloads one machine also gets its batch size. The search ends at a setting whose neighbours
+on the grid have all been tried and are no better.
 """
 
 from __future__ import annotations
@@ -15,7 +16,7 @@ from torch import Tensor
 
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
-from benchmarks.quality.worth.workloads import BATCH, Workload, baseline_spec, miniature, task_of, trainer_of
+from benchmarks.quality.worth.workloads import Workload, baseline_spec, miniature, task_of, trainer_of
 from benchmarks.stored_results import probe_digest
 from gossamer.netsim.run.worth import descend, with_learning_rate
 from gossamer.training.inner.tasks import Task
@@ -25,6 +26,8 @@ from gossamer.training.spec.run_spec import RunSpec
 RATE_GRID = range(-10, 11)
 """The learning rates to search, as powers of the square root of 2 times the workload's first rate."""
 MOMENTA = (0.0, 0.5, 0.75, 0.9, 0.96, 0.99)
+BATCH_GRID = range(4)
+"""The batch sizes to search, as powers of 2 times the workload's, which is the smallest that keeps a machine busy."""
 SWEEP_SEED = 1
 
 
@@ -35,8 +38,10 @@ class Baseline:
     workload: Workload
     machines: int
     steps: int
+    """The duration, in steps of the workload's batch size. With a larger batch, the run has fewer steps."""
     rate_index: int
     momentum_index: int
+    batch_index: int = 0
 
     @property
     def rate(self) -> float:
@@ -46,8 +51,17 @@ class Baseline:
     def momentum(self) -> float:
         return MOMENTA[self.momentum_index]
 
+    @property
+    def steps_taken(self) -> int:
+        return round(self.steps / (1 << self.batch_index))
+
+    @property
+    def batch(self) -> int:
+        """The sequences in one step of all machines."""
+        return self.machines * (self.workload.batch << self.batch_index)
+
     def spec(self, seed: int) -> RunSpec:
-        spec = baseline_spec(self.workload, steps=self.steps, batch=BATCH * self.machines, seed=seed)
+        spec = baseline_spec(self.workload, steps=self.steps_taken, batch=self.batch, seed=seed)
         key = "momentum" if isinstance(spec.model, GptSpec) else "beta1"
         return with_overrides(with_learning_rate(spec, self.rate), [f"optimizer.{key}={self.momentum}"])
 
@@ -61,24 +75,37 @@ class Baselines:
 
     def alone(self) -> list[Baseline]:
         """Return the single machine's best setting for each length, shortest first."""
-        workload = self._workload
-        momentum = 0.9 if isinstance(workload.model, GptSpec) else 0.5
-        start = Baseline(workload, 1, workload.steps, 0, MOMENTA.index(momentum))
-        tuned = []
+        workload, start, tuned = self._workload, self._first_setting(), []
         for length in workload.lengths:
             start = replace(start, steps=length * workload.steps)
-            start = self._tune(start) if length <= workload.momentum_swept_up_to else self._tune_rate(start)
+            if length <= workload.momentum_swept_up_to:
+                start = self._tune(start)
+            elif length <= workload.rate_swept_up_to:
+                start = self._tune_rate(start)
+            if length <= workload.batch_swept_up_to:
+                start = self._tune_batch(start)
             tuned.append(start)
         return tuned
 
     def data_parallel(self, machines: int) -> Baseline:
+        workload = self._workload
+        if workload.tuned_like:
+            shorter = Baselines(workload.tuned_like, self._trials).data_parallel(machines)
+            return replace(shorter, workload=workload, steps=workload.steps)
         start = self.alone()[0]
         # Larger batches allow higher rates, so starting higher saves trials.
         rate_index = start.rate_index + int(math.log2(machines) / 2)
-        return self._tune(replace(start, machines=machines, rate_index=rate_index))
+        return self._tune(replace(start, machines=machines, rate_index=rate_index, batch_index=0))
 
     def losses(self, baseline: Baseline, seeds: Sequence[int]) -> list[float]:
         return [self._loss(baseline, seed) for seed in seeds]
+
+    def _first_setting(self) -> Baseline:
+        workload = self._workload
+        if workload.tuned_like:
+            return replace(Baselines(workload.tuned_like, self._trials).alone()[-1], workload=workload)
+        momentum = 0.9 if isinstance(workload.model, GptSpec) else 0.5
+        return Baseline(workload, 1, workload.steps, 0, MOMENTA.index(momentum))
 
     def _tune(self, start: Baseline) -> Baseline:
         while True:
@@ -104,10 +131,22 @@ class Baselines:
             raise RuntimeError(f"{start.workload.name}: the best momentum is at the edge; extend MOMENTA")
         return replace(start, momentum_index=best)
 
+    def _tune_batch(self, start: Baseline) -> Baseline:
+        """Search the batch size with a rate that follows its square root, and tune the rate of a new size."""
+
+        def with_batch(index: int) -> Baseline:
+            return replace(start, batch_index=index, rate_index=start.rate_index + index - start.batch_index)
+
+        best = descend(lambda index: self._loss(with_batch(index)), start.batch_index, BATCH_GRID)
+        return start if best == start.batch_index else self._tune_rate(with_batch(best))
+
     def _loss(self, baseline: Baseline, seed: int = SWEEP_SEED) -> float:
         workload, spec = self._workload, baseline.spec(seed)
         method = "alone" if baseline.machines == 1 else f"data-parallel on {baseline.machines}"
-        setting = f"{baseline.steps} steps, rate {baseline.rate:g}, momentum {baseline.momentum:g}"
+        setting = (
+            f"{spec.train.steps} steps, batch {spec.train.batch},"
+            f" rate {baseline.rate:g}, momentum {baseline.momentum:g}"
+        )
         key = trial_key(workload, spec, probe_digest(_probe, miniature(workload)))
         description = f"{workload.name}, {method}, {setting}, seed {seed}"
         return self._trials.outcome(key, description, partial(_train, workload, spec)).loss

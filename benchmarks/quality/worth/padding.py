@@ -19,9 +19,10 @@ BLOCK = 4096
 
 
 class PaddedCodec:
-    """Appends zeros to the output of a lossy ``codec``, which makes it ``factor`` times as long."""
+    """Appends zeros to the output of ``codec``, which makes it ``factor`` times as long."""
 
     lossless = False
+    """Nodes take the bytes of a lossless codec for plain fp32."""
 
     def __init__(self, codec: BlockCodec, factor: float) -> None:
         self._codec = codec
@@ -48,10 +49,6 @@ class PaddedCodec:
 
 
 def padded_updates(factor: float) -> AbstractContextManager[object]:
-    """Return a context in which new nodes pad their compressed pseudo-gradients and updates by ``factor``."""
-    padded = {
-        name: PaddedCodec(codec, factor)
-        for name, codec in UPDATE_CODECS.items()
-        if factor > 1 and not codec.lossless
-    }
+    """Return a context in which new nodes pad their pseudo-gradients and updates by ``factor``."""
+    padded = {name: PaddedCodec(codec, factor) for name, codec in UPDATE_CODECS.items() if factor > 1}
     return mock.patch.dict(UPDATE_CODECS, padded)

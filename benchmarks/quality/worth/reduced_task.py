@@ -1,11 +1,7 @@
 """Gossamer's fine-tuning task, made cheap enough for hundreds of runs on a CPU.
 
-Every method in the table uses the same two reductions:
-
-* The output layer covers only the most frequent tokens, and other targets are not scored. With all 50,304
-  tokens, that layer would be most of a step. In full fine-tuning, only these tokens' embeddings are trained.
-* Under adapters, a CPU with bf16 instructions uses them for the frozen feed-forward and attention output
-  layers. Pythia's attention scores and logits are too large for bf16, so their layers stay in fp32.
+The output layer covers only the most frequent tokens, and other targets are not scored. With all 50,304 tokens, that
+layer would be most of a step. In full fine-tuning, only these tokens' embeddings are trained. All methods share this.
 """
 
 from __future__ import annotations
@@ -21,13 +17,11 @@ from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.tokens.dataset import PackedSequences
 
-BF16_LAYERS = ("dense", "dense_h_to_4h", "dense_4h_to_h")
-
 
 class ReducedTask(LanguageTask):
     """A language task that predicts only the token ids in ``vocabulary``."""
 
-    def __init__(self, *args: Any, vocabulary: Tensor, bf16: bool, **kwargs: Any) -> None:
+    def __init__(self, *args: Any, vocabulary: Tensor, **kwargs: Any) -> None:
         super().__init__(*args, **kwargs)
         embedding, head = self.model.get_input_embeddings(), self.model.get_output_embeddings()
         rank_of = torch.full((embedding.num_embeddings,), IGNORE_INDEX)
@@ -36,9 +30,6 @@ class ReducedTask(LanguageTask):
         head.weight = nn.Parameter(head.weight.detach()[vocabulary], head.weight.requires_grad)
         if embedding.weight.requires_grad:
             self.model.set_input_embeddings(_PartlyTrainedEmbedding(embedding.weight, vocabulary, rank_of))
-        for name, module in list(self.model.named_modules()):
-            if bf16 and name.rpartition(".")[2] in BF16_LAYERS and hasattr(module, "base_layer"):
-                module.base_layer = _FrozenBf16Linear(module.base_layer)
 
     def _tensors(self, packed: PackedSequences) -> Batch:
         ranks = self._rank_of[np.maximum(packed.targets, 0)]
@@ -57,13 +48,3 @@ class _PartlyTrainedEmbedding(nn.Module):
         ranks = self._rank_of[tokens]
         trained = F.embedding(ranks.clamp(min=0), self.weight)
         return torch.where(ranks[..., None] >= 0, trained, self._frozen[tokens])
-
-
-class _FrozenBf16Linear(nn.Module):
-    def __init__(self, linear: nn.Linear) -> None:
-        super().__init__()
-        self.weight = linear.weight.detach().bfloat16()
-        self.bias = linear.bias.detach()
-
-    def forward(self, inputs: Tensor) -> Tensor:
-        return F.linear(inputs.bfloat16(), self.weight) + self.bias

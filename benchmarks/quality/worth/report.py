@@ -18,7 +18,7 @@ BaselineLosses = Mapping[Baseline, Sequence[float]]
 
 @dataclass(frozen=True, slots=True)
 class RowResult:
-    """A row's outcome for each seed. The worths are None if the baselines that they need are missing."""
+    """A row's outcome for each seed. The worths are None if the trials that they need are missing."""
 
     row: Row
     outcomes: Sequence[Outcome]
@@ -29,7 +29,7 @@ class RowResult:
 
     @property
     def worth(self) -> Worth | None:
-        return self.worth_of(self.mean("loss"), self.mean("time_s"))
+        return self.worth_of(self.mean("loss"), self.mean("time_s")) if self.outcomes else None
 
     @property
     def data_parallel_worth(self) -> Worth | None:
@@ -64,9 +64,9 @@ def _target(result: RowResult) -> float:
 
 
 def worth_table(results: Sequence[RowResult]) -> str:
-    header = ["model and data", "swarm", "worth", "by seed", "data-parallel"]
+    header = ["workload", "swarm", "worth", "by seed", "data-parallel"]
     lines = [[*header, "held-out loss", "seconds", "merges", "MB sent per member"]]
-    for result in results:
+    for result in (each for each in results if each.outcomes):
         by_seed = (result.worth_of(outcome.loss, outcome.time_s) for outcome in result.outcomes)
         lines.append(
             [
@@ -84,13 +84,14 @@ def worth_table(results: Sequence[RowResult]) -> str:
     return as_markdown(lines)
 
 
-def baseline_table(baselines: BaselineLosses) -> str:
-    lines = [["model and data", "method", "steps", "best rate", "best momentum", "held-out loss"]]
+def baseline_table(results: Sequence[RowResult]) -> str:
+    baselines = {baseline: losses for result in results for baseline, losses in result.baselines.items()}
+    lines = [["workload", "method", "steps × tokens", "rate", "momentum", "held-out loss"]]
     lines += [
         [
             baseline.workload.title,
             "one machine" if baseline.machines == 1 else f"data-parallel, {baseline.machines} machines",
-            f"{baseline.steps:,}",
+            f"{baseline.steps_taken:,} × {baseline.batch * baseline.workload.model.context:,}",
             f"{baseline.rate:g}",
             f"{baseline.momentum:g}",
             _with_spread(losses),
@@ -105,4 +106,5 @@ def _text(worth: Worth | None) -> str:
 
 
 def _with_spread(losses: Sequence[float]) -> str:
-    return f"{statistics.fmean(losses):.4f} ± {(max(losses) - min(losses)) / 2:.4f}"
+    spread = f" ± {(max(losses) - min(losses)) / 2:.4f}" if len(losses) > 1 else ""
+    return f"{statistics.fmean(losses):.4f}{spread}"

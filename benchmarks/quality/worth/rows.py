@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from benchmarks.quality.worth.gpu_spec import gpu_spec
 from benchmarks.quality.worth.workloads import (
-    CHAT_14M,
+    CHAT_1000,
+    CHAT_4000,
     CODE_14M,
     FULL,
-    HEADERS_31M,
-    PROSE_70M,
     SCRATCH,
     Workload,
     parameters_of,
@@ -21,6 +21,8 @@ from gossamer.training.spec.run_spec import RunSpec
 
 ADAPTER_VALUES_8B = 41_943_040
 """Rank-16 adapters on all linear layers of Llama 3 8B."""
+TOKENS_PER_S_8B = 1700
+"""The assumed speed of a GPU that trains them."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -48,9 +50,11 @@ class Row:
     @property
     def has_data_parallel(self) -> bool:
         """Whether data-parallel training is measured for this row. It needs a costly sweep of its own."""
-        return self.speeds == (1.0,) * 4 and self.workload not in (HEADERS_31M, FULL, SCRATCH)
+        return self.speeds == (1.0,) * 4 and self.workload not in (FULL, SCRATCH)
 
     def spec(self, seed: int) -> RunSpec:
+        if self.workload.conversations:
+            return gpu_spec(self.workload, members=len(self.speeds), seed=seed)
         recipe = _default_recipe(self.workload)
         return sized(recipe, self.workload, steps=self.length * self.workload.steps, seed=seed)
 
@@ -67,6 +71,18 @@ def _default_recipe(workload: Workload) -> RunSpec:
     )
 
 
+def _on_gpus(workload: Workload, *, worth_min: float) -> Row:
+    return Row(
+        workload=workload,
+        variant="4",
+        title="4 members",
+        step_s=workload.batch * workload.model.context / TOKENS_PER_S_8B,
+        merged_values=ADAPTER_VALUES_8B,
+        worth_min=worth_min,
+        data_parallel_share_min=0.9,
+    )
+
+
 def _four(workload: Workload) -> Row:
     # The reduced model trains fewer parameters than the whole one.
     merged_values = 14_067_712 if workload is FULL else 0
@@ -78,51 +94,25 @@ def _alone(workload: Workload) -> Row:
     return replace(_four(workload), variant="1", title="1 member, twice the steps", speeds=(1.0,), length=2)
 
 
-def _four_with_adapters(workload: Workload) -> Row:
-    return replace(_four(workload), worth_min=3.0, data_parallel_share_min=0.9)
-
-
-def _adapter_rows(workload: Workload) -> tuple[Row, ...]:
-    return (
-        Row(workload=workload, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
-        _four_with_adapters(workload),
-    )
-
-
 UNEVEN_SPEEDS = (1.0, 1.0, 0.5, 0.1)
 
-
-def _harder_rows(workload: Workload) -> tuple[Row, ...]:
-    return (
-        Row(
-            workload=workload,
-            variant="8b",
-            title="4 members, merges and steps of an 8B model",
-            step_s=2.0,
-            merged_values=ADAPTER_VALUES_8B,
-            data_parallel_share_min=0.8,
-        ),
-        Row(
-            workload=workload,
-            variant="uneven",
-            title="4 members of speeds 1, 1, 0.5 and 0.1",
-            speeds=UNEVEN_SPEEDS,
-            worth_min=0.75 * sum(UNEVEN_SPEEDS),
-        ),
-    )
-
-
-ROWS = (
-    _alone(CHAT_14M),
-    *_adapter_rows(CHAT_14M),
-    *_harder_rows(CHAT_14M),
+GPU_ROWS = (_on_gpus(CHAT_4000, worth_min=2.6), _on_gpus(CHAT_1000, worth_min=1.9))
+SMALL_STEP_ROWS = (
     _alone(CODE_14M),
-    *_adapter_rows(CODE_14M),
-    *_harder_rows(CODE_14M),
+    Row(workload=CODE_14M, variant="2", title="2 members", speeds=(1.0,) * 2, worth_min=1.7),
+    replace(_four(CODE_14M), worth_min=3.0, data_parallel_share_min=0.9),
+    Row(
+        workload=CODE_14M,
+        variant="uneven",
+        title="4 members of speeds 1, 1, 0.5 and 0.1",
+        speeds=UNEVEN_SPEEDS,
+        worth_min=0.75 * sum(UNEVEN_SPEEDS),
+    ),
     Row(workload=CODE_14M, variant="8", title="8 members", speeds=(1.0,) * 8),
-    *_adapter_rows(PROSE_70M),
-    *_adapter_rows(HEADERS_31M),
     # Merges at a fixed interval of 30 and 15 steps reach these worths.
     replace(_four(FULL), worth_min=1.15),
     replace(_four(SCRATCH), worth_min=1.42),
 )
+TABLES = {"worth": GPU_ROWS, "worth-small-steps": SMALL_STEP_ROWS}
+"""The rows of each table, by the name of its section in the page."""
+ROWS = (*GPU_ROWS, *SMALL_STEP_ROWS)

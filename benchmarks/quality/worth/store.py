@@ -12,7 +12,7 @@ from pathlib import Path
 import msgspec
 from blake3 import blake3
 
-from benchmarks.quality.worth.workloads import Workload
+from benchmarks.quality.worth.workloads import Workload, data_path
 from benchmarks.stored_results import ResultStore, StoredRow
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
@@ -65,6 +65,8 @@ class Trials:
 
 def trial_key(workload: Workload, spec: RunSpec, *more: object) -> str:
     """Return the key of a trial. ``more`` is whatever else determines its outcome, such as a probe's digest."""
+    if workload.conversations and (folder := data_path(workload)):
+        more = (*more, folder.name)
     fields = (canonical_bytes(spec), workload.vocabulary, workload.evaluated_bytes, *more)
     return blake3(msgspec.msgpack.encode(fields)).hexdigest()
 

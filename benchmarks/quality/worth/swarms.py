@@ -44,7 +44,7 @@ def train(row: Row, spec: RunSpec) -> Outcome:
             trainers,
             LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S),
             seed=spec.seed,
-            step_s=[row.step_s / speed for speed in row.speeds],
+            step_s=[row.step_s * spec.train.batch / row.workload.batch / speed for speed in row.speeds],
         )
     if not result.together:
         raise RuntimeError(f"{row.name} did not end with one model that all members contributed to")

@@ -5,7 +5,6 @@ Nothing here depends on Gossamer's default recipes, so the baselines stay valid 
 
 from __future__ import annotations
 
-import sysconfig
 import tempfile
 from collections.abc import Callable
 from dataclasses import dataclass, replace
@@ -19,16 +18,16 @@ import trio
 from msgspec import UNSET
 from torch import Tensor
 
-from benchmarks.quality import python_prose, python_questions
+from benchmarks.quality import package_questions, python_questions
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.untrained_model import TINY, model_folder
+from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from benchmarks.quality.worth.reduced_task import ReducedTask
 from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.node.model import hub
 from gossamer.node.model.base import spec_based_on
 from gossamer.training.data.corpus import Corpus, DataLocation
 from gossamer.training.data.windows import IGNORE_INDEX
-from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task, TaskData, build_task
 from gossamer.training.inner.trainer import init_generator
@@ -46,7 +45,6 @@ from gossamer.training.spec.sections import (
 )
 
 CPU = torch.device("cpu")
-BATCH = 2
 HELD_OUT_BYTES = 1 << 20
 """The held-out text that evaluations sample from. It is large so that the sample covers many documents."""
 COUNTED_SEQUENCES = 4096
@@ -67,7 +65,10 @@ class Workload:
     title: str
     model: HuggingFaceSpec | GptSpec
     source: Literal["stdlib", "jsonl", "text"]
-    """The standard library's code, conversations about it, or the files in ``text_folder``."""
+    """The standard library's code, conversations, or the files in ``text_folder``."""
+    conversations: int = 0
+    """If set, the data is this many of ``package_questions``, and the workload is sized as for an 8B model on GPUs."""
+    batch: int = 2
     steps: int
     """The steps of each member."""
     lengths: tuple[int, ...]
@@ -76,28 +77,58 @@ class Workload:
     """The learning rate at which the sweep starts."""
     momentum_swept_up_to: int = 1
     """Longer runs of the single machine keep the momentum of the next shorter one."""
+    rate_swept_up_to: int = 8
+    batch_swept_up_to: int = 0
+    tuned_like: Workload | None = None
+    """A shorter workload. The searches start from its best settings, and data-parallel training keeps them."""
     seeds: tuple[int, ...] = (1, 2)
     vocabulary: int = 2048
     """The number of tokens that a pretrained model predicts."""
     evaluated_bytes: int = 64 << 10
-    text_folder: Callable[[], Path] = python_prose.cached_folder
+    text_folder: Callable[[], Path] | None = None
 
 
-def _c_headers() -> Path:
-    return Path(sysconfig.get_path("include"))
+def _pythia(*, lora: bool, context: int = 64) -> HuggingFaceSpec:
+    return HuggingFaceSpec(
+        name="EleutherAI/pythia-14m",
+        revision="cf967c0a9a04383db6f7b1108d86b2962634b4ac",
+        lora=LoraSpec() if lora else UNSET,
+        context=context,
+    )
 
 
-def _pythia(size: str, revision: str, *, lora: bool) -> HuggingFaceSpec:
-    name = f"EleutherAI/pythia-{size}"
-    return HuggingFaceSpec(name=name, revision=revision, lora=LoraSpec() if lora else UNSET, context=64)
-
-
-_14M, _70M = "cf967c0a9a04383db6f7b1108d86b2962634b4ac", "a39f36b100fe8a5377810d56c3f4789b9c53ac42"
-_31M = "e556ace21b489575e94e9d50b6dad2fcc7419679"
+# Four machines read about one epoch of these two workloads in their ``steps``.
+CHAT_1000 = Workload(
+    name="gpu-1000",
+    title="1,000 conversations",
+    model=_pythia(lora=True, context=512),
+    source="jsonl",
+    conversations=1000,
+    batch=1,
+    steps=72,
+    lengths=(1, 3),
+    first_rate=7e-4,
+    momentum_swept_up_to=3,
+    batch_swept_up_to=1,
+    seeds=(1,),
+    evaluated_bytes=HELD_OUT_BYTES,
+)
+CHAT_4000 = replace(
+    CHAT_1000,
+    name="gpu-4000",
+    title="4,000 conversations",
+    conversations=4000,
+    steps=285,
+    lengths=(1, 2, 3),
+    momentum_swept_up_to=0,
+    rate_swept_up_to=0,
+    batch_swept_up_to=0,
+    tuned_like=CHAT_1000,
+)
 CODE_14M = Workload(
     name="14m-code",
     title="pythia-14m, LoRA, code",
-    model=_pythia("14m", _14M, lora=True),
+    model=_pythia(lora=True),
     source="stdlib",
     steps=200,
     lengths=(1, 2, 4, 8),
@@ -105,36 +136,11 @@ CODE_14M = Workload(
     momentum_swept_up_to=2,
     seeds=(1, 2, 3, 4, 5, 6),
 )
-# The conversations last for a little over 800 steps, so a longer run would repeat them.
-CHAT_14M = replace(
-    CODE_14M, name="14m-chat", title="pythia-14m, LoRA, conversations", source="jsonl", lengths=(1, 2, 4)
-)
-PROSE_70M = replace(
-    CODE_14M,
-    name="70m-prose",
-    title="pythia-70m, LoRA, prose",
-    source="text",
-    model=_pythia("70m", _70M, lora=True),
-    lengths=(1, 2, 4),
-    first_rate=3.5e-4,
-    momentum_swept_up_to=1,
-    seeds=(1, 2),
-    evaluated_bytes=40 << 10,
-)
-HEADERS_31M = replace(
-    PROSE_70M,
-    name="31m-headers",
-    title="pythia-31m, LoRA, C headers",
-    model=_pythia("31m", _31M, lora=True),
-    text_folder=_c_headers,
-    seeds=CODE_14M.seeds,
-)
-"""The check of the defaults. Neither this model nor this data may be used to choose them."""
 FULL = replace(
     CODE_14M,
     name="full",
     title="pythia-14m, all weights, code",
-    model=_pythia("14m", _14M, lora=False),
+    model=_pythia(lora=False),
     lengths=(1, 2, 4),
     first_rate=1e-4,
     momentum_swept_up_to=1,
@@ -174,7 +180,7 @@ def baseline_spec(workload: Workload, *, steps: int, batch: int, seed: int) -> R
     optimizer: AdamWSpec | MuonSpec = AdamWSpec(warmup_steps=10, weight_decay=0.0, beta2=0.999)
     if isinstance(workload.model, GptSpec):
         optimizer = MuonSpec(
-            learning_rate=0.04, adamw_learning_rate=6e-3, warmup_steps=100, weight_decay=0.02, beta2=0.99
+            learning_rate=0.04, adamw_learning_rate=6e-3, warmup_steps=72, weight_decay=0.02, beta2=0.99
         )
     data = _DATA_SPECS[workload.source]
     return RunSpec(
@@ -190,7 +196,7 @@ def baseline_spec(workload: Workload, *, steps: int, batch: int, seed: int) -> R
 
 def sized(recipe: RunSpec, workload: Workload, *, steps: int, seed: int) -> RunSpec:
     """Return ``recipe`` with the workload's model, batch size and held-out data."""
-    sizes = [f"train.steps={steps}", f"train.batch={BATCH}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
+    sizes = [f"train.steps={steps}", f"train.batch={workload.batch}", f"data.held_out_bytes={HELD_OUT_BYTES}"]
     return with_overrides(msgspec.structs.replace(recipe, model=workload.model, seed=seed), sizes)
 
 
@@ -216,21 +222,31 @@ def task_of(workload: Workload, spec: RunSpec, *, seed: bytes, like: Workload | 
     data = data_of(workload)
     if isinstance(data, Corpus):
         return build_task(spec, data, part=None, seed=seed, generator=init_generator(spec, ""), device=CPU)
-    # bf16 pays off only in large layers, and only with hardware support.
-    bf16 = parameters_of(workload) > 50e6 and detect_capabilities(CPU).fast_bf16
-    vocabulary = _frequent_tokens(like or workload)
-    return _language_task(ReducedTask, workload, spec, seed, vocabulary=vocabulary, bf16=bf16)
+    task = _language_task(ReducedTask, workload, spec, seed, vocabulary=_frequent_tokens(like or workload))
+    if workload.conversations:
+        use_fast_decoder(task.model)
+    return task
 
 
 def data_of(workload: Workload) -> TaskData:
     if isinstance(workload.model, GptSpec):
         return _standard_library()
-    find = {
-        "stdlib": lambda: None,
-        "jsonl": python_questions.cached_file,
-        "text": workload.text_folder,
-    }
-    return DataLocation(find[workload.source](), cache=Path(tempfile.gettempdir()) / "gossamer-worth-tokens")
+    return DataLocation(data_path(workload), cache=Path(tempfile.gettempdir()) / "gossamer-worth-tokens")
+
+
+def data_path(workload: Workload) -> Path | None:
+    if workload.conversations:
+        return package_questions.cached_folder(
+            workload.conversations, base_folder(workload) / "tokenizer.json"
+        )
+    if workload.text_folder:
+        return workload.text_folder()
+    return python_questions.cached_file() if workload.source == "jsonl" else None
+
+
+def base_folder(workload: Workload) -> Path:
+    assert isinstance(workload.model, HuggingFaceSpec)
+    return _base_of(workload.model)[2]
 
 
 def parameters_of(workload: Workload) -> int:

@@ -1,0 +1,39 @@
+"""The run spec that ``gossamer train new`` writes for members whose GPUs train a large model."""
+
+from __future__ import annotations
+
+import contextlib
+import io
+import tempfile
+from functools import cache
+from pathlib import Path
+from unittest import mock
+
+from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload, base_folder, data_path
+from gossamer.cli.common import CommandContext
+from gossamer.cli.length.step_size import Sizing
+from gossamer.cli.main import main
+from gossamer.training.spec.run_spec import RunSpec, load_run_spec
+
+
+def gpu_spec(workload: Workload, *, members: int, seed: int) -> RunSpec:
+    """Return the command's spec with ``seed``, and with all of the held-out data."""
+    spec = _written_spec(workload, members)
+    return with_overrides(spec, [f"seed={seed}", f"data.held_out_bytes={HELD_OUT_BYTES}"])
+
+
+@cache
+def _written_spec(workload: Workload, members: int) -> RunSpec:
+    inputs = ["--model", str(base_folder(workload)), "--data", str(data_path(workload))]
+    with (
+        tempfile.TemporaryDirectory() as home,
+        # An 8B model keeps a GPU busy with the smallest steps, which the model that stands in for it would not.
+        mock.patch.object(Sizing, "_keeps_busy", return_value=True),
+        mock.patch.object(CommandContext, "show_log"),
+        contextlib.redirect_stdout(io.StringIO()),
+    ):
+        file = Path(home, "worth.toml")
+        options = ["--lora", "--members", str(members), "--sized-for", "gpu", "--home", home]
+        main(["train", "new", str(file), *inputs, *options])
+        return load_run_spec(file)
