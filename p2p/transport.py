@@ -136,6 +136,15 @@ class Transport(PeerSet, Protocol):
         subclass SwarmKeyMismatch or NotAllowed.
         """
 
+    async def connect_through(self, peer: PeerId, neighbour: PeerId) -> None:
+        """Open a *detour*: a circuit to ``peer`` through a ``neighbour`` that is directly connected to both sides.
+
+        It needs no reservation, and replaces any other circuit to ``peer``. Raises PeerUnreachable.
+        """
+
+    def allow_detours(self, is_member: Callable[[PeerId], bool]) -> None:
+        """Relay detours between the peers that ``is_member`` selects, and accept detours through them."""
+
     async def answers_at(self, peer: PeerId, address: str) -> None:
         """Check with a probe dial that ``peer`` answers at ``address``. Raises PeerUnreachable if it does not.
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import math
-from collections.abc import Callable, Collection, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterator, Sequence
 
 import structlog
 import trio
@@ -33,6 +33,7 @@ from gossamer.gossip.discovery.address_book import (
     parse_peer_address,
     save_periodically,
 )
+from gossamer.gossip.discovery.detours import Detours
 from gossamer.gossip.discovery.handshake import HelloHandshake, refusal_text
 from gossamer.gossip.discovery.messages import Hello
 from gossamer.gossip.discovery.transient_connections import TransientConnections
@@ -59,6 +60,8 @@ HIGH_WATER_SHARE, LOW_WATER_SHARE = 0.75, 0.5
 UNUSED_S = 5.0
 """Connections used within this time are kept, because a peer that has just connected is about to send a request."""
 CAPACITY_POLL_S = 0.1
+DETOUR_AFTER_S = 1.0
+"""A dial that takes longer races against a detour, because one without a path ends only at its timeout."""
 RECONNECT_PEER_AFTER_S = 600.0
 """An outbound neighbour becomes a candidate reconnect peer after being connected for this long."""
 UNREACHABLE_ADVICE = "Check that it is running and has that address; there: gossamer invite"
@@ -110,7 +113,8 @@ class ConnectionManager:
         for text in bootstrap:
             peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)
             book.add(peer, [address], "bootstrap")
-        swarm.reach, swarm.peer_set = self.reach, self
+        self._detours = Detours(swarm, self.peers)
+        swarm.reach, swarm.reroute, swarm.peer_set = self.reach, self._detours.avoid_current, self
 
     @property
     def neighbours(self) -> list[PeerId]:
@@ -148,6 +152,7 @@ class ConnectionManager:
         self._reputation.on_ban(lambda peer, problem: self._wake.set())
         self._registers.on_change(self._learn_addresses)
         self._handshake.serve()
+        self._detours.allow()
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._follow_events, self._transport.peer_events())
             nursery.start_soon(self._maintain, nursery)
@@ -155,6 +160,11 @@ class ConnectionManager:
             nursery.start_soon(save_periodically, self._book, self._stable_peers)
 
     async def reach(self, peer: PeerId) -> None:
+        """Connect to ``peer`` if necessary, directly or through a neighbour. Raises PeerUnreachable."""
+        await self._connect(peer, self._dial_or_detour)
+        await self._detours.improve(peer)
+
+    async def _connect(self, peer: PeerId, dial: Callable[[PeerInfo], Awaitable[None]]) -> None:
         """Connect to ``peer`` if necessary, waiting while all connections are in use. Raises PeerUnreachable."""
         if self._reputation.pause_reason:
             raise PeerUnreachable("this node has paused its network traffic")
@@ -162,15 +172,36 @@ class ConnectionManager:
         await self.transient.wait_closed(peer)
         if peer in self._transport.peers():
             return
-        info = self._book.get(peer)
-        if info is None or self._reputation.is_banned(peer):
-            raise PeerUnreachable(f"{peer} is {'banned' if info else 'at no known address'}")
+        if self._reputation.is_banned(peer):
+            raise PeerUnreachable(f"{peer} is banned")
+        info = self._book.get(peer) or PeerInfo(peer, ())
         while len(self._transport.peers() | self._dialling) >= self._limits.peers_max - 1:
             await self._close_idle(unused_s=0.0)
             await trio.sleep(CAPACITY_POLL_S)
-        await self._dial(info)
+        await dial(info)
         if peer not in self._transport.peers():
-            raise PeerUnreachable(f"{peer} did not answer at {', '.join(info.addresses)}")
+            where = ", ".join(info.addresses)
+            raise PeerUnreachable(
+                f"{peer} did not answer at {where}" if where else f"{peer} is at no known address"
+            )
+
+    async def _dial_or_detour(self, info: PeerInfo) -> None:
+        has_failed = trio.Event()
+
+        async def detour() -> None:
+            with trio.move_on_after(DETOUR_AFTER_S):
+                await has_failed.wait()
+            await self._detours.connect(info.peer)
+            if info.peer in self._transport.peers():
+                nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(detour)
+            if info.addresses:
+                await self._dial(info)
+            if info.peer in self._transport.peers():
+                nursery.cancel_scope.cancel()
+            has_failed.set()
 
     def add_hint(self, info: PeerInfo, source: AddressSource) -> None:
         """Add a possible member from an external source to the address book. A dial and a handshake will verify it."""
@@ -245,7 +276,7 @@ class ConnectionManager:
             peer = self._book.any_due(exclude=self._not_to_dial(), now_s=trio.current_time())
             if peer is not None:
                 with contextlib.suppress(PeerUnreachable):
-                    await self.reach(peer)
+                    await self._connect(peer, self._dial)
 
     def _dial_some(self, nursery: trio.Nursery, count: int, outside: Collection[str] = ()) -> bool:
         count = min(count, DIALS_MAX - len(self._dialling))

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 import types
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from typing import Any, TypeVar
 
 import msgspec
@@ -19,6 +19,9 @@ from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, PeerSet, ProtocolName, Transport
 
 T = TypeVar("T")
+
+SPEED_TOLERANCE = 3.0
+"""Members whose uplinks differ by less than this factor share the work of the fastest."""
 
 
 class Swarm:
@@ -45,6 +48,8 @@ class Swarm:
         self.rng = rng
         self.reach: Callable[[PeerId], Awaitable[None]] = self._require_connected
         """Connects to a peer if necessary, or raises PeerUnreachable. The connection manager replaces it."""
+        self.reroute: Callable[[PeerId], None] = lambda peer: None
+        """Asks for another path to a peer whose transfer was too slow. The connection manager replaces it."""
         self.peer_set: PeerSet = transport
         """The connected peers. The connection manager narrows this to those that completed the handshake."""
 
@@ -54,6 +59,20 @@ class Swarm:
 
     def unheard_s(self, peer: PeerId) -> float:
         return self.members.unheard_s(peer, trio.current_time())
+
+    def merge_interval_s(self, peer: PeerId) -> float:
+        """Return the shortest interval between merges that a member's uplink allows, or 0 if it is unknown."""
+        member = self.members.get(peer, trio.current_time())
+        return member.heartbeat.pace.interval_s if member and member.heartbeat.pace else 0.0
+
+    def fastest_first(self, peers: Collection[PeerId]) -> list[PeerId]:
+        """Shuffle ``peers`` so that those with fast uplinks tend to come first, and those with unknown ones last."""
+
+        def rank(peer: PeerId) -> tuple[bool, float]:
+            interval_s = self.merge_interval_s(peer)
+            return not interval_s, (interval_s or 1.0) * self.rng.uniform(1.0, SPEED_TOLERANCE)
+
+        return sorted(sorted(peers), key=rank)
 
     def heads(self) -> Mapping[PeerId, bytes]:
         """Return the latest merge record that each possibly live member has reported.

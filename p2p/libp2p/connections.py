@@ -39,7 +39,7 @@ RENEW_DELAY_S = 0.05
 class Connection:
     peer: PeerId
     session: YamuxSession
-    dialled: str | None  # The address that we dialled, or None for an inbound connection.
+    dialled: str | None  # The address that we dialled, or None for an inbound connection or a detour.
     seen_at: tuple[str, int] | None  # The remote IP address and port, or None for a circuit.
     relay: PeerId | None
     budget: CircuitBudget | None
@@ -84,9 +84,12 @@ class ConnectionTable:
         return sum(conn.session.streams_open for conns in self._by_peer.values() for conn in conns)
 
     def best(self, peer: PeerId) -> Connection | None:
-        """Return the connection for new streams: the newest direct one, otherwise the newest."""
-        conns = self._by_peer.get(peer, [])
-        return next((conn for conn in reversed(conns) if conn.relay is None), conns[-1] if conns else None)
+        """Return the connection for new streams: the newest direct one, else the newest with the highest limits."""
+        conns = reversed(self._by_peer.get(peer, []))
+        return max(conns, key=lambda conn: (conn.relay is None, not conn.limited), default=None)
+
+    def circuits(self, peer: PeerId) -> list[Connection]:
+        return [conn for conn in self._by_peer.get(peer, ()) if conn.relay is not None]
 
     def idle_peers(self) -> list[PeerId]:
         return sorted(
@@ -109,10 +112,7 @@ class ConnectionTable:
         return next((conn.seen_at for conn in conns if conn.seen_at is not None), None)
 
     def relay_of(self, peer: PeerId) -> PeerId | None:
-        conns = self._by_peer.get(peer, [])
-        if any(conn.relay is None for conn in conns):
-            return None
-        return conns[0].relay if conns else None
+        return None if (conn := self.best(peer)) is None else conn.relay
 
     def is_limited(self, peer: PeerId) -> bool:
         """Return whether ``peer`` is connected and new streams to it would use a limited circuit."""
@@ -179,8 +179,10 @@ class ConnectionTable:
         conn = Connection(peer, session, dialled, seen_at, relay, budget)
         alive = self._open_connections(peer)
         if len(alive) >= (CIRCUITS_PER_PEER_MAX if conn.limited else CONNECTIONS_PER_PEER_MAX):
-            # Close the oldest connection, preferring relayed and then idle ones.
-            victim = min(alive, key=lambda other: (other.relay is None, other.session.streams_open > 0))
+            # Close the oldest connection, preferring relayed, limited and then idle ones.
+            victim = min(
+                alive, key=lambda old: (old.relay is None, not old.limited, old.session.streams_open > 0)
+            )
             victim.session.end("replaced by a newer connection")
         self._by_peer.setdefault(peer, []).append(conn)
         self._changed.unpark_all()

@@ -281,6 +281,24 @@ class Libp2pTransport:
             if not lock.statistics().tasks_waiting and not lock.locked():
                 self._dials.pop(info.peer, None)
 
+    async def connect_through(self, peer: PeerId, neighbour: PeerId) -> None:
+        if not self._gater.allows(peer) or len(self.peers() - {peer}) >= self._limits.peers_max:
+            raise PeerUnreachable(f"this node may not connect to {peer} now")
+        replaced = self._connections.circuits(peer)
+        try:
+            with trio.fail_after(self._limits.dial_timeout_s):
+                stream = await self._circuits.open(neighbour, peer)
+                await self._upgrade_outbound(peer, stream, dialled=None, seen_at=None, relay=neighbour)
+        except (GossamerError, OSError, trio.TooSlowError) as error:
+            raise PeerUnreachable(f"cannot reach {peer} through {neighbour}", why=str(error)) from error
+        for circuit in replaced:
+            circuit.replaced = True
+
+    def allow_detours(self, is_member: Callable[[PeerId], bool]) -> None:
+        self._circuits.is_member = is_member
+        if self.relay is not None:
+            self.relay.is_member = is_member
+
     async def open_stream(self, peer: PeerId, protocol: ProtocolName) -> FlowStream:
         connection = self._connections.best(peer)
         if connection is None:
@@ -317,16 +335,7 @@ class Libp2pTransport:
             await self._dial(PeerInfo(info.peer, addresses))
         except PeerUnreachable:
             if not await self._hole_puncher.punch(info.peer):
-                await self._change_to_member_relay(info)
                 raise
-
-    async def _change_to_member_relay(self, info: PeerInfo) -> None:
-        """Replace a limited circuit with one through a connected member, if the peer has a reservation at one."""
-        if self._connections.is_limited(info.peer):
-            current = self.relay_of(info.peer)
-            others = [address for address in info.addresses if _relay_in(address) in self.peers() - {current}]
-            with contextlib.suppress(PeerUnreachable):
-                await self._dial(PeerInfo(info.peer, tuple(others)))
 
     def _dial_order(self, address: str) -> int:
         """Sort key: direct addresses, then circuits through connected members (higher limits), then public relays."""

@@ -1,8 +1,8 @@
 """The client side of circuit relay v2: reservations, and opening and accepting circuits.
 
 The caller chooses the relays, and the transport secures and multiplexes each circuit. An inbound circuit is
-accepted only from a relay at which we hold a reservation, and only if the remote peer proves the id that the
-relay reported. A relay can therefore refuse or delay connections, but cannot impersonate a peer.
+accepted only from a member or a relay at which we hold a reservation, and only if the remote peer proves the id
+that the relay reported. A relay can therefore refuse or delay connections, but cannot impersonate a peer.
 """
 
 from __future__ import annotations
@@ -61,6 +61,7 @@ class RelayClient:
         self._transport = transport
         self._limits = limits
         self.on_circuit = on_circuit
+        self.is_member: Callable[[PeerId], bool] = lambda peer: False
         self.held: dict[PeerId, Any] = {}
         """The relays at which we hold a reservation, with the limit that each applies to a circuit."""
 
@@ -131,7 +132,7 @@ class RelayClient:
         with trio.fail_after(self._limits.stream_timeout_s):
             request = await receive(stream, StopMessage)
             is_connect = request.type == StopMessage.CONNECT
-            if not is_connect or relay not in self.held:
+            if not is_connect or not (relay in self.held or self.is_member(relay)):
                 refusal = Status.PERMISSION_DENIED if is_connect else Status.UNEXPECTED_MESSAGE
                 return await send(stream, StopMessage(type=StopMessage.STATUS, status=refusal))
             source = peer_in_message(request)

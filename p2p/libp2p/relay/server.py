@@ -1,8 +1,8 @@
 """The relay side of circuit relay v2 ("hop"), which forwards connections to peers that cannot be dialled.
 
 Circuits are encrypted end to end, so the relay learns only the two peer ids. It never dials: the target must
-be connected and hold a reservation. A reservation ends with its connection, or when its stream is reset.
-Keeping that stream open stops both sides from treating the connection as idle.
+be connected, and hold a reservation unless both ends are members. A reservation ends with its connection, or
+when its stream is reset. Keeping that stream open stops both sides from treating the connection as idle.
 """
 
 from __future__ import annotations
@@ -51,6 +51,7 @@ class RelayService:
     def __init__(self, transport: Transport, config: RelayConfig, *, limits: Limits) -> None:
         self.offered = False
         """True if reservations are accepted. Only set this when other peers can dial this node."""
+        self.is_member: Callable[[PeerId], bool] = lambda peer: False
         self.bytes_relayed = 0
         self._transport = transport
         self._limits = limits
@@ -111,7 +112,8 @@ class RelayService:
     async def _connect(self, source: PeerId, target: PeerId, stream: FlowStream) -> None:
         if self._transport.relay_of(source) is not None:
             return await self._send_status(stream, Status.PERMISSION_DENIED)
-        if target not in self.reserved():
+        is_detour = self.is_member(source) and self.is_member(target) and source != target
+        if not (target in self.reserved() or (is_detour and self._transport.relay_of(target) is None)):
             return await self._send_status(stream, Status.NO_RESERVATION)
         busiest = max(self._circuits[source], self._circuits[target])
         if (

@@ -102,6 +102,42 @@ async def open_relayed_pair(
         yield RelayedPair(relay, hidden, dialler)
 
 
+@pytest.mark.parametrize("is_member_at", ["relay", "hidden", "both"])
+async def test_detour_needs_no_reservation_but_membership_at_the_relay_and_the_target(
+    is_member_at: str,
+) -> None:
+    async with open_relayed_pair(reserve=False) as hosts:
+        relay, hidden, dialler = hosts.relay.local.peer, hosts.hidden.local.peer, hosts.dialler.local.peer
+        hosts.relay.offer_relay(False)
+        hosts.relay.allow_detours(lambda peer: is_member_at != "hidden")
+        hosts.hidden.allow_detours(lambda peer: is_member_at != "relay")
+        await hosts.dialler.connect(hosts.relay.local)
+        if is_member_at != "both":
+            with pytest.raises(PeerUnreachable):
+                await hosts.dialler.connect_through(hidden, relay)
+            return
+        await hosts.dialler.connect_through(hidden, relay)
+        assert await ask_echo(hosts.dialler, hidden, b"hello") == b"hello"
+        assert hosts.dialler.relay_of(hidden) == hosts.hidden.relay_of(dialler) == relay
+
+
+async def test_detour_replaces_a_limited_circuit() -> None:
+    limited = replace(LIMITS, relay_circuit_bytes_max=128 << 10)
+    async with open_relayed_pair(limits=limited) as hosts, open_host(terms=FAST) as neighbour:
+        hidden, data = hosts.hidden.local.peer, bytes(1 << 20)
+        await hosts.dialler.connect(hosts.circuit)
+        assert await hosts.dialler.request_size(hidden) is not None
+        for host in (hosts.hidden, hosts.dialler, neighbour):
+            host.allow_detours(lambda peer: True)
+        for host in (hosts.hidden, hosts.dialler):
+            await host.connect(neighbour.local)
+        assert await ask_echo(hosts.hidden, neighbour.local.peer, b"connected") == b"connected"
+        await hosts.dialler.connect_through(hidden, neighbour.local.peer)
+        assert await hosts.dialler.request_size(hidden) is None
+        assert await ask_echo(hosts.dialler, hidden, data) == data
+        assert hosts.hidden.relay_of(hosts.dialler.local.peer) == neighbour.local.peer
+
+
 async def test_undiallable_peer_is_reached_through_relay() -> None:
     async with open_relayed_pair() as hosts:
         hidden, dialler = hosts.hidden.local.peer, hosts.dialler.local.peer
