@@ -55,7 +55,7 @@ COSTS: Mapping[str, float] = MappingProxyType(
         "resting": 0.0,  # the peer is paused and will resume by itself
         "stall": 4.0,  # promised bytes arrived too slowly
         "broken": 1.0,  # a stream that ended early
-        "not-held": 0.5,  # the peer offered a blob that it no longer has
+        "not-held": 0.0,  # the peer lacks a blob; it may never have offered it
         "not-served": 0.0,  # announced batches were not sent; an honest peer may have just dropped them
         "other-state": 0.0,  # different weights for the same probes; either side may be at fault
         "unvouched": 0.0,  # the peer relies on a snapshot that no known member voted for

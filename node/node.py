@@ -6,7 +6,7 @@ loss, and the startup and shutdown order.
 
 Invariants:
 
-* The network never blocks training.
+* The network never blocks training, except while a node downloads weights that will replace its own.
 * Only the training worker writes weights.
 * A graceful stop sends a goodbye and checkpoints the last step, and each of its stages has a timeout.
 """
@@ -121,6 +121,7 @@ class Node(Generic[M]):
             limits=contact.limits,
             rng=rng,
             reach=contact.connections.reach,
+            on_bytes=contact.members.received_from,
         )
 
         self.phase = "starting"

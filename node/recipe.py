@@ -41,6 +41,7 @@ class Recipe(MergeRules):
             shared_init=spec.init == "shared",
             adaptive=spec.schedule.preset == "adaptive",
             robust=bool(spec.merge.robust),
+            spares_slow_links=spec.recipe_number >= 2,
             weighting=weighting_of(spec),
         )
 
@@ -48,6 +49,11 @@ class Recipe(MergeRules):
     def error_feedback(self) -> bool:
         """True if owners add their residuals to their sums. False with replicas, whose sums must be bit-identical."""
         return self.replicas == 1
+
+    @property
+    def stores_momentum(self) -> bool:
+        """False if a state holds only the weights, because the outer optimizer would multiply its momentum by 0."""
+        return self.spec.recipe_number < 2 or bool(self.updates and self.updates.momentum_factor)
 
     @property
     def spares_light(self) -> bool:
@@ -84,7 +90,7 @@ class Recipe(MergeRules):
             weights,
             updates=usual,
             closing=tuple(closing) if self.spec.recipe_number >= 2 else (),
-            states=tuple(state_bytes(size) for size in sizes),
+            states=tuple(state_bytes(size, momentum=self.stores_momentum) for size in sizes),
             turns=partitions.by_fragment if is_streaming(self.spec.outer) else (),
             rules=self,
         )

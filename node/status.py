@@ -91,6 +91,15 @@ class HeldOutCurve(msgspec.Struct, frozen=True, kw_only=True):
 PaceLimit = Literal["steps", "uplink", "budget"]
 
 
+DiscardReason = Literal["rejected", "refused", "behind", "rollback"]
+DISCARD_REASONS: dict[str, str] = {
+    "rejected": "rejected as outliers",
+    "refused": "refused by the other members in several merges in a row",
+    "behind": "trained on weights that were too old",
+    "rollback": "undone by a rollback or a skipped merge",
+}
+
+
 class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """How often merges happen under the adaptive schedule."""
 
@@ -418,6 +427,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """None unless the run has the adaptive schedule."""
     contributions: Contributions | None = None
     """None before the first merge, and in one-byte mode."""
+    discarded: dict[str, int] = {}
+    """This node's tokens since its start that will never be merged, by reason: rejected, refused, behind, rollback."""
     arrival: WeightsDownload | None = None
     """None unless merged weights are being downloaded."""
     records: ProbeStatus | None = None

@@ -16,6 +16,7 @@ from gossamer.cli.views.curve import curve_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import (
+    DISCARD_REASONS,
     WAIT_ADVICE,
     DataReading,
     JoiningPeer,
@@ -279,6 +280,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         *([("data", escape(one_line(status.data)))] if status.data else []),
         *([("read", _reading_text(status.reading, status.unit))] if status.reading else []),
         *_exchange_lines(status),
+        *([("lost", _discarded_text(status))] if status.discarded else []),
         *_network_lines(status),
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
         *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
@@ -293,6 +295,13 @@ def _training_text(status: NodeStatus) -> str:
     if status.is_custom and status.loss is None:
         measured = "no loss yet (report it with swarm.log(loss=...))"
     return f"{measured}  {speed_text(status)}  {escape(one_line(status.device))}  {size}"
+
+
+def _discarded_text(status: NodeStatus) -> str:
+    return "; ".join(
+        f"{pluralize(tokens, status.unit)} {escape(DISCARD_REASONS.get(reason, reason))}"
+        for reason, tokens in sorted(status.discarded.items())
+    )
 
 
 def _logged_text(logged: Mapping[str, float | None]) -> str:

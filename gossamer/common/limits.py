@@ -82,13 +82,13 @@ class Limits:
     chunks_in_flight_per_peer: int = 4
     """Number of 1 MiB chunks requested ahead from one provider, or more if the receive window has grown to fit more."""
     chunk_turn_s: float = 300.0
-    """Seconds to wait in the queue of a busy provider, which sends a keep-alive every few seconds. A 250 kB/s link
-    serves one chunk to each of ``peers_inbound_max`` peers in this time."""
+    """Seconds to wait in the queue of a blob's only provider, which sends a keep-alive every few seconds, and then for
+    one 1 MiB chunk. A 250 kB/s link serves one chunk to each of ``peers_inbound_max`` peers in this time."""
     chunk_timeout_s: float = 30.0
-    """Seconds allowed to transfer one 1 MiB chunk once its turn has come. This sets a minimum rate of 34 KiB/s for
-    both sides, or 280 kB/s for a node that fetches eight blobs at once."""
+    """Seconds after which a queued or slow chunk is requested from another provider, if there is one."""
     chunk_stall_s: float = 8.0
-    """Seconds without any data after which the transfer of a chunk counts as stalled."""
+    """Seconds without any data after which the transfer of a chunk counts as stalled. While other chunks are arriving,
+    it gets ``chunk_timeout_s``."""
     kept_chunks_bytes_max: int = 8 << 30
     """Maximum bytes of chunks cached from failed fetches, so that a retry can resume. Fits the largest blob."""
     kept_chunks_s: float = 120.0
@@ -118,7 +118,7 @@ class Limits:
     """Maximum seconds that a proposer waits for partition sums or for acknowledgements. Above 268 million trained
     parameters, it grows in proportion to them, up to an hour."""
     merge_bytes_per_s_min: int = 1 << 20
-    """Transfer rate in bytes per second that merge timeouts assume until a rate has been measured."""
+    """Transfer rate in bytes per second at which a member is in time for a merge, however fast the others are."""
     merge_turn_s: float = 1.0
     """Seconds between the turns of successive proposers."""
     merge_retry_s_max: float = 30.0

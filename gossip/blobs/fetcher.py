@@ -22,7 +22,6 @@ from gossamer.common.errors import (
     StreamBroken,
     TransportError,
 )
-from gossamer.common.idle_timeout import renew
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.download import BlobDownload, HolderFailed, PartialDownloadCache
@@ -40,6 +39,7 @@ from gossamer.gossip.blobs.messages import (
     WantManifest,
 )
 from gossamer.gossip.blobs.ranges import RangeFetch, RangeSource, receive_reply
+from gossamer.gossip.blobs.stalls import StallDetector, StreamWatch
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
@@ -65,7 +65,10 @@ class FetchFailed(GossamerError):
 
 
 class BlobFetcher:
-    """Fetches blobs without storing them. ``reach(peer)`` must connect if necessary, or raise PeerUnreachable."""
+    """Fetches blobs without storing them. ``reach(peer)`` must connect if necessary, or raise PeerUnreachable.
+
+    ``on_bytes(peer, now_s)`` is called whenever bytes of a chunk arrive.
+    """
 
     def __init__(
         self,
@@ -75,7 +78,10 @@ class BlobFetcher:
         limits: Limits,
         rng: random.Random,
         reach: Callable[[PeerId], Awaitable[None]],
+        on_bytes: Callable[[PeerId, float], None] = lambda peer, now_s: None,
     ) -> None:
+        self.on_bytes = on_bytes
+        self.stalls = StallDetector(limits)
         self.transport = transport
         self.reputation = reputation
         self.limits = limits
@@ -85,6 +91,8 @@ class BlobFetcher:
         self.bytes_fetched: Counter[PeerId] = Counter()
         """Verified bytes received since startup, by holder."""
         self._open_streams: Counter[PeerId] = Counter()
+        self._stalled_s: dict[PeerId, float] = {}
+        """When each holder was last penalized for a stall, if that was recent."""
         self._downloads: list[BlobDownload] = []
         self.partial_downloads = PartialDownloadCache(limits)
         self._sources: WeakValueDictionary[PeerId, RangeSource] = WeakValueDictionary()
@@ -160,7 +168,7 @@ class BlobFetcher:
             try:
                 await _HolderStream(self, download, peer, limiter).run()
             except HolderFailed as failure:
-                self.reputation.penalize(peer, failure.reason, failure.detail)
+                self._penalize(peer, failure)
                 download.failures.append(f"{peer}: {failure}")
             except TransportError as error:
                 download.failures.append(f"{peer}: {error.what}")
@@ -170,6 +178,18 @@ class BlobFetcher:
                 self._open_streams = +self._open_streams  # Drops the zero counts.
         if not download.missing and len(nursery.child_tasks) > 1:
             nursery.cancel_scope.cancel()
+
+    def _penalize(self, peer: PeerId, failure: HolderFailed) -> None:
+        """One outage stalls all streams from a holder, and counts once. On a circuit, the relay may have caused it."""
+        if failure.reason == "stall":
+            now_s, recent_s = trio.current_time(), self.limits.chunk_stall_s
+            self._stalled_s = {
+                each: at_s for each, at_s in self._stalled_s.items() if now_s - at_s < recent_s
+            }
+            if peer in self._stalled_s or self.transport.relay_of(peer) is not None:
+                return
+            self._stalled_s[peer] = now_s
+        self.reputation.penalize(peer, failure.reason, failure.detail)
 
     def range_source(self, peer: PeerId) -> RangeSource:
         """Return the range source for ``peer``, which all fetches from that peer share."""
@@ -265,45 +285,45 @@ class _HolderStream:
             await send_frame(stream, b"".join(requests))
 
     async def _receive_manifest(self, stream: FlowStream) -> Manifest:
-        with trio.move_on_after(self._limits.chunk_stall_s):
+        with self._fetcher.stalls.watch():
             return await receive_reply(stream, Manifest, MANIFEST_BYTES_MAX, self._limits)
         raise HolderFailed("stall", "the manifest did not arrive in time")
 
     async def _receive_outstanding(self, stream: FlowStream) -> None:
         """Receive all outstanding chunks. One cancel scope is reused, because creating one per chunk is slow."""
-        with trio.move_on_after(min(self._limits.chunk_turn_s, self._limits.chunk_stall_s)) as deadline:
+        with self._fetcher.stalls.watch() as watch:
             while self._outstanding:
                 first = self._outstanding[0]
-                for index in range(first, first + await self._receive_next(stream, deadline)):
+                for index in range(first, first + await self._receive_next(stream, watch)):
                     self._download.accept_chunk(index, self._peer)
                     self._outstanding.popleft()
                     self._fetcher.count_fetched(self._peer, chunk_size(self._download.ref, index))
                 await self._request_chunks(stream)
-        if deadline.cancelled_caught:
+        if watch.scope.cancelled_caught:
             raise HolderFailed("stall", f"chunk {first} arrived too slowly")
 
-    async def _receive_next(self, stream: FlowStream, deadline: trio.CancelScope) -> int:
+    async def _receive_next(self, stream: FlowStream, watch: StreamWatch) -> int:
         """Read the chunks of one reply into the blob's buffer and return their number.
 
-        They must arrive within ``chunk_timeout_s`` of the start of their upload, with no pause longer than
-        ``chunk_stall_s``.
+        The wait for the upload and the upload itself each get ``chunk_timeout_s`` if there is another holder, and
+        otherwise ``chunk_turn_s``.
         """
-        due_s, filled = trio.current_time(), 0
-        latest_s = due_s + self._limits.chunk_turn_s
-        waiting = True
-        renew(deadline, self._limits.chunk_stall_s, latest_s=latest_s)
+        limits, began_s, filled = self._limits, trio.current_time(), 0
+        watch.restart()
         chunks = await self._receive_header(stream)
         buffer = self._download.chunk_buffer(self._outstanding[0], chunks)
         while filled < len(buffer):
-            renew(deadline, self._limits.chunk_stall_s, latest_s=latest_s)
+            if trio.current_time() - began_s > limits.chunk_timeout_s:
+                self._switch_holder_if_possible()
+            watch.restart(latest_s=began_s + limits.chunk_turn_s)
             if not (count := await stream.receive_into(buffer[filled:])):
                 raise StreamBroken(f"the stream ended {len(buffer) - filled} bytes early")
+            self._fetcher.on_bytes(self._peer, now_s := trio.current_time())
+            if filled <= KEEP_ALIVE_BYTES_MAX < filled + count:
+                began_s = now_s
+            if count > KEEP_ALIVE_BYTES_MAX:
+                self._fetcher.stalls.data_arrived(now_s)
             filled += count
-            if waiting and filled > KEEP_ALIVE_BYTES_MAX:
-                waiting = False
-                latest_s = trio.current_time() + self._limits.chunk_timeout_s
-            elif waiting and trio.current_time() - due_s > self._limits.chunk_timeout_s:
-                self._switch_holder_if_possible()
         return chunks
 
     async def _receive_header(self, stream: FlowStream) -> int:
@@ -322,9 +342,9 @@ class _HolderStream:
         return 1
 
     def _switch_holder_if_possible(self) -> None:
-        """Leave a busy holder without penalizing it, unless it is the only holder."""
+        """Leave a busy or slow holder without penalizing it, unless it is the only holder."""
         if self._download.holders or self._download.active_holders > 1:
-            raise PeerUnreachable("the holder is busy serving other peers")
+            raise PeerUnreachable("the holder is slow, or busy serving other peers")
 
 
 def _ahead_s(limiter: RateLimiter) -> float:

@@ -32,7 +32,7 @@ from gossamer.gossip.blobs.messages import (
 )
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.blobs.uplink import UplinkEstimator, Upload
-from gossamer.gossip.blobs.upload_slots import UploadScheduler, UploadSlot
+from gossamer.gossip.blobs.upload_slots import SLOT_S_MAX, UploadScheduler, UploadSlot
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.p2p.flow import FlowStream
@@ -165,14 +165,15 @@ class BlobServer:
                 chunk = await self._chunk_for(stream, request)
             except BlobMissing as error:
                 raise StreamBroken(f"an announced chunk is no longer available: {error.what}") from error
-        timeout_s = self._limits.chunk_timeout_s
+        timeout_s = self._limits.chunk_turn_s  # A stream also ends if the reader makes no progress.
         with trio.move_on_after(timeout_s):
             await self.send(stream, memoryview(chunk)[sent:])
             slot.chunks_sent += count
             if slot.can_continue and stream.unread:
                 return None  # The next request is already waiting, so keep the slot.
             if slot.scheduler.has_waiters:
-                await stream.wait_consumed()  # Bytes in flight may still be saturating the uplink.
+                with trio.move_on_at(slot.granted_s + SLOT_S_MAX):
+                    await stream.wait_consumed()  # Bytes in flight may still be saturating the uplink.
             return slot.end()
         raise StreamBroken(f"the peer did not read a chunk within {timeout_s:g} s")
 

@@ -316,9 +316,9 @@ class BlobStore:
         for entry in self._entries.values():
             entry.owners.discard(owner)
 
-    def in_demand(self, owner: str) -> bool:
+    def in_demand(self, owner: str, within_s: float = IN_DEMAND_S) -> bool:
         """Return whether a peer has recently requested a chunk of a blob that ``owner`` has pinned."""
-        since_s = trio.current_time() - IN_DEMAND_S
+        since_s = trio.current_time() - within_s
         return any(owner in entry.owners and entry.requested_s > since_s for entry in self._entries.values())
 
     def has_spare_capacity(self) -> bool:

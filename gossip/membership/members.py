@@ -2,8 +2,9 @@
 
 A member becomes suspect when it has been silent for longer than its mean heartbeat interval plus
 ``DEVIATIONS`` mean deviations, both smoothed like TCP's round-trip estimates (RFC 6298, section 2). A slow
-link therefore extends only its own member's deadline. About one in 500 pairs in a healthy swarm of 16 has a
-false suspicion at any moment; a longer deadline would reduce that, but would detect failures later.
+link therefore extends only its own member's deadline. The bytes of a blob are a sign of life too. About one in
+500 pairs in a healthy swarm of 16 has a false suspicion at any moment; a longer deadline would reduce that, but
+would detect failures later.
 
 Forwarded heartbeats are delayed by seconds. The fastest recent one gives an estimate of the author's clock
 offset, and from that the age of the others.
@@ -58,6 +59,7 @@ class Member:
 class _Entry:
     heartbeat: Heartbeat
     heard_s: float
+    received_s: float = -math.inf
     confirmed: bool = False
     disconnected: bool = False
     interval_mean_s: float = HEARTBEAT_S_MIN
@@ -126,6 +128,11 @@ class MemberTable:
         if (entry := self._entries.get(peer)) is not None:
             entry.confirmed, entry.disconnected = True, False
 
+    def received_from(self, peer: PeerId, now_s: float) -> None:
+        """Record that bytes have arrived from ``peer``. On a busy link, its heartbeats may be late."""
+        if (entry := self._entries.get(peer)) is not None:
+            entry.received_s = now_s
+
     def disconnected(self, peer: PeerId) -> None:
         """Record that the last connection to ``peer`` broke. It is suspect until it is heard from again."""
         if (entry := self._entries.get(peer)) is not None:
@@ -190,7 +197,7 @@ class MemberTable:
 def _state(entry: _Entry, now_s: float) -> MemberState:
     if entry.heartbeat.leaving:
         return "left"
-    silence_s = now_s - entry.heard_s
+    silence_s = now_s - max(entry.heard_s, entry.received_s)
     if silence_s > GONE_FACTOR * entry.suspect_after_s:
         return "gone"
     # A single heartbeat may be the last one of a long-dead member, so only a second one confirms liveness.

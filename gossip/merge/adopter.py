@@ -17,13 +17,13 @@ ADOPT_RETRY_S = 2.0
 UPDATES_RETAINED = 8
 """Number of merges whose updates members retain. A node at most this far behind need not download the full state."""
 UPDATES_RETAINED_MAX, UPDATES_RETAINED_BYTES = 64, 64 << 20
-"""If merges are frequent, members retain more updates, within both of these limits."""
+"""If merges are frequent, members retain more updates: up to this number, and this size or that of a state."""
 PREFETCHED_AT_ONCE = 2
 
 
 def updates_retained(shape: MergeShape) -> int:
     """Return the number of merges whose updates members retain."""
-    fitting = UPDATES_RETAINED_BYTES // sum(shape.updates) if shape.is_frequent else 0
+    fitting = max(UPDATES_RETAINED_BYTES, sum(shape.states)) // sum(shape.updates) if shape.is_frequent else 0
     return max(UPDATES_RETAINED, min(fitting, UPDATES_RETAINED_MAX))
 
 
@@ -53,6 +53,17 @@ class Adopter:
         """True if the node cannot validate the next merge because it has not adopted the last one."""
         has_merged = self._chain.head_record is not None
         return has_merged and self._uses_updates and not self._host.holds_global_weights(self._chain.head)
+
+    @property
+    def is_catching_up(self) -> bool:
+        """True while steps would be wasted: the head is being fetched whole, or this node has adopted no merge yet.
+
+        A node whose adoption keeps failing may as well train.
+        """
+        head = self._chain.head_record
+        if head is None or self._step.adopted in (self._chain.head, head.record.parent) or self.problem:
+            return False
+        return not self.height or not self._replay_path()
 
     def resume(self) -> None:
         """Mark the head loaded from disk as adopted, since an earlier incarnation adopted it."""

@@ -7,13 +7,14 @@ results. Blobs are opaque here: the host does the arithmetic.
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection, Sequence
+from functools import partial
 from weakref import WeakValueDictionary
 
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.limits import Limits
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.host import InputRefused, MergeHost, ResultRefused
 from gossamer.gossip.merge.messages import (
@@ -25,10 +26,17 @@ from gossamer.gossip.merge.messages import (
     Verdict,
 )
 from gossamer.gossip.merge.push import MergePush
-from gossamer.gossip.merge.record import MergeRound, RecordRefused, owners_in, restored_height
+from gossamer.gossip.merge.record import MergeRound, RecordRefused, input_bytes, owners_in, restored_height
+from gossamer.gossip.merge.sources import BlobSources
 from gossamer.gossip.merge.standings import Trust
+from gossamer.gossip.merge.stragglers import TooLate, run_transfers
+from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
+
+READERS_DIVIDED_MIN = 8
+UPDATE_RETRIES_S = (0.5, 1.5)
+"""The pauses before an update is requested again. The alternative is a result that is many times larger."""
 
 
 class AllReduce:
@@ -43,7 +51,8 @@ class AllReduce:
         local: PeerId,
         host: MergeHost,
         shape: MergeShape,
-        limits: Limits,
+        sources: BlobSources,
+        timeouts: MergeTimeouts,
         round_after: Callable[[bytes], MergeRound | None],
         push: MergePush | None = None,
     ) -> None:
@@ -51,8 +60,9 @@ class AllReduce:
         self._local = local
         self._host = host
         self._shape = shape
+        self._sources = sources
+        self._timeouts = timeouts
         self._round_after = round_after
-        self._fetches = trio.CapacityLimiter(limits.fetches_max)
         self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
         """Sums computed in the current round, keyed by partition and the signatures of the contributions."""
         self._sum_scope = trio.CancelScope()
@@ -73,28 +83,18 @@ class AllReduce:
         self._sum_scope.cancel()  # A new plan supersedes the previous one.
         owners_of = self._owners(plan.parent, plan.contributors)
         owned = [partition for partition, peers in owners_of.items() if self._local in peers]
-        results: list[PartitionResult] = []
-        missing: set[PeerId] = set()
-
-        async def sum_one(partition: int) -> None:
-            result = await self._sum(plan.parent, partition, plan.contributors, plan.timeout_s, missing)
-            if result is not None:
-                results.append(result)
-
+        reply = MergeResults(results=[], missing=[])
         with trio.CancelScope() as self._sum_scope:
-            async with trio.open_nursery() as nursery:
-                for partition in owned:
-                    nursery.start_soon(sum_one, partition)
-        results.sort(key=lambda result: result.partition)
+            reply = await self._sum(plan.parent, owned, plan.contributors, plan.timeout_s)
         if self._push is not None:
-            self._push.push_sums(plan, results)
-        return MergeResults(results=results, missing=sorted(missing))
+            self._push.push_sums(plan, reply.results)
+        return reply
 
     async def recompute(
         self, parent: bytes, partition: int, contributors: Sequence[SignedContribution], timeout_s: float
     ) -> PartitionResult | None:
         """Sum ``partition`` locally, whichever member owns it. Return None if an input is unavailable."""
-        return await self._sum(parent, partition, contributors, timeout_s, set())
+        return next(iter((await self._sum(parent, [partition], contributors, timeout_s)).results), None)
 
     async def recompute_update(
         self,
@@ -106,30 +106,22 @@ class AllReduce:
     ) -> tuple[BlobRef, Verdict]:
         """Return the correct update and verdict of a partition in any round. Raises GossamerError.
 
-        The inputs are fetched from ``holders`` or from their authors.
+        The inputs are fetched from ``holders``, or from where the owners got them.
         """
         inputs, trust = self._inputs(round_, partition, contributors)
-        for author, ref, _ in inputs:
-            sources = [peer for peer in dict.fromkeys([*holders, author]) if peer != self._local]
-            await self._fetch(ref, sources, timeout_s, volatile=True, pushed=False)
+        for contribution, (_, ref, _) in zip(contributors, inputs, strict=True):
+            await self._sources.fetch(ref, [*holders, *_input_sources(contribution)], timeout_s)
         return await self._host.judge.recompute(partition, inputs, trust)
 
     async def obtain(self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float) -> None:
         """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError."""
         owners_of = {} if restored_height(record) else self._owners(record.parent, record.contributors)
-        failures: list[GossamerError] = []
 
         async def obtain_one(partition: int) -> None:
-            try:
-                await self._obtain(record, partition, [*owners_of.get(partition, []), *holders], timeout_s)
-            except GossamerError as error:
-                failures.append(error)
+            await self._obtain(record, partition, [*owners_of.get(partition, []), *holders], timeout_s)
 
-        async with trio.open_nursery() as nursery:
-            for partition in range(len(record.results)):
-                nursery.start_soon(obtain_one, partition)
-        if failures:
-            raise failures[0]
+        for error in (await run_transfers(range(len(record.results)), obtain_one)).values():
+            raise error
 
     def blobs_to_fetch(self, record: MergeRecord) -> list[BlobRef]:
         """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
@@ -140,19 +132,19 @@ class AllReduce:
     async def prefetch(self, record: MergeRecord, timeout_s: float) -> None:
         """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""
         self._prefetch_scope.cancel()
-        with trio.CancelScope() as self._prefetch_scope, contextlib.suppress(GossamerError):
-            await self.obtain(record, (), timeout_s)
+        with trio.CancelScope() as self._prefetch_scope:
+            if not restored_height(record):
+                await self._obtain_from_owners(record, timeout_s)
 
     async def prefetch_updates(
         self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float
     ) -> None:
         """Fetch the updates of a committed record without applying them. Failures are left to ``obtain``."""
-        others = [peer for peer in holders if peer != self._local]
 
         async def fetch_one(partition: int, update: BlobRef) -> None:
             async with self._result_locks.setdefault(record.results[partition], trio.Lock()):
                 with contextlib.suppress(GossamerError):
-                    await self._fetch(update, others, timeout_s, volatile=True, pushed=False)
+                    await self._sources.fetch(update, holders, timeout_s)
 
         async with trio.open_nursery() as nursery:
             for partition, update in zip(record.moved, record.updates, strict=False):
@@ -167,8 +159,9 @@ class AllReduce:
         """
         if restored_height(record):
             return await self.obtain(record, holders, timeout_s)
-        for partition in disputed:
-            await self._sum(record.parent, partition, record.contributors, timeout_s, set())
+        await self._sum(
+            record.parent, [p for p in record.moved if p in disputed], record.contributors, timeout_s
+        )
         for partition in record.moved:
             own = self._sums.get(_sum_key(partition, record.contributors))
             if partition in disputed and own is None:
@@ -187,20 +180,39 @@ class AllReduce:
 
         A ResultRefused is the owner's fault. Any other error means that the result is unavailable.
         """
+        faults = await self._obtain_from_owners(record, timeout_s)
+
+        async def check(partition: int) -> None:
+            await self._host.check_result(record.parent, partition, record.results[partition])
+
+        return faults | await run_transfers([p for p in record.moved if p not in faults], check)
+
+    async def _obtain_from_owners(self, record: MergeRecord, timeout_s: float) -> dict[int, GossamerError]:
+        """Bring the new results into the store, and return the error of each partition that failed or was late."""
         owners_of = self._owners(record.parent, record.contributors)
-        faults: dict[int, GossamerError] = {}
+        size = sum(ref.size for ref in self.blobs_to_fetch(record))
+        remote = [partition for partition, peers in owners_of.items() if self._local not in peers]
 
-        async def inspect_one(partition: int) -> None:
-            try:
-                await self._obtain(record, partition, owners_of[partition], timeout_s)
-                await self._host.check_result(record.parent, partition, record.results[partition])
-            except GossamerError as error:
-                faults[partition] = error
+        async def obtain_one(partition: int) -> None:
+            owners, fallback = self._divide_readers(record, owners_of[partition])
+            await self._obtain(record, partition, owners, timeout_s, fallback)
 
-        async with trio.open_nursery() as nursery:
-            for partition in record.moved:
-                nursery.start_soon(inspect_one, partition)
-        return faults
+        errors = await run_transfers(
+            remote, obtain_one, lambda at, taken_s: self._timeouts.grace_s(owners_of[at], size, taken_s)
+        )
+        for partition, error in errors.items():
+            for owner in owners_of[partition] if isinstance(error, TooLate) else ():
+                self._sources.note_straggler(owner)
+        return errors | await run_transfers([at for at in owners_of if at not in remote], obtain_one)
+
+    def _divide_readers(self, record: MergeRecord, owners: list[PeerId]) -> tuple[list[PeerId], list[PeerId]]:
+        """Return the owners to ask first, and the others. By chance, one could get most of many readers."""
+        readers = [each.peer for each in record.contributors if each.peer not in owners]
+        if len(readers) < READERS_DIVIDED_MIN or self._local not in readers:
+            return owners, []
+        candidates = self._sources.well_placed(owners) or owners
+        first = candidates[readers.index(self._local) % len(candidates)]
+        return [first], [owner for owner in owners if owner != first]
 
     def _owners(self, parent: bytes, contributors: Sequence[SignedContribution]) -> dict[int, list[PeerId]]:
         """Map each partition that ``contributors`` cover to the members that sum it.
@@ -208,8 +220,7 @@ class AllReduce:
         Without the parent's record this is a guess, which only affects whom a newcomer asks first for results.
         """
         round_ = self._round_after(parent) or MergeRound(b"", parent, 0, 0, (), 0)
-        moved, names = contributors[0].moved, [contribution.peer for contribution in contributors]
-        return owners_in(round_, names, moved, self._shape)
+        return owners_in(round_, contributors, self._shape)
 
     def _inputs(
         self, round_: MergeRound, partition: int, contributors: Sequence[SignedContribution]
@@ -230,90 +241,121 @@ class AllReduce:
         return inputs, trust if shape.rules.robust else []
 
     async def _obtain(
-        self, record: MergeRecord, partition: int, holders: Sequence[PeerId], timeout_s: float
+        self,
+        record: MergeRecord,
+        partition: int,
+        holders: Sequence[PeerId],
+        timeout_s: float,
+        fallback: Sequence[PeerId] = (),
     ) -> None:
         """Bring one result into the store, by applying its update if possible and otherwise by fetching it in full.
 
         Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
         """
         result, update = record.results[partition], _update(record, partition)
-        holders = [peer for peer in dict.fromkeys(holders) if peer != self._local]
         pushed = self._push is not None and self._push.expects_sums(record.contributors)
         pushed &= not restored_height(record)
         async with self._result_locks.setdefault(result, trio.Lock()):
             applied = None
-            if update is not None and self._host.holds_global_weights(record.parent):
-                try:
-                    await self._fetch(update, holders, timeout_s, volatile=True, pushed=pushed)
-                    applied = await self._host.apply_update(record.parent, partition, update)
-                except ResultRefused:
-                    raise
-                except (GossamerError, OSError):
-                    pass
+            with trio.move_on_after(timeout_s) as deadline:
+                for pause_s in (0.0, *UPDATE_RETRIES_S):
+                    if update is None or applied or not self._host.holds_global_weights(record.parent):
+                        break
+                    if pause_s:
+                        await trio.sleep(pause_s)
+                    applied = await self._apply(
+                        record.parent, partition, update, holders, fallback, pushed=pushed
+                    )
+            if deadline.cancelled_caught:
+                raise GossamerError(f"the update of partition {partition} did not arrive in time")
             if applied is None:
-                await self._fetch(
-                    result, holders, timeout_s, volatile=False, pushed=pushed and update is None
-                )
+                pushed &= update is None
+                await self._sources.fetch(result, holders, timeout_s, fallback, volatile=False, pushed=pushed)
             elif applied != result:
                 raise ResultRefused(
                     "equivocation", f"the update of partition {partition} yields another result"
                 )
 
-    async def _sum(
+    async def _apply(
         self,
         parent: bytes,
         partition: int,
+        update: BlobRef,
+        holders: Sequence[PeerId],
+        fallback: Sequence[PeerId],
+        *,
+        pushed: bool,
+    ) -> BlobRef | None:
+        """Fetch and apply an update. Return its result, or None on a failure. Raises ResultRefused."""
+        try:
+            await self._sources.fetch(update, holders, math.inf, fallback, pushed=pushed)
+            return await self._host.apply_update(parent, partition, update)
+        except ResultRefused:
+            raise
+        except (GossamerError, OSError):
+            return None
+
+    async def _sum(
+        self,
+        parent: bytes,
+        partitions: Sequence[int],
         contributors: Sequence[SignedContribution],
         timeout_s: float,
-        missing: set[PeerId],
-    ) -> PartitionResult | None:
-        """Return the sum of ``partition``. On failure, return None and add the peers at fault to ``missing``."""
-        key = _sum_key(partition, contributors)
-        if key in self._sums:
-            return self._sums[key]
-        unusable: set[PeerId] = set()
-        index = contributors[0].moved.index(partition)
+    ) -> MergeResults:
+        """Return the sums of ``partitions`` that can be computed, and the peers at fault for the others."""
+        keys = {partition: _sum_key(partition, contributors) for partition in partitions}
+        wanted = [partition for partition, key in keys.items() if key not in self._sums]
+        missing = await self._fetch_inputs(parent, wanted, contributors, timeout_s) if wanted else set()
 
-        async def pull(contribution: SignedContribution) -> None:
-            peer = PeerId(contribution.peer)
-            pushed = self._push is not None and self._push.expects_input(parent, contribution, index)
-            try:
-                await self._fetch(contribution.inputs[index], [peer], timeout_s, volatile=True, pushed=pushed)
-            except GossamerError:
-                unusable.add(peer)
-
-        async with trio.open_nursery() as nursery:
-            for contribution in contributors:
-                if contribution.peer != self._local:
-                    nursery.start_soon(pull, contribution)
-        if not unusable and (round_ := self._round_after(parent)) is not None:
+        async def sum_one(round_: MergeRound, partition: int) -> None:
             inputs, trust = self._inputs(round_, partition, contributors)
             try:
-                self._sums[key] = await self._host.sum_partition(parent, partition, inputs, trust)
+                self._sums[keys[partition]] = await self._host.sum_partition(parent, partition, inputs, trust)
             except InputRefused as refused:
-                unusable.add(refused.peer)
+                missing.add(refused.peer)
             except (GossamerError, OSError):
-                return None  # A local failure, such as a full disk. No peer is at fault.
-        missing |= unusable
-        return self._sums.get(key)
+                pass  # A local failure, such as a full disk. No peer is at fault.
 
-    async def _fetch(
-        self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool, pushed: bool
-    ) -> None:
-        """Fetch ``ref``. Raises GossamerError after ``timeout_s``, which includes the wait for a fetch slot.
+        if not missing and (round_ := self._round_after(parent)) is not None:
+            async with trio.open_nursery() as nursery:
+                for partition in wanted:
+                    nursery.start_soon(sum_one, round_, partition)
+        results = [self._sums[key] for key in keys.values() if key in self._sums]
+        return MergeResults(results=results, missing=sorted(missing))
 
-        ``pushed`` is true if a holder is expected to send the blob without a request.
-        """
-        with trio.move_on_after(timeout_s) as deadline:
-            try:
-                if self._push is not None:
-                    await self._push.collect(ref, holders, expected=pushed, volatile=volatile)
-                async with self._fetches:
-                    await self._host.fetch(ref, holders, timeout_s, volatile=volatile)
-            except OSError as error:
-                raise GossamerError(f"blob {ref.root.hex()[:8]} could not be stored: {error}") from error
-        if deadline.cancelled_caught:
-            raise GossamerError(f"blob {ref.root.hex()[:8]} did not arrive within {timeout_s:.1f} s")
+    async def _fetch_inputs(
+        self,
+        parent: bytes,
+        partitions: Sequence[int],
+        contributors: Sequence[SignedContribution],
+        timeout_s: float,
+    ) -> set[PeerId]:
+        """Fetch the other members' inputs to ``partitions``, and return those whose inputs failed or were late."""
+        others = {PeerId(each.peer): each for each in contributors if each.peer != self._local}
+        indices, size = list(map(contributors[0].moved.index, partitions)), input_bytes(contributors)
+
+        async def fetch_input(contribution: SignedContribution, index: int) -> None:
+            pushed = self._push is not None and self._push.expects_input(parent, contribution, index)
+            first, *fallback = _input_sources(contribution)
+            await self._sources.fetch(contribution.inputs[index], [first], timeout_s, fallback, pushed=pushed)
+
+        async def fetch_all(peer: PeerId) -> None:
+            for error in (await run_transfers(indices, partial(fetch_input, others[peer]))).values():
+                raise error
+
+        def grace_s(peer: PeerId, taken_s: float) -> float:
+            self._timeouts.observe_inputs(taken_s)
+            return self._timeouts.grace_s(_input_sources(others[peer])[:1], size, taken_s)
+
+        errors = await run_transfers(others, fetch_all, grace_s, done=len(contributors) - len(others))
+        for peer, error in errors.items():
+            if isinstance(error, TooLate):
+                self._sources.note_straggler(_input_sources(others[peer])[0])
+        return set(errors)
+
+
+def _input_sources(contribution: SignedContribution) -> list[PeerId]:
+    return [PeerId(peer) for peer in (contribution.holder, contribution.peer) if peer]
 
 
 def _update(record: MergeRecord, partition: int) -> BlobRef | None:

@@ -23,8 +23,10 @@ from gossamer.gossip.merge.record import MergeRound, check_contributions, check_
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.p2p.transport import PeerId
 
-AUDITED_SHARE = 1 / 4
-"""The probability that a contributor recomputes one partition of a merge."""
+AUDITED_SHARE, AUDITS_PER_PARTITION = 1 / 4, 1 / 4
+"""The probability that a contributor recomputes one partition of a merge, and the most audits that a partition gets on
+average. Each fetches an input from every member, so without that limit they would dominate a large swarm's traffic.
+"""
 WAITING_MAX = 16
 """Limit on the evidence that waits for verification."""
 WAITING_PER_PEER_MAX = 4
@@ -89,9 +91,8 @@ class SumAuditor:
         contributed = any(contribution.peer == local for contribution in record.contributors)
         if not (self._shape.rules.checks_sums and record.updates and contributed) or round_ is None:
             return
-        if rng.random() < AUDITED_SHARE and (
-            claims := self._claims(record, round_, rng.choice(record.moved))
-        ):
+        share = min(AUDITED_SHARE, AUDITS_PER_PARTITION * len(record.moved) / len(record.contributors))
+        if rng.random() < share and (claims := self._claims(record, round_, rng.choice(record.moved))):
             with contextlib.suppress(trio.WouldBlock):
                 self._audits_in.send_nowait(claims)
 

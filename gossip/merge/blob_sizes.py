@@ -37,6 +37,8 @@ class MergeRules:
     """True if all members start from the same weights, so that even the first merge can use updates."""
     adaptive: bool = False
     robust: bool = False
+    spares_slow_links: bool = False
+    """True if a member with a poor connection may decline to own partitions, and hand its inputs over to another."""
     weighting: Weighting = field(default_factory=Weighting)
 
     @property
@@ -68,6 +70,11 @@ class MergeShape:
     def is_frequent(self) -> bool:
         """True if updates may be less than a second apart, so that windows counted in merges must be longer."""
         return self.rules.adaptive and bool(self.updates)
+
+    @property
+    def has_handovers(self) -> bool:
+        """True if a contribution can be prepared for a later merge, which needs to know the partitions in it."""
+        return self.rules.spares_slow_links and self.is_frequent and not self.turns
 
     @property
     def partitions(self) -> int:

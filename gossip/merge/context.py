@@ -11,6 +11,7 @@ from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.host import MergeHost
+from gossamer.gossip.merge.timeouts import MergeTimeouts
 
 
 @dataclass(frozen=True, slots=True)
@@ -22,3 +23,4 @@ class MergeContext:
     departures: Departures
     all_reduce: AllReduce
     catch_up: MergeCatchUp
+    timeouts: MergeTimeouts

@@ -36,6 +36,15 @@ class StartTimer:
 
 
 @dataclass(frozen=True, slots=True)
+class AwaitStragglers:
+    """Most owners have answered in ``stage``. Report each of ``peers`` that takes much longer as late."""
+
+    stage: int
+    peers: tuple[PeerId, ...]
+    model_bytes: int
+
+
+@dataclass(frozen=True, slots=True)
 class RecomputeSum:
     """Sum ``partition`` locally, because its owners disagree."""
 
@@ -78,6 +87,7 @@ class AttemptFailed:
 ProposerEffect = (
     SendRequest
     | StartTimer
+    | AwaitStragglers
     | RecomputeSum
     | InspectResults
     | ReportPeer

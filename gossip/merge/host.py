@@ -51,6 +51,21 @@ class MergeHost(Protocol):
         Returns None if there is nothing to contribute. Raises GossamerError or OSError if storing fails.
         """
 
+    async def set_aside(self) -> list[BlobRef] | None:
+        """Encode the progress so far as inputs to whichever merge they are ready for. Otherwise like ``contribute``."""
+
+    @property
+    def inputs_set_aside(self) -> list[BlobRef] | None:
+        """The inputs that ``contribute`` returns from now on; None once they are merged, dropped or obsolete."""
+
+    async def drop_set_aside(self) -> None:
+        """Drop those inputs. Their progress stays in the live weights."""
+
+    def pin_held(self, author: PeerId, ref: BlobRef) -> None:
+        """Pin a stored input that another member has handed over."""
+
+    async def release_held(self, author: PeerId) -> None: ...
+
     async def sum_partition(
         self,
         parent: bytes,
@@ -131,6 +146,9 @@ class Participation(Protocol):
     async def takes_part(self, point: int) -> bool:
         """Return whether this node contributes to the merge at ``point``, for which it has just been called."""
 
+    def handover_interval_s(self) -> float:
+        """Return how often this node may hand over a contribution if it is slow because of its uplink, or else 0."""
+
 
 class ContributionPolicy(Participation, Protocol):
     def precision(self, point: int) -> Precision:
@@ -148,6 +166,9 @@ class FullParticipation:
 
     async def takes_part(self, point: int) -> bool:
         return True
+
+    def handover_interval_s(self) -> float:
+        return 0.0
 
     def precision(self, point: int) -> Precision:
         return Precision.USUAL

@@ -21,12 +21,14 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.acceptor import AcceptorState, accept, check_attempt, promise
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.guard import Guard
+from gossamer.gossip.merge.handover import HeldInputs
 from gossamer.gossip.merge.host import MemberCallbacks
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Acknowledgement,
     Ballot,
     CommittedRecord,
+    HoldInputs,
     MergeAccept,
     MergeCall,
     MergeCommit,
@@ -74,7 +76,14 @@ class MergeMember:
     """Answers requests on MERGE_PROTOCOL, including this node's own. Refusal codes are part of the wire format."""
 
     def __init__(
-        self, context: MergeContext, *, disk: Disk, guard: Guard, step: OuterStep, merger: MemberCallbacks
+        self,
+        context: MergeContext,
+        *,
+        disk: Disk,
+        guard: Guard,
+        held: HeldInputs,
+        step: OuterStep,
+        merger: MemberCallbacks,
     ) -> None:
         self._swarm = context.swarm
         self._chain = context.chain
@@ -87,7 +96,9 @@ class MergeMember:
         self._departures = context.departures
         self._shape = context.shape
         self._limits = context.swarm.limits
+        self._timeouts = context.timeouts
         self._guard = guard
+        self._held = held
         self._step = step
         self._merger = merger
 
@@ -193,6 +204,9 @@ class MergeMember:
                     return self._chain.get(request.record) or RecordNotHeld()
                 case WantOffer() if self._shape.rules.robust:
                     return self._on_want_offer(request.parent)
+                case HoldInputs() if self._shape.has_handovers and peer in self._swarm.alive():
+                    await self._held.hold(peer, request.inputs)
+                    return Ack()
                 case WrongSum():
                     self._guard.on_evidence(peer, request)
                     return Ack()
@@ -237,6 +251,7 @@ class MergeMember:
         if isinstance(reply, Nack):
             return reply
         self._called_after = round_.parent
+        self._timeouts.is_final = 0 < self._shape.rules.points <= request.point
         try:
             return MergeOffer(contribution=await self._step.contribute(round_, request.point), accepted=reply)
         except (GossamerError, OSError) as error:

@@ -26,6 +26,7 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.departures import Departures
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
+    AwaitStragglers,
     InspectResults,
     ProposerEffect,
     PublishEvidence,
@@ -36,6 +37,7 @@ from gossamer.gossip.merge.effects import (
     StartTimer,
 )
 from gossamer.gossip.merge.guard import Guard, RobustGuard
+from gossamer.gossip.merge.handover import Handover, HeldInputs
 from gossamer.gossip.merge.host import (
     BlobPush,
     ContributionPolicy,
@@ -57,12 +59,14 @@ from gossamer.gossip.merge.messages import (
     VotingStatus,
     WrongParent,
 )
+from gossamer.gossip.merge.offers import Offers
 from gossamer.gossip.merge.outer_step import OuterStep
-from gossamer.gossip.merge.proposer import Liveness, Proposal
+from gossamer.gossip.merge.proposer import OWNER_MARGIN, Liveness, Proposal
 from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, input_bytes, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
+from gossamer.gossip.merge.sources import BlobSources
 from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
 from gossamer.gossip.messages import GossipMessage
@@ -115,11 +119,11 @@ class Merger:
         self._local = swarm.local
         self._shape = shape
         self._limits = limits
+        self._usual_bytes = sum(shape.updates or shape.weights)
         self._announce = announce
         self._absent_after_s = ABSENT_PERIODS * shape.rules.period_s
 
-        usual_bytes = sum(shape.updates) if shape.closing else None
-        self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s, usual_bytes)
+        self._timeouts = MergeTimeouts(limits, self.participation.slowest_step_s)
         self._rotation = ProposerRotation(
             local=self._local, timeouts=self._timeouts, limits=limits, rng=swarm.rng
         )
@@ -137,16 +141,24 @@ class Merger:
         self._push: MergePush | None = None
         if pusher is not None:
             self._push = MergePush(pusher, local=self._local, chain=self.chain, shape=shape)
+        self._sources = sources = BlobSources(
+            swarm,
+            host=host,
+            timeouts=self._timeouts,
+            slow_members=self.participation.slow_members,
+            push=self._push,
+        )
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
             shape=shape,
-            limits=limits,
+            sources=sources,
+            timeouts=self._timeouts,
             round_after=self.chain.round_after,
             push=self._push,
         )
         context = MergeContext(
-            swarm, shape, host, self.chain, self.departures, self._all_reduce, self._catch_up
+            swarm, shape, host, self.chain, self.departures, self._all_reduce, self._catch_up, self._timeouts
         )
         self.rejoiner = Rejoiner(context, announce=announce, timeout_s=self._absent_after_s)
         self.guard = Guard()
@@ -157,8 +169,14 @@ class Merger:
                 sitting_out=self.participation.slow_members,
                 objected=self.objected,
             )
-        self.step = OuterStep(context, merger=self)
-        self.member = MergeMember(context, disk=disk, guard=self.guard, step=self.step, merger=self)
+        timeout_s = self._timeouts.transfer_s_max
+        self._handover = Handover(swarm, sources=sources, ask=self._request, timeout_s=timeout_s)
+        self._held = HeldInputs(host=host, shape=shape, sources=sources, timeout_s=timeout_s)
+        offers = Offers(context, policy=self.participation, handover=self._handover)
+        self.step = OuterStep(context, offers=offers, merger=self)
+        self.member = MergeMember(
+            context, disk=disk, guard=self.guard, held=self._held, step=self.step, merger=self
+        )
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
@@ -197,6 +215,11 @@ class Merger:
     @property
     def is_behind(self) -> bool:
         return self.step.adopted != self.head
+
+    @property
+    def is_catching_up(self) -> bool:
+        """True if the live weights will be replaced, or this node has yet to adopt the first of several merges."""
+        return self._adopter.is_catching_up
 
     @property
     def problem(self) -> str:
@@ -292,6 +315,8 @@ class Merger:
             self._nursery.start_soon(self._adopter.run)
             self._nursery.start_soon(self._catch_up.run)
             self._nursery.start_soon(self._watch_proposer)
+            if self._shape.has_handovers:
+                self._nursery.start_soon(self._handover.run)
             if self._push is not None:
                 self._nursery.start_soon(self._push.run)
             self.guard.start(self._nursery)
@@ -299,7 +324,8 @@ class Merger:
     async def _answer(self, peer: PeerId, request: GossipMessage) -> MergeReply:
         began_s = trio.current_time()
         reply = await self.member.answer(peer, request)
-        self._timeouts.observe(request, trio.current_time() - began_s)
+        if isinstance(request, MergeCall):
+            self._timeouts.observe_call(trio.current_time() - began_s)
         return reply
 
     # --- departures -------------------------------------------------------------------------------------------
@@ -325,7 +351,9 @@ class Merger:
     async def _take_turns(self) -> None:
         while True:
             own = self.step.contributions(self.head)
-            self._rotation.model_bytes = max(input_bytes(own[-1:]), self.step.planned_bytes)
+            self._rotation.model_bytes = max(
+                input_bytes(own[-1:]) or self._usual_bytes, self.step.planned_bytes
+            )
             now_s = trio.current_time()
             if self._failed_with is not None and self._failed_with != self._attendance():
                 self._failed_with = None
@@ -428,14 +456,21 @@ class Merger:
         """Execute the effects of ``proposal`` and feed their outcomes back to it until it ends."""
         events_in, events = trio.open_memory_channel[Callable[[], list[ProposerEffect]]](0)
         async with trio.open_nursery() as nursery:
-            effects = proposal.start()
+            effects, stage_began_s = proposal.start(), trio.current_time()
             while True:
                 for effect in effects:
                     match effect:
                         case SendRequest():
                             nursery.start_soon(self._ask, proposal, effect, events_in)
                         case StartTimer():
+                            stage_began_s = trio.current_time()
                             nursery.start_soon(self._wait, proposal, effect, events_in)
+                        case AwaitStragglers():
+                            taken_s = trio.current_time() - stage_began_s
+                            for peer in effect.peers:
+                                nursery.start_soon(
+                                    self._await_straggler, proposal, effect, peer, taken_s, events_in
+                                )
                         case RecomputeSum():
                             nursery.start_soon(self._recompute, proposal, effect, events_in)
                         case InspectResults():
@@ -460,7 +495,8 @@ class Merger:
                 self._refusals.add(error.code)
             reply = None
         else:
-            self._timeouts.observe(effect.request, trio.current_time() - began_s)
+            if calling:
+                self._timeouts.observe_call(trio.current_time() - began_s)
         if isinstance(reply, WrongParent):
             self.heads_changed(effect.peer, reply.head, reply.height, reply.participants)
         await events.send(partial(proposal.on_reply, effect.peer, effect.stage, reply))
@@ -469,16 +505,22 @@ class Merger:
         await trio.sleep(effect.seconds)
         await events.send(partial(proposal.on_deadline, effect.stage))
 
+    async def _await_straggler(
+        self, proposal: Proposal, effect: AwaitStragglers, peer: PeerId, taken_s: float, events: EventSender
+    ) -> None:
+        """Give up on an owner that takes much longer than most. It has had time to give up on a late input itself."""
+        await trio.sleep(self._timeouts.grace_s([peer], effect.model_bytes, taken_s) / OWNER_MARGIN)
+        if proposal.awaits(peer, effect.stage):
+            self._sources.note_straggler(peer)
+            await events.send(partial(proposal.on_reply, peer, effect.stage, None))
+
     async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
-        size = input_bytes(effect.contributors)
-        parent = proposal.round.parent
-        timeout_s = self._timeouts.transfer_s(size)
+        parent, timeout_s = proposal.round.parent, self._timeouts.transfer_s_max
         result = await self._all_reduce.recompute(parent, effect.partition, effect.contributors, timeout_s)
         await events.send(partial(proposal.on_recomputed, effect.partition, result))
 
     async def _inspect(self, proposal: Proposal, effect: InspectResults, events: EventSender) -> None:
-        size = sum(ref.size for ref in effect.record.updates or effect.record.results)
-        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s(size))
+        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s_max)
         codes = {
             partition: error.code if isinstance(error, ResultRefused) else None
             for partition, error in faults.items()
@@ -534,6 +576,7 @@ class Merger:
             return
         self._all_reduce.clear_sums()
         self.guard.decided(branch)
+        self._held.decided(branch[-1].record)
         self._failed_with = None
         self._rotation.decided(self.chain.current_round, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""

@@ -35,7 +35,7 @@ class Ballot(GossipMessage, frozen=True, order=True):
     proposer: PeerText
 
 
-class Contribution(GossipMessage, frozen=True):
+class Contribution(GossipMessage, frozen=True, kw_only=True):
     """One member's input to a merge: an integer averaging weight and one blob per partition."""
 
     peer: PeerText
@@ -44,9 +44,13 @@ class Contribution(GossipMessage, frozen=True):
     """The partitions covered, ascending."""
     inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
     """One blob for each entry of ``moved``."""
+    owns: bool | UnsetType = UNSET
+    """With recipe 2, false if the member's connection is too poor to sum a partition."""
+    holder: PeerText | UnsetType = UNSET
+    """With recipe 2, the member to which the inputs were handed over, and which serves them in their author's place."""
 
 
-class SignedContribution(Contribution, frozen=True):
+class SignedContribution(Contribution, frozen=True, kw_only=True):
     """A contribution signed for the purpose ``gossamer/contribution/1``, over a ContributionClaim."""
 
     signature: Signature
@@ -309,8 +313,22 @@ class WrongSum(GossipMessage, Broadcast, frozen=True):
     partition: Count
 
 
+class HoldInputs(GossipMessage, frozen=True):
+    """With recipe 2, asks a member to fetch the sender's inputs and to serve them to owners. Answered by Noted."""
+
+    inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
+
+
 MergeRequest = (
-    MergeCall | MergePlan | PrefetchResults | MergeAccept | MergeCommit | WantRecord | WantOffer | WrongSum
+    HoldInputs
+    | MergeCall
+    | MergePlan
+    | PrefetchResults
+    | MergeAccept
+    | MergeCommit
+    | WantRecord
+    | WantOffer
+    | WrongSum
 )
 
 MergeReply = (

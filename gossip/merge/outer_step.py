@@ -8,7 +8,8 @@
 Training continues meanwhile. Adopting keeps those steps, and the compression error, for the next merge.
 
 One member (``proposer``) sends the requests, and ``member`` validates each before it calls a method here.
-``all_reduce`` transfers the blobs, and the host (``node.weights.merging.host``) does the arithmetic.
+``all_reduce`` transfers the blobs, and the host (``node.weights.merging.host``) does the arithmetic. ``offers`` lets
+a member with a slow uplink send its delta over several merges.
 """
 
 from __future__ import annotations
@@ -28,6 +29,7 @@ from gossamer.gossip.merge.messages import (
     MergeResults,
     SignedContribution,
 )
+from gossamer.gossip.merge.offers import Offers
 from gossamer.gossip.merge.record import (
     MergeRound,
     check_decided,
@@ -48,7 +50,8 @@ BYTES_PER_S_MIN = 1 << 16
 
 
 class OuterStep:
-    def __init__(self, context: MergeContext, *, merger: MemberCallbacks) -> None:
+    def __init__(self, context: MergeContext, *, offers: Offers, merger: MemberCallbacks) -> None:
+        self._offers = offers
         self._swarm = context.swarm
         self._chain = context.chain
         self._all_reduce = context.all_reduce
@@ -71,7 +74,7 @@ class OuterStep:
     async def contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         """1. Encode this member's progress, and send it to the partitions' owners. Raises GossamerError or OSError."""
         async with self._contribution_lock:
-            if not self.has_contributed and not await self._merger.participation.takes_part(point):
+            if not self.has_contributed and not await self._offers.takes_part(point):
                 return None
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
@@ -81,10 +84,9 @@ class OuterStep:
             moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
             is_ready = self.adopted == round_.parent == self._chain.head and self._departures.own is None
             if moved not in offered and is_ready:
-                precision = self._merger.participation.precision(point)
                 if not offered:
                     self._offered_at = point
-                contribution = await self._host.contribute(round_.parent, moved, precision)
+                contribution = await self._offers.make(round_, point, moved)
                 if contribution is not None:
                     offered[moved] = sign_contribution(self._swarm.signer, round_, contribution)
                     self._contributions[round_.parent] = offered
@@ -132,6 +134,9 @@ class OuterStep:
         contributed = any(own in record.contributors for own in self.contributions(record.parent))
         contributed &= not restored_height(record)
         await self._host.adopt(committed, digest, contributed, due_s=due_s())
+        await self._offers.adopted(
+            record.point, left_out=record.parent in self._contributions and not contributed
+        )
         self.adopted, self.planned_bytes = digest, 0
         self._contributions.clear()
         self._adoption.notify()

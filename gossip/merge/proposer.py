@@ -19,6 +19,7 @@ from msgspec.structs import replace
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.effects import (
     AttemptFailed,
+    AwaitStragglers,
     InspectResults,
     ProposerEffect,
     PublishEvidence,
@@ -183,6 +184,7 @@ class Proposal:
         self._offers: dict[PeerId, SignedContribution] = {}
 
         self._sums: PlanSums | None = None
+        self._has_most_sums = False
         self._inspected: MergeRecord | None = None
         """The record whose results are being validated."""
         self._record: MergeRecord | None = None
@@ -198,7 +200,7 @@ class Proposal:
 
     def on_reply(self, peer: PeerId, stage: int, reply: object) -> list[ProposerEffect]:
         """Handle a reply. ``reply`` is None if the request was refused or failed."""
-        if stage != self._stage or peer not in self._awaited:
+        if not self.awaits(peer, stage):
             return []
         self._awaited.discard(peer)
         try:
@@ -221,10 +223,13 @@ class Proposal:
     def on_deadline(self, stage: int) -> list[ProposerEffect]:
         if stage != self._stage:
             return []
-        if self._awaited & self._alive:
-            self._timeouts.reset()
+        if self._phase == "calling" and self._awaited & self._alive:
+            self._timeouts.reset_calls()
         self._awaited.clear()
         return self._advance()
+
+    def awaits(self, peer: PeerId, stage: int) -> bool:
+        return stage == self._stage and peer in self._awaited
 
     def on_recomputed(self, partition: int, result: PartitionResult | None) -> list[ProposerEffect]:
         """Handle the local sum of a disputed partition. ``result`` is None if it could not be computed."""
@@ -318,7 +323,8 @@ class Proposal:
         self._stage += 1
         self._sums = PlanSums(contributors, round_=self.round, moved=self._moved, shape=self._shape)
         self._awaited = self._sums.owners()
-        wait_s = self._timeouts.transfer_s(input_bytes(contributors))
+        self._has_most_sums = False
+        wait_s = self._timeouts.transfer_s_max
         plan = MergePlan(
             parent=self.round.parent,
             ballot=self._ballot,
@@ -332,6 +338,14 @@ class Proposal:
             signature = SumsSignature(peer=owner, signature=reply.signature or bytes(64))
             check_sums(self.round, sums.contributors, reply.results, signature, self._signer)
         sums.add_report(owner, reply)
+
+    def _plan_progress(self, sums: PlanSums) -> list[ProposerEffect]:
+        if not self._awaited:
+            return self._end_plan(sums)
+        if self._has_most_sums or sums.reports <= len(self._awaited):
+            return []
+        self._has_most_sums = True
+        return [AwaitStragglers(self._stage, tuple(sorted(self._awaited)), input_bytes(sums.contributors))]
 
     def _end_plan(self, sums: PlanSums) -> list[ProposerEffect]:
         if not sums.is_complete():
@@ -379,7 +393,7 @@ class Proposal:
         self._inspected = record
         # The others prefetch during validation, so that their transfers overlap with the proposer's.
         prefetch = PrefetchResults(
-            ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._results_timeout_s(record)
+            ballot=self._ballot, record=record, timeout_s=OWNER_MARGIN * self._timeouts.transfer_s_max
         )
         others = self._accept_recipients(record) - {self._signer.peer}
         return [*self._ask(sorted(others), prefetch), InspectResults(record)]
@@ -392,7 +406,7 @@ class Proposal:
         self._record, self._record_hash = record, record_hash(record)
         self._voters = electorate(record, self.round)
         self._awaited = set(self._voters)
-        wait_s = self._results_timeout_s(record)
+        wait_s = self._timeouts.transfer_s_max
         accept = MergeAccept(
             ballot=self._ballot,
             record=record,
@@ -404,9 +418,6 @@ class Proposal:
 
     def _accept_recipients(self, record: MergeRecord) -> frozenset[PeerId]:
         return electorate(record, self.round) | {PeerId(c.peer) for c in record.contributors}
-
-    def _results_timeout_s(self, record: MergeRecord) -> float:
-        return self._timeouts.transfer_s(sum(ref.size for ref in record.updates or record.results))
 
     def _take_acknowledgement(self, peer: PeerId, acknowledgement: Acknowledgement) -> None:
         require(acknowledgement.peer == peer, "malformed", "an acknowledgement in another peer's name")
@@ -424,8 +435,8 @@ class Proposal:
         match self._phase:
             case "calling":
                 return self._call_progress()
-            case "planning" if self._sums is not None and not self._awaited:
-                return self._end_plan(self._sums)
+            case "planning" if self._sums is not None:
+                return self._plan_progress(self._sums)
             case "accepting":
                 return self._accept_progress()
             case _:

@@ -5,7 +5,8 @@ and each further one a turn later, so a dead proposer costs about a second and l
 This affects only liveness: Paxos is safe whatever the timing.
 
 A proposer that keeps calling and never finishes would block all merges. So every turn has a hard limit, and
-members that have let turns expire rank behind those that have not.
+members that have let turns expire rank behind those that have not. On slow links an honest turn may expire too. The
+next proposer then gets more time, and its plan reuses what has been transferred.
 """
 
 from __future__ import annotations
@@ -24,6 +25,8 @@ from gossamer.p2p.transport import PeerId
 
 TURN_LIMIT_FACTOR = 4.0
 """The hard limit of a turn, as a multiple of the timeout for a silent proposer."""
+TURNS_ADDED_MAX = 8
+"""Each expired turn of a round lengthens the next one, up to this multiple."""
 BEHIND_S = 60.0
 """How long a member that cannot validate results yet lets the others propose first."""
 CALL_GAP_SHARE = 0.25
@@ -45,7 +48,9 @@ class ProposerRotation:
         """When this node began to want a merge."""
         self._highest: Ballot | None = None
         """The highest ballot seen in this round."""
-        self._turn_began_s = 0.0
+        self._round_began_s = self._turn_began_s = 0.0
+        self._timed_out_turns = 0
+        """Turns that have expired in this round."""
         self._proposer_heard_s = 0.0
         self._proposer_lost_s: float | None = None
         self._expired_turns: Counter[str] = Counter()
@@ -93,8 +98,9 @@ class ProposerRotation:
     def decided(self, round_: MergeRound, proposer: str, now_s: float) -> None:
         """Reset for ``round_`` after a ballot of ``proposer`` decided the previous round."""
         self._expired_turns.pop(proposer, None)
+        self._timeouts.decided(None if self._highest is None else now_s - self._round_began_s)
         self._highest = self._proposer_lost_s = None
-        self._failures = 0
+        self._failures = self._timed_out_turns = 0
         self._own_objected_s = -math.inf
         self._unscheduled = False
         if self._due_point is not None and (self._this_round_only or self._due_point <= round_.point):
@@ -114,8 +120,11 @@ class ProposerRotation:
         if highest is not None and ballot < highest:
             return
         if highest is None or ballot.proposer != highest.proposer:
-            if highest is not None and self._proposer_lost_s is None and now_s >= self._turn_end_s():
+            if highest is None:
+                self._round_began_s = now_s
+            elif self._proposer_lost_s is None and now_s >= self._turn_end_s():
                 self._count_expired(highest.proposer)
+                self._timed_out_turns += 1
             self._turn_began_s = now_s
         self._highest, self._proposer_heard_s, self._proposer_lost_s = ballot, now_s, None
 
@@ -151,7 +160,9 @@ class ProposerRotation:
         """Return when the current proposer's turn ends if it is not heard from again."""
         if self._proposer_lost_s is not None:
             return self._proposer_lost_s
-        silence_s = self._timeouts.silence_s(self.model_bytes)
+        silence_s = self._timeouts.silence_s(self.model_bytes) * min(
+            1 + self._timed_out_turns, TURNS_ADDED_MAX
+        )
         return min(self._proposer_heard_s + silence_s, self._turn_began_s + TURN_LIMIT_FACTOR * silence_s)
 
     def lost(self, peer: PeerId, now_s: float) -> bool:

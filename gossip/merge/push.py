@@ -12,6 +12,7 @@ from collections import defaultdict
 from collections.abc import Collection, Sequence
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.gossip.merge.blob_sizes import MergeShape
 from gossamer.gossip.merge.chain import MergeChain
@@ -87,12 +88,16 @@ class MergePush:
         if last is None or not self._blobs.fits(contribution.inputs):
             return []
         before = self._chain.get(last.record.parent) or last
-        regular = {entry.peer for entry in last.record.contributors}
-        regular &= {entry.peer for entry in before.record.contributors}
-        if contribution.peer not in regular or len(regular) > MEMBERS_MAX:
+        earlier = {entry.peer for entry in before.record.contributors}
+        regular = [
+            replace(entry, moved=contribution.moved)
+            for entry in last.record.contributors
+            if entry.peer in earlier
+        ]
+        is_regular = any(entry.peer == contribution.peer for entry in regular)
+        if not is_regular or len(regular) > MEMBERS_MAX or contribution.holder:
             return []
-        round_ = MergeRound.after(last.record)
-        return list(owners_in(round_, sorted(regular), contribution.moved, self._shape).values())
+        return list(owners_in(MergeRound.after(last.record), regular, self._shape).values())
 
     def _others(self, peers: Collection[PeerId]) -> list[PeerId]:
         """Return ``peers`` in ring order after this node, so that members do not all send to the same one first."""

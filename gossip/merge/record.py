@@ -207,45 +207,68 @@ def ranking(parent: bytes, members: Collection[PeerId]) -> list[PeerId]:
     return sorted(members, key=lambda peer: blake3(parent + peer.encode()).digest())
 
 
-def owners(parent: bytes, contributors: Sequence[str], partitions: int, replicas: int) -> list[list[PeerId]]:
-    """Return the contributors that sum each partition.
+def owners(
+    parent: bytes,
+    contributors: Sequence[str],
+    partitions: int,
+    replicas: int,
+    usual: Sequence[Sequence[PeerId]] = (),
+) -> list[list[PeerId]]:
+    """Return the contributors that sum each partition. Those among its ``usual`` owners keep it.
 
     Each partition goes to the least loaded contributors, with ties broken by the highest BLAKE3(parent ||
     partition || peer), as in rendezvous hashing. Load comes first because a merge is as slow as its busiest
-    owner. No two contributors differ by more than one partition.
+    owner.
     """
     copies = min(replicas, len(contributors))
-    load: Counter[str] = Counter()
-    chosen = []
-    for partition in range(partitions):
-        salt = parent + partition.to_bytes(4, "big")
-        ranked = sorted(contributors, key=lambda peer: blake3(salt + peer.encode()).digest(), reverse=True)
-        ranked.sort(key=lambda peer: load[peer])
-        chosen.append([PeerId(peer) for peer in ranked[:copies]])
-        load.update(ranked[:copies])
+    chosen = [[peer for peer in peers if peer in contributors] for peers in usual or [()] * partitions]
+    load: Counter[str] = Counter(itertools.chain.from_iterable(chosen))
+    for partition, peers in enumerate(chosen):
+        if len(peers) < copies:
+            salt, others = parent + partition.to_bytes(4, "big"), set(contributors).difference(peers)
+            ranked = sorted(others, key=lambda peer: blake3(salt + peer.encode()).digest(), reverse=True)
+            ranked.sort(key=lambda peer: load[peer])
+            load.update(added := ranked[: copies - len(peers)])
+            peers.extend(map(PeerId, added))
     return chosen
 
 
 def owners_in(
-    round_: MergeRound, contributors: Sequence[str], moved: Sequence[int], shape: MergeShape
+    round_: MergeRound, contributors: Sequence[Contribution], shape: MergeShape
 ) -> dict[int, list[PeerId]]:
-    """Map each of the ``moved`` partitions to the contributors that sum it in ``round_``.
+    """Map each partition that ``contributors`` cover to those of them that sum it in ``round_``.
 
     In a robust run, the choice depends on the height instead of the parent's hash, which its proposer could vary
-    until its accomplices own a partition. Newcomers that have yet to earn their vote own nothing. A large model's
-    unchecked sums keep their owners, so that each member holds the error feedback of its own partitions only.
-    So do those of a run with closing merges, in which only a partition's owner can deliver that error.
+    until its accomplices own a partition. A large model's unchecked sums keep their owners, so that each member holds
+    the error feedback of its own partitions only. So do those of a run with closing merges, in which only a
+    partition's owner can deliver that error.
+
+    With recipe 2, the partitions are first dealt to the whole roster. A plan that drops a member then moves only that
+    member's partitions, and the other inputs need not be sent again.
     """
-    salt, replicas = round_.parent, shape.rules.replicas
-    if shape.closing and replicas == 1 and len(contributors) <= FIXED_OWNERS_MAX:
+    rules, moved = shape.rules, contributors[0].moved
+    eligible = eligible_owners(round_, contributors, rules)
+    everyone = sorted(round_.members.union(eligible)) if rules.spares_slow_links else eligible
+    salt = round_.parent
+    if shape.closing and rules.replicas == 1 and len(everyone) <= FIXED_OWNERS_MAX:
         salt = round_.run + bytes(8)
-    elif shape.rules.robust:
-        is_fixed = replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
+    elif rules.robust:
+        is_fixed = rules.replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
         salt = round_.run + (0 if is_fixed else round_.height).to_bytes(8, "big")
-    if shape.rules.earns_vote:
-        voters = round_.members
-        contributors = [peer for peer in contributors if peer in voters] or contributors
-    return dict(zip(moved, owners(salt, contributors, len(moved), replicas), strict=True))
+    usual = owners(salt, everyone, len(moved), rules.replicas)
+    return dict(zip(moved, owners(salt, eligible, len(moved), rules.replicas, usual), strict=True))
+
+
+def eligible_owners(round_: MergeRound, contributors: Sequence[Contribution], rules: MergeRules) -> list[str]:
+    """Return the contributors that may own partitions: not newcomers without a vote, nor members that decline.
+
+    If sums are checked, at least half must remain. A few liars could otherwise own every partition between them.
+    """
+    if rules.earns_vote:
+        contributors = [each for each in contributors if each.peer in round_.members] or contributors
+    willing = [each for each in contributors if each.owns is not False]
+    is_enough = len(willing) >= max(rules.replicas, len(contributors) / 2 if rules.checks_sums else 0)
+    return [each.peer for each in (willing if is_enough else contributors)]
 
 
 def input_bytes(contributions: Sequence[Contribution]) -> int:
@@ -316,12 +339,12 @@ def signed_sums(
     record: MergeRecord, round_: MergeRound, shape: MergeShape
 ) -> list[tuple[SumsSignature, list[PartitionResult]]]:
     """Return each owner of a robust ``record`` with its sums. Raises RecordRefused if one is missing."""
-    review, peers = record.review, [contribution.peer for contribution in record.contributors]
+    review = record.review
     assert review is not UNSET
     require(
         len(review.verdicts) == len(record.moved), "malformed", "a record with too few or too many verdicts"
     )
-    owners_of = owners_in(round_, peers, record.moved, shape)
+    owners_of = owners_in(round_, record.contributors, shape)
     sums: defaultdict[str, list[PartitionResult]] = defaultdict(list)
     for partition, update, verdict in itertools.zip_longest(record.moved, record.updates, review.verdicts):
         blob = record.results[partition]
@@ -348,6 +371,8 @@ def check_contributions(
     for contribution in contributions:
         fits = contribution.moved == list(moved) and shape.are_inputs(contribution.inputs, moved, first=first)
         require(fits, "shape", "a contribution that does not fit the model's shape")
+        is_plain = contribution.owns is UNSET and contribution.holder is UNSET
+        require(is_plain or shape.rules.spares_slow_links, "malformed", "a contribution under other rules")
         peer, claim = PeerId(contribution.peer), _contribution_claim(run, parent, contribution)
         is_valid = signer.verify(peer, CONTRIBUTION_PURPOSE, claim, contribution.signature)
         require(is_valid, "signature", f"a contribution that {peer} did not sign")
@@ -463,6 +488,8 @@ def _contribution_claim(run: bytes, parent: bytes, contribution: Contribution) -
         weight=contribution.weight,
         moved=contribution.moved,
         inputs=contribution.inputs,
+        owns=contribution.owns,
+        holder=contribution.holder,
     )
     return encode(ContributionClaim(run=run, parent=parent, contribution=bare))
 

@@ -36,8 +36,7 @@ class PlanSums:
         self._shape = shape
         self._first = round_.is_genesis
         self._parent = round_.parent
-        peers = [PeerId(contribution.peer) for contribution in contributors]
-        self._owners = owners_in(round_, peers, moved, shape)
+        self._owners = owners_in(round_, contributors, shape)
         self._sums: dict[int, dict[PeerId, PartitionResult]] = {partition: {} for partition in moved}
         self._missing: set[tuple[PeerId, PeerId]] = set()
         """Pairs (owner, contributor) in which the owner could not fetch or use the contributor's inputs."""
@@ -46,6 +45,10 @@ class PlanSums:
 
     def owners(self) -> set[PeerId]:
         return {owner for peers in self._owners.values() for owner in peers}
+
+    @property
+    def reports(self) -> int:
+        return len(self._reports)
 
     def add_report(self, owner: PeerId, results: MergeResults) -> None:
         """Add the report of ``owner``. Raises RecordRefused if it does not match the plan."""

@@ -1,18 +1,19 @@
-"""Adaptive timeouts for merges, derived from observed durations and kept within fixed bounds.
+"""How long a merge waits: for calls, for the last transfers of a phase, and for a proposer. It does no I/O.
 
-Before the first observation, a timeout is its upper bound, or the time that the transfer needs at
-``merge_bytes_per_s_min``.
+A transfer is not judged against a fixed deadline, but against those of the other members. Slow links therefore make
+a merge longer, whereas a single member that is much slower than the majority is left for a later merge.
 """
 
 from __future__ import annotations
 
 import dataclasses
+import math
+import statistics
 from collections import deque
-from collections.abc import Callable
+from collections.abc import Callable, Collection
 
 from gossamer.common.limits import Limits
-from gossamer.gossip.merge.messages import MergeAccept, MergeCall, MergePlan
-from gossamer.gossip.messages import GossipMessage
+from gossamer.p2p.transport import PeerId
 
 SLACK = 4.0
 """A timeout is this multiple of the longest recent observation."""
@@ -24,6 +25,11 @@ STEPS_WAITED = 2.0
 STEP_S_MAX = 60.0
 """Cap on a member's step time, which is self-reported and may be false."""
 TRANSFER_FLOOR_S = 3.0
+STRAGGLER_FACTOR, REPEATED_STRAGGLER_FACTOR = 3.0, 0.5
+"""Once most transfers are done, the others get this multiple of that time on top."""
+STRAGGLER_ROUNDS = 8
+"""For this many rounds after it was late, a member gets only the short wait, so that trickling bytes delays little."""
+ROUNDS_OBSERVED = 5
 TRANSFER_S_MAX = 3600.0
 """The longest timeout that a merge message may state."""
 LIMITS_MODEL_BYTES = 1 << 30
@@ -41,40 +47,55 @@ def limits_for_model(limits: Limits, weights_bytes: int) -> Limits:
 
 
 class MergeTimeouts:
-    """Timeouts of calls and transfers. ``slowest_step_s()`` is the longest step time of any training member, or 0.
+    """``slowest_step_s()`` is the longest step time of any training member, or 0."""
 
-    In a run with closing merges, ``usual_bytes`` is the size of an ordinary contribution. Larger ones get more time in
-    proportion, so that any link that carries the ordinary merges also carries the closing ones.
-    """
-
-    def __init__(
-        self,
-        limits: Limits,
-        slowest_step_s: Callable[[], float] = lambda: 0.0,
-        usual_bytes: int | None = None,
-    ) -> None:
-        self._usual_bytes = usual_bytes
+    def __init__(self, limits: Limits, slowest_step_s: Callable[[], float] = lambda: 0.0) -> None:
         self._limits = limits
         self._slowest_step_s = slowest_step_s
         self._calls_s: deque[float] = deque(maxlen=OBSERVATIONS_MAX)
-        self._transfers_s: deque[float] = deque(maxlen=OBSERVATIONS_MAX)
+        self._rounds_s: deque[float] = deque([0.0], maxlen=ROUNDS_OBSERVED)
+        """The durations of recent rounds. The initial 0 keeps a single stalled round from being the median."""
+        self._inputs_s = 0.0
+        """How long most inputs took in this round. A repeated plan finds them already stored."""
+        self._stragglers: dict[PeerId, int] = {}
+        """The members that were late, and for how many more rounds that counts."""
+        self.is_final = False
+        """True if the current round is the run's last. It waits for everyone, because no later merge could."""
 
-    def observe(self, request: GossipMessage, duration_s: float) -> None:
-        """Observe how long a request took. A member that never proposes learns from the requests it answers."""
-        match request:
-            case MergeCall():
-                self._calls_s.append(duration_s)
-            case MergePlan() | MergeAccept():
-                self._transfers_s.append(duration_s)
+    @property
+    def transfer_s_max(self) -> float:
+        """The bound on a phase whose transfers are still making progress."""
+        return self._limits.merge_transfer_timeout_s
 
-    def reset(self) -> None:
-        """Forget the observations after a timeout, since they were too optimistic."""
+    def observe_call(self, duration_s: float) -> None:
+        """Observe how long a call took. A member that never proposes learns from the calls that it answers."""
+        self._calls_s.append(duration_s)
+
+    def reset_calls(self) -> None:
+        """Forget the observed calls after a timeout, since they were too optimistic."""
         self._calls_s.clear()
-        self._transfers_s.clear()
+
+    def observe_inputs(self, duration_s: float) -> None:
+        self._inputs_s = max(self._inputs_s, duration_s)
+
+    def decided(self, duration_s: float | None) -> None:
+        """End a round. ``duration_s`` is the time since its first ballot, if this node has seen one."""
+        if duration_s is not None:
+            self._rounds_s.append(duration_s)
+        self._inputs_s, self.is_final = 0.0, False
+        self._stragglers = {peer: rounds - 1 for peer, rounds in self._stragglers.items() if rounds > 1}
+
+    def note_straggler(self, peer: PeerId) -> None:
+        if len(self._stragglers) < self._limits.members_max:
+            self._stragglers.setdefault(peer, STRAGGLER_ROUNDS)
+
+    def is_straggler(self, peer: PeerId) -> bool:
+        return peer in self._stragglers
 
     def call_s(self) -> float:
         """Return how long to wait for promises and contributions."""
-        return max(_adapt(self._calls_s, CALL_FLOOR_S, self._limits.merge_call_timeout_s), self._steps_s())
+        observed_s = max(CALL_FLOOR_S, SLACK * max(self._calls_s, default=math.inf))
+        return max(min(observed_s, self._limits.merge_call_timeout_s), self._steps_s())
 
     def call_s_max(self) -> float:
         return max(self._limits.merge_call_timeout_s, self._steps_s())
@@ -82,24 +103,26 @@ class MergeTimeouts:
     def _steps_s(self) -> float:
         return STEPS_WAITED * min(STEP_S_MAX, self._slowest_step_s())
 
-    def transfer_s(self, model_bytes: int) -> float:
-        """Return how long to wait for the owners' sums, or for acknowledgements, for a model of ``model_bytes``."""
-        if self._usual_bytes is not None and model_bytes > self._usual_bytes:
-            scaled_s = self.transfer_s(self._usual_bytes) * model_bytes / self._usual_bytes
-            return min(self._limits.merge_transfer_timeout_s, scaled_s)
-        slowest_s = TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min
-        cap_s = min(self._limits.merge_transfer_timeout_s, slowest_s)
-        return _adapt(self._transfers_s, TRANSFER_FLOOR_S, cap_s)
+    def grace_s(self, peers: Collection[PeerId], model_bytes: int, majority_s: float) -> float:
+        """Return how much longer to wait for a transfer from any of ``peers``, if most others took ``majority_s``."""
+        if self.is_final:
+            return math.inf
+        majority_s = max(majority_s, self._inputs_s)
+        if all(map(self.is_straggler, peers)):
+            return max(TRANSFER_FLOOR_S, REPEATED_STRAGGLER_FACTOR * majority_s)
+        return max(self._usual_s(model_bytes), STRAGGLER_FACTOR * majority_s)
+
+    def _usual_s(self, model_bytes: int) -> float:
+        """Return the time for a transfer at the assumed rate, or that of recent rounds if they took longer."""
+        assumed_s = TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min
+        return max(assumed_s, statistics.median_low(self._rounds_s))
 
     def silence_s(self, model_bytes: int) -> float:
         """Return how long a live proposer may stay silent between its call and its record."""
-        return self.call_s() + 2 * self.transfer_s(model_bytes)
+        transfer_s = max(self._usual_s(model_bytes), (1 + STRAGGLER_FACTOR) * self._inputs_s)
+        return self.call_s() + 2 * min(transfer_s, self.transfer_s_max)
 
     def retry_s(self, failures: int) -> float:
         """Return a proposer's backoff after ``failures`` (at least 1) consecutive failed attempts."""
         pause_s = self._limits.merge_turn_s * 2.0 ** min(failures - 1, 16) / 2
         return min(self._limits.merge_retry_s_max, pause_s)
-
-
-def _adapt(observed_s: deque[float], floor_s: float, cap_s: float) -> float:
-    return min(cap_s, max(floor_s, SLACK * max(observed_s))) if observed_s else cap_s

@@ -103,7 +103,7 @@ def average(
 
 
 def partitions_of(node: WeightsNode) -> Partitions:
-    return merge_partitions(node.mode.trainer.layout, node.spec.outer)
+    return merge_partitions(node.mode.trainer.layout, node.spec)
 
 
 def split_partitions(partitions: Partitions, values: Values) -> list[Values]:

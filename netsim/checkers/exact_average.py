@@ -99,6 +99,12 @@ class ExactAverage(BaseChecker):
                     machine, partitions, parent, ObservedContribution(contribution, sent.copy())
                 )
 
+        def set_aside(inputs: list[BlobRef] | None) -> None:
+            if inputs is not None:
+                sent[:] = last_read
+                unread.clear()
+
+        self.hook(host.set_aside).after(set_aside)
         self.hook(trainer.use_weights).after(read)
         self.hook(host.snapshot).after(began)
         self.hook(host.contribute).after(contributed)
@@ -159,10 +165,7 @@ class ExactAverage(BaseChecker):
         if restored_height(record):
             stored = [self._bytes_of(ref) for ref in record.results]
             sized = zip(stored, partitions.sizes, strict=True)
-            states = [
-                split_state(data) if data is not None and len(data) == 8 * size else None
-                for data, size in sized
-            ]
+            states = [None if data is None else split_state(data, size) for data, size in sized]
             return self._remember_state(name, record, states)
         if self._updates is not None and record.updates:
             return self._check_updates(machine, partitions, record, name)
@@ -172,7 +175,7 @@ class ExactAverage(BaseChecker):
             self._recipe.shape(partitions),
             before or MergeRound(record.run, record.parent, 0, 0, (), 0),
         )
-        summed_by = owners_in(round_, names, range(len(partitions)), shape)
+        summed_by = owners_in(round_, record.contributors, shape)
         new = newcomers_among(self.world.spec, names, before)
         for partition, result in enumerate(record.results):
             # Honest members cannot refute a sum that only Byzantine members computed.
@@ -226,13 +229,13 @@ class ExactAverage(BaseChecker):
             result, state, data = record.results[partition], after[partition], self._bytes_of(update)
             if state is None or data is None:
                 stored = self._bytes_of(result)
-                after[partition] = None if stored is None else split_state(stored)
+                after[partition] = None if stored is None else split_state(stored, partitions.size(partition))
                 continue
             optimizer = self._updates.for_update(len(data), partitions.size(partition))
             rate = 1.0 + (optimizer.rate - 1.0) * ramp
             delta = optimizer.codec.decode(data, partitions.size(partition)).numpy()
             after[partition] = expected = nesterov_step(*state, delta, rate=rate, beta=memory)
-            if result != blob_ref_of(np.concatenate(expected).tobytes()):
+            if result != blob_ref_of(np.concatenate(expected[: 1 + self._recipe.stores_momentum]).tobytes()):
                 self.fail(
                     f"partition {partition} of record {short_hash(name)} does not follow from its update",
                     machine.number,
@@ -280,10 +283,10 @@ class ExactAverage(BaseChecker):
         return next((data for data in copies if data is not None), None)
 
 
-def split_state(state: Data) -> tuple[Values, Values]:
-    """Split a serialized state into global weights and momentum."""
+def split_state(state: Data, count: int) -> tuple[Values, Values]:
+    """Split a serialized state of ``count`` weights into them and their momentum, which is 0 if it has none."""
     values = np.frombuffer(state, np.float32)
-    return values[: len(values) // 2], values[len(values) // 2 :]
+    return values[:count], values[count:] if len(values) > count else np.zeros_like(values)
 
 
 def nesterov_step(

@@ -9,6 +9,7 @@ import trio
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.record import restored_height
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
+from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 
@@ -58,6 +59,11 @@ class LostWork(BaseChecker):
             self.hook(node.mode.merge_host.adopted).after(
                 lambda _, adoption: self._adopted(machine, node, adoption)
             )
+
+            def killed(*_: object, **__: object) -> None:
+                self._accounts[machine.number].was_impaired = True
+
+            self.hook(trainer_of(node).kill).after(killed)
 
     def check(self, now_s: float) -> None:
         cut_off = self.world.network.cut_off_hosts()

@@ -111,13 +111,23 @@ class ExactUpdates(BaseChecker):
         def codec_of(partition: int, *sizes: int) -> BlockCodec:
             return codec_for(codec, partitions.size(partition), sizes)
 
+        set_aside_from: list[Values] = []
+        """The global weights from which the contribution that is set aside was measured."""
+
+        def set_aside(inputs: list[BlobRef] | None) -> None:
+            if inputs is not None and host.state is not None:
+                set_aside_from[:] = [host.state.global_weights.numpy()]
+
+        self.hook(host.set_aside).after(set_aside)
+
         def contribute(
             parent: bytes, moved: Sequence[int], precision: Precision
         ) -> Callable[[Contribution | None], None] | None:
             state = host.state
             if sends_full_weights(spec, parent) or state is None:
                 return None
-            global_weights = split_partitions(partitions, state.global_weights.numpy())
+            base = set_aside_from[0] if host.inputs_set_aside else state.global_weights.numpy()
+            global_weights = split_partitions(partitions, base)
 
             def contributed(contribution: Contribution | None) -> None:
                 observed = contribution and self._contributions.find(parent, contribution)

@@ -135,6 +135,14 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
     """Sign wrong sums: always or, with ``accomplices``, only where no honest member computes the same sum."""
 
     def corrupt(node: WeightsNode) -> None:
+        planned: list[SignedContribution] = []
+
+        def note_plan(
+            honest: Callable[[list[SignedContribution]], None], contributors: list[SignedContribution]
+        ) -> None:
+            planned[:] = contributors
+            honest(contributors)
+
         async def sum_partition(
             honest: Callable[..., Awaitable[PartitionResult]],
             parent: bytes,
@@ -143,12 +151,13 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
             trust: Sequence[Trust] = (),
         ) -> PartitionResult:
             result, shape = await honest(parent, partition, inputs, trust), node.mode.merge_host.shape
-            round_, peers = node.mode.merger.chain.current_round, [peer for peer, _, _ in inputs]
-            owners = owners_in(round_, peers, range(shape.partitions), shape)[partition]
+            round_ = node.mode.merger.chain.current_round
+            owners = owners_in(round_, planned, shape).get(partition, []) if planned else []
             is_unobserved = accomplices is None or set(owners) <= set(accomplices)
             return await _reversed_sum(node, parent, result) if is_unobserved else result
 
         _accept_anything(node)
+        override(node.mode.merger.step.note_plan, note_plan)
         override(node.mode.merge_host.sum_partition, sum_partition)
 
     return corrupt

@@ -104,7 +104,7 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
 
 def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
-        partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
+        partitions = merge_partitions(node.mode.trainer.layout, node.spec)
 
         async def sum_partition(
             honest: Callable[..., Awaitable[PartitionResult]],

@@ -33,7 +33,7 @@ def override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[
 
 def contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
-        partitions = merge_partitions(node.mode.trainer.layout, node.spec.outer)
+        partitions = merge_partitions(node.mode.trainer.layout, node.spec)
         updates = outer_optimizer_of(node.spec.outer)
 
         async def contribute(

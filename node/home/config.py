@@ -220,8 +220,8 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
     relay_bytes_per_s_max: Annotated[
         int,
         _about(
-            "Rate limit, in bytes per second, for relaying the traffic of members that cannot accept"
-            " connections. 0 turns relaying off.",
+            "Rate limit, in bytes per second, for relaying the traffic of members that cannot connect to"
+            " each other. 0 turns relaying off.",
             ge=0,
         ),
     ] = 2_500_000

@@ -163,7 +163,7 @@ async def _global_weights(home: Home, run: PastRun, chain: MergeChain, layout: P
             fix="export this node's own weights: --which live",
         )
     store = await open_store(home, run)
-    partitions, values = merge_partitions(layout, run.spec.outer), torch.empty(layout.total)
+    partitions, values = merge_partitions(layout, run.spec), torch.empty(layout.total)
     replay = MergeReplay(chain, store, run.spec, partitions)
     for partition in range(len(partitions)):
         part = await replay.state_after(chain.head_record.record, partition)

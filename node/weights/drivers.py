@@ -21,6 +21,7 @@ from gossamer.node.weights.status import remaining_s
 
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
+CATCH_UP_POLL_S = 0.25
 STALL_REPORTED_S, STALL_REPORTED_STEPS = 300.0, 20
 """A shorter pause, as for validation, is normal."""
 
@@ -56,6 +57,8 @@ class BuiltinDriver:
         while not self._node.is_stopping:
             is_over = self._mode.has_final_merge()
             match self._mode.schedule.plan():
+                case Train() if not is_over and self._mode.merger.is_catching_up:
+                    await self._wait_for_weights()
                 case Train(steps_max=steps_max) if not is_over:
                     self._node.phase = "training"
                     slice_steps = await train_slice(self._mode, slice_steps, steps_max)
@@ -72,6 +75,12 @@ class BuiltinDriver:
                     self._node.phase = "finished"
                     await self._trainer.pause()
                     await self._node.changed.wait()
+
+    async def _wait_for_weights(self) -> None:
+        """Take no steps on weights that are about to be replaced. The data in them would be read, but never learned."""
+        self._node.phase = "merging"
+        await self._trainer.pause()
+        await trio.sleep(CATCH_UP_POLL_S)
 
     async def withdraw(self) -> None:
         await self._mode.merge_last_steps(self._trainer.pause)

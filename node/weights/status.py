@@ -36,6 +36,7 @@ def build_status(mode: WeightsMode, common: NodeStatus, members: Sequence[Member
         last_merge_s_ago=None if merges.last_s is None else trio.current_time() - merges.last_s,
         merges=merges.count,
         pace=mode.pace.status(),
+        discarded={reason: tokens for reason, tokens in mode.merge_host.discarded.items() if tokens > 0},
         arrival=merges.arrival,
         reading=mode.sharing.status() if mode.sharing else None,
         tokens_per_s=common.tokens_per_s * (mode.sharing.step_share if mode.sharing else 1.0),

@@ -15,6 +15,8 @@ from gossamer.training.layout import ParameterLayout, TensorSpan
 
 PARTITIONS_MAX = 8
 """The most members that sum in parallel. Each partition adds one reference per contributor to the merge record."""
+LARGE_VALUES_MIN, LARGE_PARTITIONS_MAX = 1 << 24, 16
+"""With recipe 2, a model this large has more partitions, because its sums take far longer to send than its records."""
 PARTITIONS_STREAMED_MAX = 48
 """Limit across all fragments with streaming. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
@@ -37,14 +39,17 @@ class Partitions:
     _spans: tuple[tuple[TensorSpan, ...], ...]
 
     @classmethod
-    def of(cls, layout: ParameterLayout, *, streaming: bool, states: bool = False) -> Partitions:
+    def of(
+        cls, layout: ParameterLayout, *, streaming: bool, states: bool = False, finer: bool = False
+    ) -> Partitions:
         """Partition ``layout``, with at least one partition per fragment.
 
         With ``streaming``, each merge covers one fragment, so each fragment gets enough partitions to share
         the work. With ``states``, merge results hold both global weights and momentum, which limits the
-        partition size.
+        partition size. With ``finer``, a large model gets more partitions.
         """
-        count_max = PARTITIONS_MAX // layout.fragments
+        total_max = LARGE_PARTITIONS_MAX if finer and layout.total >= LARGE_VALUES_MIN else PARTITIONS_MAX
+        count_max = total_max // layout.fragments
         if streaming:
             count_max = min(PARTITIONS_MAX, PARTITIONS_STREAMED_MAX // layout.fragments)
         bounds = [0]
@@ -52,7 +57,7 @@ class Partitions:
         for fragment in range(layout.fragments):
             start, size = layout.bounds[fragment], layout.fragment_size(fragment)
             if layout.has_buffers:
-                count_max = 1 if fragment else PARTITIONS_MAX - 1
+                count_max = 1 if fragment else total_max - 1
             count = max(1, min(size // PARTITION_VALUES_MIN, count_max))
             if states and size > STATE_VALUES_MAX:
                 count = max(count, -(-size // (STATE_VALUES_MAX - _ALIGNMENT)))

@@ -40,6 +40,7 @@ from gossamer.training.outer.mixing import RejectedValues, decode_or_reject, rej
 from gossamer.training.outer.optimizers import nesterov
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.pooled_tensors import pooled_cat, pooled_empty
+from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec, OuterSpec, PairsSpec, PlainOuterSpec
 
 CHUNK = 1 << 15
@@ -217,17 +218,22 @@ def is_variance_corrected(spec: OuterSpec) -> bool:
     return isinstance(spec, NesterovSpec) and spec.variance_correction is True
 
 
-def merge_partitions(layout: ParameterLayout, spec: OuterSpec) -> Partitions:
-    return Partitions.of(layout, streaming=is_streaming(spec), states=outer_optimizer_of(spec) is not None)
+def merge_partitions(layout: ParameterLayout, spec: RunSpec) -> Partitions:
+    states = outer_optimizer_of(spec.outer) is not None
+    return Partitions.of(
+        layout, streaming=is_streaming(spec.outer), states=states, finer=spec.recipe_number >= 2
+    )
 
 
-def state_bytes(count: int) -> int:
-    """Return the serialized size of a state of ``count`` values: fp32 weights, then fp32 momentum."""
-    return FP32.size_bytes(2 * count)
+def state_bytes(count: int, *, momentum: bool = True) -> int:
+    """Return the serialized size of a state of ``count`` values: fp32 weights, then any fp32 momentum."""
+    return FP32.size_bytes(2 * count if momentum else count)
 
 
-def encode_state(state: OuterState) -> bytes | memoryview:
+def encode_state(state: OuterState, *, momentum: bool = True) -> bytes | memoryview:
     """Serialize a state, without copying if it occupies one buffer."""
+    if not momentum:
+        return memory_of(state.global_weights)
     if state.buffer is None:
         return bytes_of(state.global_weights, state.momentum)
     return memory_of(state.buffer)

@@ -35,11 +35,11 @@ from gossamer.training.codecs import streaming
 from gossamer.training.outer import partition_sums, partitions
 from gossamer.training.spec.schedules import Schedule
 
-PARTITION_VALUES = 4096
-VALUES = partitions.PARTITIONS_MAX * PARTITION_VALUES
+PARTITION_VALUES = 2048
+VALUES = partitions.LARGE_PARTITIONS_MAX * PARTITION_VALUES
 """The size of the quadratic: the smallest that has as many partitions as a real model."""
-HEAD_BYTES = 8 * PARTITION_VALUES
-"""The size of one partition's unpadded state. Every blob is zero from this offset on."""
+HEAD_BYTES = 8 * VALUES // partitions.PARTITIONS_MAX
+"""The largest size of one partition's unpadded state. Every blob is zero from this offset on."""
 
 Patches = Iterator[AbstractContextManager[object]]
 
@@ -107,7 +107,12 @@ def _padding(factor: int) -> Patches:
     def decode_state(original: Any, data: Data, count: int) -> Any:
         return original(data[: len(data) // factor], count)
 
-    yield mock.patch.object(partitions, "PARTITION_VALUES_MIN", PARTITION_VALUES)
+    yield mock.patch.multiple(
+        partitions,
+        PARTITION_VALUES_MIN=PARTITION_VALUES,
+        _ALIGNMENT=PARTITION_VALUES,
+        LARGE_VALUES_MIN=partitions.LARGE_VALUES_MIN // factor,
+    )
     yield padded_updates(factor)
     yield _wrapped(Recipe, "shape", shape)
     yield _wrapped(MergeValues, "_outer_step", outer_step)

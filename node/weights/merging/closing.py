@@ -23,6 +23,8 @@ from gossamer.p2p.transport import PeerId
 
 EXACT_SHARE, EXACT_S_MIN, EXACT_S_MAX = 0.02, 1.0, 30.0
 """An exact merge may take this share of the time that the node has been running, within these bounds."""
+FINAL_S_MIN = 5.0
+"""All members wait for the final merge, so it keeps the usual codec if 8 bits exceed both this time and that share."""
 EXACT_BYTES = 256 << 10
 """An exact merge this small is always quick. Its compressed blobs are too small to measure a connection with."""
 ASSUMED_UPLINK_BYTES_PER_S = 2.5e6
@@ -55,10 +57,20 @@ class ClosingMerges:
                 await trio.sleep(POLL_S)
         return not merger.is_behind and not self._host.is_closed
 
+    def handover_interval_s(self) -> float:
+        return self._pace.handover_interval_s()
+
     def precision(self, point: int) -> Precision:
         shape = self._host.shape
-        is_closing = shape.closing and (self._leaving is not None or point >= shape.rules.points)
-        return self._affordable() if is_closing else Precision.USUAL
+        if not (shape.closing and (self._leaving is not None or point >= shape.rules.points)):
+            return Precision.USUAL
+        precision = self._affordable()
+        is_slow = self._transfer_s(Precision.FINE) > max(FINAL_S_MIN, self._limit_s())
+        return (
+            Precision.USUAL
+            if is_slow and precision is Precision.FINE and self._leaving is None
+            else precision
+        )
 
     async def merge_rest(
         self,
@@ -93,9 +105,11 @@ class ClosingMerges:
         payload, allowance = self._payload(Precision.EXACT), self._node.contact.allowance
         if allowance is not None and payload > allowance.bytes / 2:
             return Precision.FINE
-        limit_s = min(max(EXACT_SHARE * (trio.current_time() - self._began_s), EXACT_S_MIN), EXACT_S_MAX)
-        is_quick = payload <= EXACT_BYTES or self._transfer_s(Precision.EXACT) <= limit_s
+        is_quick = payload <= EXACT_BYTES or self._transfer_s(Precision.EXACT) <= self._limit_s()
         return Precision.EXACT if is_quick else Precision.FINE
+
+    def _limit_s(self) -> float:
+        return min(max(EXACT_SHARE * (trio.current_time() - self._began_s), EXACT_S_MIN), EXACT_S_MAX)
 
     def _transfer_s(self, precision: Precision) -> float:
         """Estimate a merge's duration from this node's uplink, and from the intervals that the others ask for."""

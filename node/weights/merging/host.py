@@ -7,6 +7,7 @@ Consensus is in ``gossip.merge``, and the arithmetic in ``node.weights.merging.v
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -24,10 +25,10 @@ from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergeRecord, PartitionResult
 from gossamer.gossip.merge.record import genesis_hash, restored_height
 from gossamer.gossip.merge.record import record_hash as hash_of
-from gossamer.gossip.merge.standings import Trust
+from gossamer.gossip.merge.standings import Trust, rejected_by
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
-from gossamer.node.status import WeightsDownload
+from gossamer.node.status import DiscardReason, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.defense.backstop import Backstop
@@ -51,7 +52,8 @@ ADOPTIONS_WAITING_MAX = 16
 RESULT_TIMEOUT_S = 60.0
 REBASE_WAIT_S = 0.1
 LEFT_OUT_MAX = 4
-"""Missed merges in a row before a node resets to the global weights, as its pseudo-gradient grows too large."""
+"""Missed merges in a row before a node resets to the global weights, if the others may be refusing its own."""
+SET_ASIDE = "set-aside"
 
 
 @dataclass(frozen=True, slots=True)
@@ -103,10 +105,16 @@ class NodeMergeHost:
         """Contributions from live weights that were replaced since. A rebase must not subtract them."""
         self._taking = trio.Lock()
         """Serializes adoptions, so that the later one wins."""
+        self._set_aside: tuple[PendingContribution, list[BlobRef]] | None = None
+        """A contribution for whichever merge it is ready for. Until then, its progress stays in the live weights."""
         self._left_out: set[bytes] = set()
         """Parents of the latest consecutive rounds that left out this node's contribution."""
+        self._is_refused = False
+        """True if the next adoption resets the live weights, because the others keep refusing them."""
         self.merges_missed = 0
         """Number of consecutive merges that left it out."""
+        self.discarded: Counter[DiscardReason] = Counter()
+        """The tokens since the start whose training will never be in the global weights."""
         self._superseded = False
         """True once this incarnation has begun to adopt a merge, which makes recovering the previous one pointless."""
         self._recovery_failed = False
@@ -160,6 +168,8 @@ class NodeMergeHost:
         if parent != self._head and not (self._recovery_failed and not self.shape.uses_updates(first=False)):
             return None
         state = self.state
+        if parent not in self.pending and self._set_aside is not None:
+            self.pending[parent] = self._set_aside[0]
         if parent not in self.pending:
             snapshot = await self._trainer.between_steps(self.snapshot)
             if snapshot is None and state is None:
@@ -179,6 +189,36 @@ class NodeMergeHost:
             await self._results.release(_inputs_owner(parent))
             return None
         return Contribution(peer=self.local, weight=pending.weight, moved=list(moved), inputs=inputs)
+
+    async def set_aside(self) -> list[BlobRef] | None:
+        """Encode the progress since the last contribution, for a later merge. That merge subtracts what was encoded."""
+        async with self._taking:
+            weight = self._trainer.tokens - self.tokens_at_last_merge
+            if self.state is None or self.based_on != self._head or self.pending or weight <= 0:
+                return None
+            pending = PendingContribution(None, weight, is_final=False, precision=Precision.USUAL)
+            await self._results.release(SET_ASIDE)
+            inputs = await self.values.offer(self.state, pending, range(self.shape.partitions), SET_ASIDE)
+            self._set_aside = pending, inputs
+            return inputs
+
+    @property
+    def inputs_set_aside(self) -> list[BlobRef] | None:
+        return None if self._set_aside is None else self._set_aside[1]
+
+    async def drop_set_aside(self) -> None:
+        if self._set_aside is not None:
+            self._set_aside = None
+            await self._results.release(SET_ASIDE)
+
+    def pin_held(self, author: PeerId, ref: BlobRef) -> None:
+        self._store.pin(ref, f"held/{author}")
+
+    async def release_held(self, author: PeerId) -> None:
+        await self._results.release(f"held/{author}")
+
+    def serves_catch_up(self) -> bool:
+        return self._results.serves_catch_up()
 
     async def fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
@@ -297,16 +337,29 @@ class NodeMergeHost:
         else:
             self.merges_missed += 1
             self._left_out.add(committed.record.parent)
+            self._is_refused = len(self._left_out) == LEFT_OUT_MAX and await self._may_be_refused(pending)
             pending = None
         async with self._taking:
             is_new = record_hash != self.based_on
             await self.take(committed.record, record_hash, pending, rebase=is_new, due_s=due_s)
         if len(self._left_out) == LEFT_OUT_MAX:
             self._left_out.clear()
+        self._is_refused = False
+        if contributed:
+            await self.drop_set_aside()
         self.values.settle(committed.record)
         self.backstop.adopted(committed.record)
         await self._release_inputs(committed.record)
         await self._results.decided(committed.record.height, record_hash)
+
+    async def _may_be_refused(self, pending: PendingContribution) -> bool:
+        """Return whether owners may be leaving out ``pending`` for its values, and not just because it is late.
+
+        In a robust run they refuse only implausible weights. Otherwise they also refuse unusual directions.
+        """
+        if not self.shape.rules.robust or self.state is None:
+            return True
+        return await self.values.is_implausible(pending, self.state, warming_up=self._is_warming_up())
 
     async def _release_inputs(self, record: MergeRecord) -> None:
         """Release the inputs of the decided round, and those offered to rounds on an abandoned branch."""
@@ -369,10 +422,12 @@ class NodeMergeHost:
         if isinstance(state, RejectedValues):
             raise GossamerError(f"invalid merge result: {state.text}", why="it would ruin the model")
         if rebase:
+            merged = self.tokens_at_last_merge
             if (plan := self._plan(record, state, pending)) is not None:
                 await self._trainer.between_steps(
                     partial(self.rebase, plan, record_hash if pending else None)
                 )
+            self._count_discarded(record, pending, self.tokens_at_last_merge - merged)
             self.based_on = record_hash
             if pending is None:
                 log.info("caught up", height=record.height)
@@ -390,6 +445,18 @@ class NodeMergeHost:
         self.adopted(
             Adoption(record_hash, record, state, snapshot, duration_s, contributed=pending is not None)
         )
+
+    def _count_discarded(
+        self, record: MergeRecord, pending: PendingContribution | None, replaced: int
+    ) -> None:
+        """``replaced`` is the number of tokens whose progress the adoption of ``record`` has overwritten."""
+        peers = [contribution.peer for contribution in record.contributors]
+        if restored_height(record):
+            self.discarded["rollback"] += replaced
+        elif self.local not in peers:
+            self.discarded["refused" if self._is_refused else "behind"] += replaced
+        elif pending and record.review and peers.index(self.local) in rejected_by(record.review.verdicts):
+            self.discarded["rejected"] += pending.weight
 
     async def discard_progress(self) -> None:
         """Set the live weights to the global weights, if there are any."""
@@ -413,6 +480,7 @@ class NodeMergeHost:
                 await self._discard_progress()
             else:
                 await use_own()
+                self._set_aside = None
                 self.based_on, self._orphaned = based_on or self.genesis, list(self.pending.values())
 
     def _plan(
@@ -428,9 +496,7 @@ class NodeMergeHost:
         if not self._trainer.has_weights:
             return AdoptionPlan(state, range(len(record.results)))
         # During recovery, the checkpoint may already be based on this very merge.
-        keeps_progress = (
-            self._superseded and self._head == record.parent and len(self._left_out) < LEFT_OUT_MAX
-        )
+        keeps_progress = self._superseded and self._head == record.parent and not self._is_refused
         included = self.values.included_part(pending, record, self.state) if pending else None
         before = self.state if keeps_progress else None
         return plan_adoption(record, state, local=self.local, included=included, before=before)
@@ -438,7 +504,7 @@ class NodeMergeHost:
     def rebase(self, plan: AdoptionPlan, merge: bytes | None, /) -> None:
         """Apply ``plan`` on the training worker. ``merge`` is the record's hash if the plan may have been prepared."""
         if plan.base is None:
-            self.tokens_at_last_merge = self._trainer.tokens
+            self.tokens_at_last_merge, self._set_aside = self._trainer.tokens, None
         self._trainer.apply(plan.change(self.values.partitions, merge))
         self._cancel_mixes()
 

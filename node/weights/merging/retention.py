@@ -31,6 +31,8 @@ FREQUENT_MERGES_RETAINED, FREQUENT_RESULTS_BYTES = 6, 64 << 20
 """The limits if merges are frequent. A newcomer needs a second or two to learn of a merge and ask for its results."""
 MERGES_RETAINED_MAX = 8
 """The limit including older results that peers are fetching, while the store has space. A download spans merges."""
+CATCH_UP_PAUSE_S = 5.0
+"""A peer that is catching up requests a chunk at least this often."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
 WRITE_AHEAD_BYTES_MIN = 1 << 20
@@ -47,7 +49,7 @@ class ResultRetention:
         self._values = values
         self._initial = initial
         self._recovery = RecoveryState(store, values.shape)
-        self._adoptions = 0
+        self._adoptions, self._adopted_s = 0, 0.0
         self._pinned_results: list[tuple[int, str]] = []
         """The number of the adoption and the pin owner of each retained merge, oldest first."""
         self._pinned_updates: deque[str] = deque()
@@ -93,7 +95,7 @@ class ResultRetention:
         ``inputs`` stay as long as the updates, for members that check the sums.
         """
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
-        self._adoptions += 1
+        self._adoptions, self._adopted_s = self._adoptions + 1, trio.current_time()
         self._pinned_results.append(
             (self._adoptions, self._pin(f"anchor/{record_hash.hex()}", record.results))
         )
@@ -128,6 +130,13 @@ class ResultRetention:
         )
         has_space = len(self._pinned_results) <= MERGES_RETAINED_MAX and self._store.has_spare_capacity()
         return is_useful and has_space and self._store.in_demand(owner)
+
+    def serves_catch_up(self) -> bool:
+        """Return whether a peer is fetching whole results, or updates that are more than two merges old."""
+        since_adoption_s = min(CATCH_UP_PAUSE_S, trio.current_time() - self._adopted_s)
+        return any(
+            self._store.in_demand(owner, CATCH_UP_PAUSE_S) for _, owner in self._pinned_results
+        ) or any(self._store.in_demand(owner, since_adoption_s) for owner in list(self._pinned_updates)[:-2])
 
     async def release(self, owner: str) -> None:
         # A failed deletion is no reason to repeat the whole adoption.

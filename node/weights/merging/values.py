@@ -125,7 +125,7 @@ class MergeValues:
         self, trainer: TrainerHandle, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
         self.recipe = recipe
-        self.partitions = merge_partitions(trainer.layout, recipe.spec.outer)
+        self.partitions = merge_partitions(trainer.layout, recipe.spec)
         self._trainer = trainer
         self._store = store
         self._reputation = reputation
@@ -182,6 +182,17 @@ class MergeValues:
 
     def measure_global(self, state: ModelOuterState, partition: int) -> MeasuredValues:
         return MeasuredValues.of(state.partition(partition).global_weights, self.partitions.spans(partition))
+
+    async def is_implausible(
+        self, pending: PendingContribution, state: ModelOuterState, *, warming_up: bool
+    ) -> bool:
+        """Return whether the weights behind ``pending`` are so far from ``state`` that owners would refuse them."""
+
+        def fails(partition: int) -> bool:
+            moments = self.reference(pending, state, partition).moments
+            return bool(self.measure_global(state, partition).check_moments(moments, warming_up=warming_up))
+
+        return await self._trainer.in_background(lambda: any(map(fails, range(len(self.partitions)))))
 
     async def offer(
         self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
@@ -389,13 +400,18 @@ class MergeValues:
         self, base: ModelOuterState, partition: int, update: Data, reference: MeasuredValues, warming_up: bool
     ) -> _Applied:
         optimizer, before = self._optimizer(partition), base.partition(partition)
-        manifest_builder = ManifestBuilder(state_bytes(len(before.global_weights)))
-        step = apply_update(
-            optimizer, before, update, reference, warming_up=warming_up, on_block=manifest_builder.add
-        )
+        momentum = self.recipe.stores_momentum
+        size = state_bytes(len(before.global_weights), momentum=momentum)
+        builder = ManifestBuilder(size)
+
+        def hash_block(offset: int, data: memoryview) -> None:
+            if offset < size:
+                builder.add(offset, data)
+
+        step = apply_update(optimizer, before, update, reference, warming_up=warming_up, on_block=hash_block)
         if isinstance(step, RejectedValues):
             raise ResultRefused(step.code, step.text)
-        return _Applied(step, manifest_builder.blob(lambda: encode_state(step.state.materialize())))
+        return _Applied(step, builder.blob(lambda: encode_state(step.state.materialize(), momentum=momentum)))
 
     def _summing(
         self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]

@@ -45,6 +45,10 @@ from gossamer.p2p.transport import PeerId
 POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
 SLACK_S, SLACK_POINTS = 2.0, 2
 """How far members' estimates of the run's progress may differ, as a time and in merge points."""
+CATCH_UP_FACTOR = 4.0
+"""While a node serves a member that is catching up, it asks for merges this much less often. Each would add an update
+to that member's download, and leave it only a small part of the uplink.
+"""
 ALONE_S, ALONE_SHARE = 10.0, 0.05
 """A member alone merges only to evaluate and save its work: after this time, or this share of a shorter run."""
 
@@ -74,6 +78,8 @@ class AdaptivePace:
         self._last_point = 0
         self._merge_s = 0.0
         """The duration of the last merge that this node shared with others."""
+        self._slow_count = 0
+        """The number of slow members at the last poll. They decline to own partitions if the run allows that."""
         self._is_between_steps = False
         self.pauses_between_steps = False
         self.alone_until_s: float | None = None
@@ -113,7 +119,7 @@ class AdaptivePace:
 
     def _own_interval(self) -> Interval:
         members = len(self._contact.swarm.alive())
-        traffic = MergeTraffic.of(self._shape, members=members)
+        traffic = self._traffic(members)
         measured = self._node.blob_server.uplink_bytes_per_s() or traffic.rate_in(self._merge_s)
         uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
         return own_interval(
@@ -122,6 +128,17 @@ class AdaptivePace:
             allowance=self._allowance(members),
             run_s=self.shares.seconds_left or self._own_progress().eta_s(1.0),
         )
+
+    def _traffic(self, members: int) -> MergeTraffic:
+        """Return a voter's traffic as one of the real owners, and an even share for a newcomer without a vote."""
+        if not self._contact.members.is_established(self._contact.local):
+            return MergeTraffic.of(self._shape, members=members)
+        return MergeTraffic.of(self._shape, members=members, owners=self._owners(members))
+
+    def _owners(self, members: int) -> int:
+        """Return the number of members that may own partitions, which excludes newcomers without a vote."""
+        voters = sum(map(self._contact.members.is_established, self._contact.swarm.alive()))
+        return max(1, min(voters, members) - (self._slow_count if self._shape.rules.spares_slow_links else 0))
 
     def _allowance(self, members: int) -> Allowance | None:
         """Return the data budget, less what a closing merge needs."""
@@ -152,6 +169,7 @@ class AdaptivePace:
         while True:
             swarm = self.swarm()
             self._follow_schedule(swarm)
+            self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
             if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
                 self._merge_s = last.duration_s
             wait_s = self._wait_s(swarm, merger, merges)
@@ -187,6 +205,8 @@ class AdaptivePace:
             return alone_s
         elif progress.steps_per_s:
             interval_s = min(ALONE_S, ALONE_SHARE * progress.steps_total / progress.steps_per_s)
+        if self._shape.is_frequent and merges.serves_catch_up():
+            interval_s *= CATCH_UP_FACTOR
         wait_s = max(_eta_s(progress, points[passed]), self._called_s + interval_s - now_s)
         # A merge that is still in progress when the run ends would delay the final one.
         duration_s = merges.last.duration_s if merges.last is not None else 0.0
@@ -251,10 +271,22 @@ class AdaptivePace:
     def _has_long_steps(self, swarm: SwarmPace) -> bool:
         return STEPS_PER_MERGE * self._own().step_s > swarm.tolerated_s
 
+    def handover_interval_s(self) -> float:
+        """A handover takes a single upload of the contribution, which is a fraction of a merge's traffic."""
+        if not self._hands_over(self.swarm()):
+            return 0.0
+        payload = self._traffic(len(self._contact.swarm.alive())).payload
+        return self._own().interval_s * sum(self._shape.updates) / max(payload, 1.0)
+
+    def _hands_over(self, swarm: SwarmPace) -> bool:
+        own = self._own_interval()
+        has_slow_uplink = own.limit == "uplink" and own.seconds > swarm.tolerated_s
+        return self._shape.has_handovers and has_slow_uplink and not self._has_long_steps(swarm)
+
     def _is_due(self, swarm: SwarmPace) -> bool:
-        """Return whether this slow node should contribute now."""
+        """Return whether this slow node should contribute now. Handovers have their own interval."""
         rested = trio.current_time() - self._contributed_s >= SLOW_FACTOR * self._own().needed_s
-        return rested or self._would_miss_end(swarm)
+        return rested or self._hands_over(swarm) or self._would_miss_end(swarm)
 
     def _would_miss_end(self, swarm: SwarmPace) -> bool:
         """Return whether the run ends before this node could finish another of its long steps."""

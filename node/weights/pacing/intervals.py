@@ -45,11 +45,20 @@ class MergeTraffic(NamedTuple):
     overhead: float
 
     @classmethod
-    def of(cls, shape: MergeShape, *, members: int, precision: Precision = Precision.USUAL) -> MergeTraffic:
-        replicas = shape.rules.replicas
+    def of(
+        cls,
+        shape: MergeShape,
+        *,
+        members: int,
+        owners: int | None = None,
+        precision: Precision = Precision.USUAL,
+    ) -> MergeTraffic:
+        """Return the traffic of one of the ``owners`` members that share the partitions, by default all of them."""
+        owners = min(owners or members, members)
         turns = max(1, len(shape.turns)) if precision == Precision.USUAL else 1
-        share = sum(shape.updates_at(precision) or shape.weights) / turns / members
-        return cls((members - 1) * (replicas + 1) * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
+        share = sum(shape.updates_at(precision) or shape.weights) / turns / owners
+        copies = shape.rules.replicas * (owners - 1) + members - 1
+        return cls(copies * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
 
     def rate_in(self, merge_s: float) -> float | None:
         """Infer the uplink from a merge's duration, for uploads that cannot be timed, as through a limited relay.

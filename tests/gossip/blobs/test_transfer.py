@@ -519,6 +519,32 @@ async def test_readers_that_share_a_slow_uplink_get_every_byte_once(
         assert holder.traffic().bytes_sent < 1.01 * len(MANY) * len(data)
 
 
+async def test_only_holder_may_take_minutes_for_a_chunk_and_is_not_penalized(autojump_clock):
+    data = LARGE[:CHUNK_BYTES]
+    ref, _ = await manifest_of(data)
+    async with crowd(up_bytes_per_s=12e3, data=data) as (_, join):
+        _, fetcher = await join(MANY[0])
+        signs_of_life = []
+        fetcher.on_bytes = lambda peer, now_s: signs_of_life.append(peer)
+        assert await fetcher.fetch(ref, HOLDERS[:1], timeout_s=300) == data
+    assert not fetcher.reputation.refusals
+    assert signs_of_life.count(HOLDERS[0]) > 10
+
+
+async def test_one_outage_of_a_holder_is_penalized_once(autojump_clock):
+    ref, _ = await manifest_of(LARGE)
+    async with world(stalls) as seeker:
+
+        async def fetch():
+            with pytest.raises(FetchFailed):
+                await seeker.fetch(ref, HOLDERS[:1])
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(fetch)
+    assert seeker.reputation.refusals == {"stall": 1}
+
+
 async def test_slow_readers_do_not_starve_others(autojump_clock):
     """Ten peers each request 16 chunks and read almost nothing."""
     data = LARGE

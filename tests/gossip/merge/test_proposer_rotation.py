@@ -9,7 +9,7 @@ import pytest
 
 from gossamer.common.limits import Limits
 from gossamer.gossip.merge.acceptor import AcceptorState, promise
-from gossamer.gossip.merge.messages import Ballot, MergeCall
+from gossamer.gossip.merge.messages import Ballot
 from gossamer.gossip.merge.proposer_rotation import (
     BEHIND_S,
     TURN_LIMIT_FACTOR,
@@ -17,14 +17,11 @@ from gossamer.gossip.merge.proposer_rotation import (
     turns_before,
 )
 from gossamer.gossip.merge.record import MergeRound, ranking
-from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, MergeTimeouts, limits_for_model
+from gossamer.gossip.merge.timeouts import CALL_FLOOR_S, STRAGGLER_ROUNDS, MergeTimeouts, limits_for_model
 from tests.gossip.merge.world import peer_named
 from tests.gossip.world import RUN
 
 LIMITS = Limits()
-CALL = MergeCall(
-    parent=bytes(32), height=1, point=0, ballot=Ballot(attempt=0, proposer=peer_named(0)), absent=[]
-)
 ROUND = MergeRound.genesis(RUN)
 RANKED = ranking(ROUND.parent, [peer_named(number) for number in range(4)])
 
@@ -58,7 +55,7 @@ def test_member_that_is_behind_lets_others_propose_first():
 
 def test_a_call_waits_for_the_slowest_step():
     timeouts = MergeTimeouts(LIMITS, slowest_step_s=lambda: 14.0)
-    timeouts.observe(CALL, 0.1)
+    timeouts.observe_call(0.1)
     assert timeouts.call_s() == timeouts.call_s_max() == 28.0
     assert MergeTimeouts(LIMITS, slowest_step_s=lambda: 1e9).call_s() == 120.0
     assert MergeTimeouts(LIMITS).call_s_max() == LIMITS.merge_call_timeout_s
@@ -150,21 +147,43 @@ def test_commit_clears_requests_up_to_its_point():
 def test_timeouts_follow_observations_and_reset_after_a_miss():
     timeouts = MergeTimeouts(LIMITS)
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
-    timeouts.observe(CALL, 0.01)
+    timeouts.observe_call(0.01)
     assert timeouts.call_s() == CALL_FLOOR_S
-    timeouts.observe(CALL, 1.0)
+    timeouts.observe_call(1.0)
     assert timeouts.call_s() == 4.0
-    timeouts.reset()
+    timeouts.reset_calls()
     assert timeouts.call_s() == LIMITS.merge_call_timeout_s
-    assert timeouts.transfer_s(1 << 50) == LIMITS.merge_transfer_timeout_s
-    assert timeouts.transfer_s(10 << 20) == pytest.approx(23.0)
+
+
+def test_the_wait_for_a_straggler_follows_the_majority_and_is_short_for_a_repeated_one():
+    timeouts, late, size = MergeTimeouts(LIMITS), RANKED[:1], 10 << 20
+    assert timeouts.grace_s(late, size, 0.1) == 23.0
+    assert timeouts.grace_s(late, size, 100.0) == 300.0
+    timeouts.note_straggler(late[0])
+    for _ in range(STRAGGLER_ROUNDS):
+        assert timeouts.grace_s(late, size, 100.0) == 50.0
+        assert timeouts.grace_s(RANKED[:2], size, 100.0) == 300.0, "another holder may still deliver"
+        timeouts.note_straggler(late[0])
+        timeouts.decided(None)
+    assert timeouts.grace_s(late, size, 100.0) == 300.0
+    timeouts.is_final = True
+    assert timeouts.grace_s(late, size, 0.1) == math.inf
+
+
+def test_a_proposer_gets_as_long_as_merges_take_but_one_stalled_round_changes_nothing():
+    timeouts = MergeTimeouts(LIMITS)
+    usual_s = timeouts.silence_s(0)
+    timeouts.decided(200.0)
+    assert timeouts.silence_s(0) == usual_s
+    timeouts.decided(100.0)
+    assert timeouts.silence_s(0) == timeouts.call_s() + 200.0
 
 
 def test_timeouts_grow_only_with_models_above_one_gibibyte():
     assert limits_for_model(LIMITS, 1 << 30) == LIMITS
     double, largest = (MergeTimeouts(limits_for_model(LIMITS, size)) for size in (2 << 30, 8 << 30))
-    assert (double.call_s(), double.transfer_s(1 << 50)) == (20.0, 1200.0)
-    assert (largest.call_s(), largest.transfer_s(1 << 50)) == (80.0, 3600.0)
+    assert (double.call_s(), double.transfer_s_max) == (20.0, 1200.0)
+    assert (largest.call_s(), largest.transfer_s_max) == (80.0, 3600.0)
 
 
 def test_huge_nack_does_not_lead_to_an_unacceptable_ballot():

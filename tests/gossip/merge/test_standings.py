@@ -17,6 +17,7 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.record import (
     MergeRound,
     RecordRefused,
+    check_contributions,
     check_record,
     next_review,
     next_roster,
@@ -45,7 +46,7 @@ def valid_record():
     contributors = [sign_contribution(SIGNERS[peer], ROUND, contribution(peer)) for peer in PEERS]
     verdict, owners = (
         Verdict(agreements=(1, 2, 3, -400), opposed=(3,)),
-        owners_in(ROUND, PEERS, [0, 1], SHAPE),
+        owners_in(ROUND, contributors, SHAPE),
     )
     signatures = []
     for peer in PEERS:
@@ -122,7 +123,56 @@ def test_a_review_is_refused_in_a_run_that_earlier_releases_can_join():
 
 def test_the_previous_proposer_cannot_influence_the_owners():
     rounds = [MergeRound(ROUND.run, bytes([n]) * 32, 5, 0, ROSTER, 12) for n in range(20)]
-    assert len({str(owners_in(round_, PEERS, [0, 1], SHAPE)) for round_ in rounds}) == 1
+    assert len({str(owners_in(round_, [*map(contribution, PEERS)], SHAPE)) for round_ in rounds}) == 1
+
+
+SPARING = MergeShape((16,) * 8, rules=MergeRules(replicas=2, robust=True, spares_slow_links=True))
+CROWD = [f"peer{number}" for number in range(8)]
+
+
+def owners_among(peers, declining=()):
+    round_ = MergeRound(
+        ROUND.run, ROUND.parent, 5, 0, tuple(RosterEntry(peer=p, last_height=4) for p in CROWD), 0
+    )
+    contributors = [
+        Contribution(
+            peer=peer, weight=1, moved=[*range(8)], inputs=[REF] * 8, owns=peer not in declining and UNSET
+        )
+        for peer in peers
+    ]
+    return owners_in(round_, contributors, SPARING)
+
+
+@pytest.mark.parametrize("dropped", CROWD)
+def test_dropping_a_contributor_moves_only_its_own_partitions(dropped):
+    before, after = owners_among(CROWD), owners_among([peer for peer in CROWD if peer != dropped])
+    for partition, peers in after.items():
+        assert len(set(peers) - {dropped}) == 2
+        assert set(peers) >= set(before[partition]) - {dropped}
+
+
+def test_members_that_decline_own_nothing_unless_fewer_than_half_remain():
+    def owners(declining):
+        return {peer for peers in owners_among(CROWD, declining).values() for peer in peers}
+
+    assert owners(CROWD[:4]) == set(CROWD[4:])
+    assert owners(CROWD[:5]) == set(CROWD)
+
+
+@pytest.mark.parametrize("fields", [{"owns": False}, {"holder": PEERS[1]}])
+def test_the_fields_for_slow_links_are_signed_and_refused_in_earlier_recipes(fields):
+    shape = MergeShape((16, 16), rules=MergeRules(spares_slow_links=True))
+    plain = sign_contribution(SIGNERS[PEERS[0]], ROUND, contribution(PEERS[0]))
+    signed = sign_contribution(SIGNERS[PEERS[0]], ROUND, replace(contribution(PEERS[0]), **fields))
+
+    def check(offer, shape):
+        check_contributions(ROUND.run, ROUND.parent, [offer], [0, 1], shape, SIGNERS[PEERS[1]])
+
+    check(signed, shape)
+    with pytest.raises(RecordRefused, match="did not sign"):
+        check(replace(plain, **fields), shape)
+    with pytest.raises(RecordRefused, match="other rules"):
+        check(signed, SHAPE)
 
 
 def test_newcomers_gain_weight_gradually_and_never_more_than_a_quarter_together():

@@ -67,6 +67,8 @@ def peer_named(number: int) -> PeerId:
 class IntegerHost:
     """A MergeHost whose weights are one integer per partition, and whose average is their weighted sum."""
 
+    inputs_set_aside = None
+
     def __init__(self, member: Member) -> None:
         self.member = member
         self.live = [member.number * 1000 + partition for partition in range(PARTITIONS)]

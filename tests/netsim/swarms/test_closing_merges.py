@@ -161,14 +161,16 @@ def test_member_without_a_quorum_leaves_with_its_steps_in_its_checkpoint():
     assert simulate(script, machines=2, spec=spec_with(2000)) == []
 
 
-@pytest.mark.parametrize("uplinks", [(60e3, 60e3, 60e3), (2e6, 2e6, 60e3)])
-def test_slow_links_close_in_eight_bits_with_every_member(uplinks):
+@pytest.mark.parametrize(
+    ("uplinks", "precision"), [((400e3, 400e3, 400e3), Precision.FINE), ((2e6, 2e6, 60e3), Precision.USUAL)]
+)
+def test_slow_links_close_in_fewer_bits_with_every_member(uplinks, precision):
     async def script(world):
         limit_uplinks(world, *uplinks)
         await finish(nodes := await world.start_all())
         record, shape = nodes[0].mode.merger.head_record.record, nodes[0].mode.merge_host.shape
-        assert [sizes(each.inputs) for each in record.contributors] == 3 * [shape.updates_at(Precision.FINE)]
-        assert sizes(record.updates) == shape.updates_at(Precision.FINE)
+        assert [sizes(each.inputs) for each in record.contributors] == 3 * [shape.updates_at(precision)]
+        assert sizes(record.updates) == shape.updates_at(precision)
 
     problem = QuadraticProblem(dimension=1 << 18, noise=0.0)
     assert simulate(script, machines=3, spec=spec_with(150), problem=problem) == []

@@ -4,10 +4,11 @@ A tiny model would otherwise keep a core busy for as long as its node runs, and 
 The wait also gives each run a minimum duration, however fast the machine is.
 """
 
+import os
 import sys
 import time
 
-STEP_S = 0.05
+STEP_S = float(os.environ.get("PACED_STEP_S", "0.05"))
 
 if "gossamer.node.trainer.main" in sys.orig_argv:
     from gossamer.training.inner.trainer import Trainer
