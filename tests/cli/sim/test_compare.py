@@ -21,6 +21,8 @@ from gossamer.netsim.run.comparison import (
 )
 from gossamer.netsim.run.trained_swarm import LinkSpec
 from gossamer.netsim.run.worth import worth_of
+from gossamer.netsim.world.circuits import Route
+from gossamer.netsim.world.network import SimNetwork
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
@@ -123,6 +125,7 @@ def test_swarm_that_splits_is_not_recommended(
     gossamer: Gossamer, run: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
     monkeypatch.setattr(trained_swarm, "STUCK_PASSES", 0)
+    monkeypatch.setattr(SimNetwork, "route", lambda network, one, other: Route.BLOCKED)
     result = compared(gossamer, run, line=0.01)
     assert [row["together"] for row in result["runs"]] == [True, False, False, False]
     assert result["best"] is None

@@ -184,13 +184,14 @@ async def the_peer_is_in_another_run() -> AsyncIterator[GetStatus]:
 
 @contextlib.asynccontextmanager
 async def no_member_can_be_reached() -> AsyncIterator[GetStatus]:
-    """All members reach the rendezvous, but a firewall separates one of them from the others."""
+    """All members reach a rendezvous that does not relay, but a firewall separates one of them from the others."""
     async with world(4) as swarm:
         one, *others, _ = (machine.peer for machine in swarm.machines)
         swarm.network.cut([one], others)
         async with rendezvous_on(swarm, swarm.machines[3]):
             for number in (1, 2):
                 await swarm.start(number, bootstrap=3)
+            swarm.network.hosts[swarm.machines[3].peer].allow_detours(lambda peer: False)
             yield status_getter(await swarm.start(0, bootstrap=3))
 
 

@@ -135,6 +135,7 @@ async def test_after_a_failed_punch_the_circuit_serves_until_a_member_can_relay(
             await caller.connect(member.local)
             with pytest.raises(PeerUnreachable):
                 await caller.connect(hidden.local, direct=True)
+            await caller.connect_through(hidden.local.peer, member.local.peer)
             assert caller.limited_peers() == []
 
 
