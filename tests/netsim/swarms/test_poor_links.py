@@ -95,7 +95,8 @@ def test_equally_slow_links_make_merges_longer_and_lose_nothing(recipe):
         assert 4 <= len(records) < 15, (
             "sending the inputs alone takes as long as a phase would get on a fast link"
         )
-        assert 2 * sum(len(record.contributors) == 3 for record in records) > len(records)
+        complete = sum(len(record.contributors) == 3 for record in records)
+        assert complete == len(records) if recipe else 2 * complete > len(records)
         assert lost_tokens(nodes) == 0
 
     spec = for_strangers(tuning())
