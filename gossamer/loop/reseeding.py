@@ -33,11 +33,15 @@ def reseed(loaders: Iterable[Any], seed: int) -> None:
             _reseed_part(part, seed)
         is_stream = isinstance(getattr(loader, "dataset", None), IterableDataset)
         if is_stream or len(parts) == 1 or isinstance(getattr(loader, "batch_sampler", None), list):
-            log.warning(
-                "the training data has no sampler, so its order cannot be changed, and members that have the same data"
-                " may train on the same batches. Give each member its own data or its own shuffle seed, and pass"
-                " reseed=False to SwarmCallback"
-            )
+            _warn_of_fixed_order("has no sampler")
+
+
+def _warn_of_fixed_order(cause: str) -> None:
+    log.warning(
+        "the training data %s, so its order cannot be changed, and members that have the same data may train on the"
+        " same batches. Give each member its own data or its own shuffle seed, and pass reseed=False to SwarmCallback",
+        cause,
+    )
 
 
 def _parts(loader: Any) -> list[Any]:
@@ -61,7 +65,7 @@ def _reseed_part(part: Any, seed: int) -> None:
     if isinstance(generator := getattr(part, "generator", None), torch.Generator):
         generator.manual_seed((generator.initial_seed() + seed) % SEEDS)
     if isinstance(part, BatchSampler) and _is_in_order(getattr(part, "sampler", None)):
-        part.sampler = RotatedSampler(part.sampler, seed)
+        part.sampler = RotatedSampler(part.sampler, part.batch_size, seed)
 
 
 def _is_in_order(sampler: Any) -> bool:
@@ -69,16 +73,42 @@ def _is_in_order(sampler: Any) -> bool:
 
 
 class RotatedSampler(Sampler[int]):
-    """Keeps the order of a sampler that does not shuffle, but starts at another example and wraps around."""
+    """Yields the batches of a sampler that does not shuffle, but starts at another one and wraps around.
 
-    def __init__(self, sampler: Any, offset: int) -> None:
+    A sampler's order can have a meaning: GRPO's repeats a prompt to form a group, and a batch to reuse its rollouts.
+    So every batch stays whole, the repetitions of an example stay together, and an incomplete batch stays last.
+    """
+
+    def __init__(self, sampler: Any, batch_size: int, seed: int) -> None:
         self._sampler = sampler
-        self._offset = offset
+        self._batch_size = batch_size
+        self._seed = seed
+        self._has_warned = False
 
     def __len__(self) -> int:
         return len(self._sampler)
 
+    def set_epoch(self, epoch: int) -> None:
+        if hasattr(self._sampler, "set_epoch"):
+            self._sampler.set_epoch(epoch)
+
     def __iter__(self) -> Iterator[int]:
         examples = list(self._sampler)
-        start = self._offset % max(1, len(examples))
-        return iter(examples[start:] + examples[:start])
+        end = len(examples) - len(examples) % self._batch_size
+        starts = _possible_starts(examples[:end], self._batch_size)
+        if len(starts) == 1 and end > self._batch_size and not self._has_warned:
+            self._has_warned = True
+            _warn_of_fixed_order("is not shuffled and repeats examples throughout an epoch")
+        start = starts[self._seed % len(starts)]
+        return iter(examples[start:end] + examples[:start] + examples[end:])
+
+
+def _possible_starts(examples: list[int], batch_size: int) -> list[int]:
+    """Return the positions at which a batch begins and no example occurs both before and after."""
+    last = {example: position for position, example in enumerate(examples)}
+    starts, reach = [0], 0
+    for start in range(batch_size, len(examples), batch_size):
+        reach = max(reach, *(last[example] for example in examples[start - batch_size : start]))
+        if reach < start:
+            starts.append(start)
+    return starts
