@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import re
+import threading
 import time
 
 from torch import Tensor
@@ -18,8 +19,9 @@ class LoggedValues:
 
     def __init__(self) -> None:
         self._names: set[str] = set()
-        self._sums: dict[str, tuple[float | Tensor, int]] = {}
-        self._means: dict[str, float] = {}
+        self._sums: dict[str, tuple[float, int]] = {}
+        self._lock = threading.Lock()
+        self._device_sums: dict[str, tuple[Tensor | float, int]] = {}
         self._read_s = 0.0
 
     def add(self, name: str, value: float | Tensor) -> None:
@@ -32,22 +34,27 @@ class LoggedValues:
             self._names.add(name)
         if isinstance(value, Tensor) and value.numel() != 1:
             raise TypeError(f"cannot log {name}: it has {value.numel()} elements instead of one")
-        if isinstance(value, Tensor):
-            value = value.detach().item() if value.is_cpu else value.detach().float()
-        total, count = self._sums.get(name, (0.0, 0))
-        self._sums[name] = total + (value if isinstance(value, Tensor) else float(value)), count + 1
+        if isinstance(value, Tensor) and not value.is_cpu:
+            total, count = self._device_sums.get(name, (0.0, 0))
+            self._device_sums[name] = total + value.detach().float(), count + 1
+        else:
+            self._add_sum(name, float(value.detach() if isinstance(value, Tensor) else value), 1)
+
+    def _add_sum(self, name: str, total: float, count: int) -> None:
+        with self._lock:
+            earlier_total, earlier_count = self._sums.get(name, (0.0, 0))
+            self._sums[name] = earlier_total + total, earlier_count + count
 
     def collect(self) -> None:
-        """Make the means since the last call available to ``take``, once it has taken the previous ones."""
-        if not self._sums or self._means:
-            return
-        if any(isinstance(total, Tensor) for total, _ in self._sums.values()):
-            if time.perf_counter() < self._read_s + DEVICE_READ_S:
-                return
+        """Make the values that are on a GPU available to ``take``, unless that was done a moment ago."""
+        if self._device_sums and time.perf_counter() >= self._read_s + DEVICE_READ_S:
             self._read_s = time.perf_counter()
-        sums, self._sums = self._sums, {}
-        self._means = {name: float(total) / count for name, (total, count) in sums.items()}
+            sums, self._device_sums = self._device_sums, {}
+            for name, (total, count) in sums.items():
+                self._add_sum(name, float(total), count)
 
     def take(self) -> dict[str, float]:
-        means, self._means = self._means, {}
-        return means
+        """Return the means since the last call."""
+        with self._lock:
+            sums, self._sums = self._sums, {}
+        return {name: total / count for name, (total, count) in sums.items()}

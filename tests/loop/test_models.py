@@ -221,10 +221,7 @@ def test_logged_values_are_averaged_until_they_are_taken():
     logged = LoggedValues()
     for value in (1, torch.tensor(2.0, requires_grad=True), 4.0, 6.0):
         logged.add("loss", value)
-        logged.collect()
-    assert logged.take() == {"loss": 1.0}
-    logged.collect()
-    assert (logged.take(), logged.take()) == ({"loss": 4.0}, {})
+    assert (logged.take(), logged.take()) == ({"loss": 3.25}, {})
     with pytest.raises(TypeError, match="2 elements"):
         logged.add("loss", torch.ones(2))
     with pytest.raises(ValueError, match="cannot log"):
