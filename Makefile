@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare test test-system test-slow test-gpu test-lowest test-newest check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install demo docs compare test test-system test-slow test-gpu test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -62,6 +62,14 @@ test-lowest test-newest:
 	$(OTHER)/bin/uv pip install --quiet --python $(OTHER)/bin/python --resolution $(RESOLUTION) -e '.[dev]'
 	OMP_NUM_THREADS=1 $(OTHER)/bin/python -m pytest -q $(UNIT)
 
+# The callback supports more versions of transformers than the huggingface extra does. This tests it with the lowest,
+# or with another: make test-transformers TRANSFORMERS=5.17
+test-transformers: TRANSFORMERS ?= $(shell sed -n 's/^VERSIONS = ">=\(.*\),.*/\1/p' gossamer/transformers.py)
+test-transformers: $(READY)
+	rm -rf .venv-transformers
+	$(PIP) --no-warn-conflicts --target .venv-transformers transformers==$(TRANSFORMERS)
+	PYTHONPATH=$(CURDIR)/.venv-transformers $(PYTEST) -W ignore::FutureWarning tests/callbacks/test_tr*.py tests/process/test_trainers.py
+
 check: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
@@ -104,7 +112,7 @@ homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-lowest .venv-newest .venv-docs site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-docs site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(DOCS_VENV)/bin/python || $(PYTHON) -m venv $(DOCS_VENV)

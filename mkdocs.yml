@@ -48,6 +48,7 @@ nav:
       - Joining: JOINING.md
       - Fine-tuning: MODELS.md
       - Your own loop: OWN-LOOP.md
+      - DPO and GRPO: TRL.md
       - Data: DATA.md
       - Chatting: CHAT.md
       - GPUs: GPU.md

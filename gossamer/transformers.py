@@ -8,12 +8,18 @@ from collections.abc import Callable
 from functools import partial
 from typing import Any
 
-from transformers import Trainer, TrainerCallback
+from packaging.specifiers import SpecifierSet
+from transformers import Trainer, TrainerCallback, __version__
 
 from gossamer.loop.callback import BaseCallback, deepspeed_error, report_finished, unsupported, xla_error
 from gossamer.loop.errors import SwarmError, log
 
 __all__ = ["SwarmCallback"]
+
+VERSIONS = ">=5.3,<6"
+"""The supported versions of transformers. `make test-transformers` tests the lowest."""
+SHOWN = ("eval_loss", "reward", "eval_reward", "rewards/accuracies", "rewards/margins")
+"""The trainer's metrics that the node shows. TRL's online trainers log a reward, and DPO logs the last two."""
 
 
 class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
@@ -33,14 +39,16 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
     an earlier checkpoint, which affects only this member. If training raises an exception, the member leaves at once.
 
     The trainer's loggers receive `swarm/merges`, `swarm/peers`, `swarm/bytes_sent` and `swarm/bytes_received`, and
-    Gossamer's dashboard shows the trainer's loss.
+    `gossamer status` and the dashboard show the trainer's loss and TRL's rewards.
+
+    The callback works with transformers 5.3 and later 5.x versions. It does not need the `huggingface` extra.
 
     Args:
         where: An invite or a run id, to join a run. Or a name, to start a run or to resume it.
         reseed: Whether to give this member its own random seeds and its own order of the training data, so that
-            members with the same script and data train on different batches. Data that is not shuffled is read from
-            another starting point. A member that starts a run alone is never reseeded, and an `IterableDataset`
-            keeps its order.
+            members with the same script and data train on different batches. Data that is not shuffled keeps its
+            batches, and is read from another starting point. A member that starts a run alone is never reseeded,
+            and an `IterableDataset` keeps its order.
         exit_wait_s: How long to wait for the other members after the last step, in seconds.
         **options: Keyword arguments of `gossamer.Swarm`, such as `home`, `private` and `wait_for`.
 
@@ -49,7 +57,7 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
 
     Raises:
         SwarmError: From `train()`, for the reasons that `gossamer.Swarm` gives, and with DeepSpeed, FSDP1, tensor
-            parallelism, XLA devices or a hyperparameter search.
+            parallelism, XLA devices, a hyperparameter search or an unsupported version of transformers.
     """
 
     _trainer: Any = None
@@ -87,6 +95,10 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         state.epoch += self._skipped_epochs
         self._leave_if_stopping(control)
 
+    def on_log(self, args: Any, state: Any, control: Any, logs: dict[str, Any], **objects: Any) -> None:
+        if self.swarm is not None and self._is_open:
+            self.swarm.log(**{name: logs[name] for name in SHOWN if isinstance(logs.get(name), float)})
+
     def on_evaluate(self, args: Any, state: Any, control: Any, **objects: Any) -> None:
         self._leave_if_stopping(control)
 
@@ -109,12 +121,13 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
             )
 
     # Callbacks receive neither exceptions nor the loss of each step, and see the logs only after the loggers have.
-    # So some of the trainer's methods are wrapped while it trains.
+    # So some of the trainer's methods are wrapped while it trains. Only _run_epoch is private: no public method that
+    # starts after on_train_begin encloses a whole step.
 
     def _wrap(self, trainer: Any) -> None:
         wrappers: dict[str, Callable[..., Any]] = {
             "_run_epoch": self._run_epoch,
-            "_evaluate": self._leave_on_error,
+            "evaluate": self._leave_on_error,
             "training_step": self._training_step,
             "log": self._log,
         }
@@ -152,11 +165,8 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         return loss
 
     def _log(self, method: Callable[..., Any], logs: dict[str, float], *args: Any, **kwargs: Any) -> None:
-        assert self.swarm is not None
         if "train_runtime" in logs:  # The summary comes just before the best checkpoint is loaded.
             self._leave()
-        if "eval_loss" in logs:
-            self.swarm.log(eval_loss=logs["eval_loss"])
         if logs.keys() & {"loss", "train_runtime"}:
             logs.update(self._stats())
         method(logs, *args, **kwargs)
@@ -174,10 +184,12 @@ def _calling_trainer() -> Any:
 
 
 def _check_supported(trainer: Any) -> None:
-    if not hasattr(trainer, "_run_epoch"):
+    is_in_range = SpecifierSet(VERSIONS).contains(__version__, prereleases=True)
+    if not is_in_range or not hasattr(trainer, "_run_epoch"):
         raise SwarmError(
-            "SwarmCallback does not work with this version of transformers",
-            fix="install one that it supports: pip install 'transformers>=5.23,<6'",
+            f"SwarmCallback does not work with transformers {__version__}",
+            why="it depends on the structure of the Trainer's loop",
+            fix=f"install a version that it supports: pip install 'transformers{VERSIONS}'",
         )
     if trainer.is_deepspeed_enabled:
         raise deepspeed_error()

@@ -1,4 +1,4 @@
-"""The callback in a real Trainer, with a fake swarm. tests/process/test_examples.py uses a real one."""
+"""The callback in a real Trainer, with a fake swarm. tests/process/test_trainers.py uses a real one."""
 
 from types import SimpleNamespace
 
@@ -60,7 +60,7 @@ def test_member_alone_trains_as_without_the_callback(swarm, build):
     assert member.model.batches == plain.model.batches
     assert torch.equal(member.model.weight, plain.model.weight)
     assert swarm.closes == [(15, True)]
-    assert not vars(member).keys() & {"log", "training_step", "_run_epoch", "_evaluate"}
+    assert not vars(member).keys() & {"log", "training_step", "_run_epoch", "evaluate"}
 
 
 @pytest.mark.parametrize("order", ["random", "sequential", "group_by_length"])
@@ -113,7 +113,7 @@ def test_member_of_a_finished_run_takes_no_step(swarm, build, warnings):
 @pytest.mark.parametrize("strategy", ["steps", "epoch"])
 def test_last_checkpoint_and_evaluation_have_the_final_weights(swarm, build, tmp_path, strategy):
     swarm.final = FINAL
-    trainer = trained(build(save_strategy=strategy, eval_strategy=strategy, eval_steps=100))
+    trainer = trained(build(save_strategy=strategy, eval_strategy=strategy, eval_steps=5))
     assert load_file(tmp_path / "checkpoint-15" / "model.safetensors")["weight"].item() == FINAL
     assert history(trainer, "eval_loss")[15] == trainer.evaluate()["eval_loss"]
 
@@ -181,7 +181,21 @@ def test_unsupported_setups_are_refused_before_joining(swarm, build, name):
     assert callback.swarm is None
 
 
-def test_old_transformers_is_refused(swarm, build, monkeypatch):
+@pytest.mark.parametrize("version", ["4.57.6", "5.2.0", "6.0.0.dev0"])
+def test_version_outside_the_range_is_refused_before_joining(swarm, build, monkeypatch, version):
+    monkeypatch.setattr("gossamer.transformers.__version__", version)
+    with pytest.raises(SwarmError, match=rf"(?s){version}.*pip install 'transformers>=5.3,<6'"):
+        build([callback := SwarmCallback("run")]).train()
+    assert callback.swarm is None
+
+
+@pytest.mark.parametrize("version", ["5.3.0", "5.17.0", "5.99.0.dev0"])
+def test_version_inside_the_range_is_accepted(swarm, build, monkeypatch, version):
+    monkeypatch.setattr("gossamer.transformers.__version__", version)
+    assert trained(build(max_steps=1)).state.global_step == 1
+
+
+def test_trainer_with_another_loop_is_refused(swarm, build, monkeypatch):
     monkeypatch.delattr(Trainer, "_run_epoch")
     with pytest.raises(SwarmError, match="pip install"):
         build().train()

@@ -376,9 +376,9 @@ def _refuse_pairs(layout: Layout, record: Record) -> None:
     mapping = f"messages={chosen}" if is_whole else f"question={question},answer={chosen}"
     raise ComparedAnswers(
         f"this is preference data: it has chosen and rejected answers ({printable_name(layout.rejected)})",
-        why="Gossamer does supervised fine-tuning, which cannot learn from a comparison",
+        why="the built-in trainer does supervised fine-tuning, which cannot learn from a comparison",
         fix=[
-            "train it with DPO, for example with TRL's DPOTrainer",
+            "train it with TRL's DPOTrainer, as examples/with_dpo.py does (docs/TRL.md)",
             f"or learn only the chosen answers: --columns {printable_name(mapping)}",
         ],
     )

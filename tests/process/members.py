@@ -1,0 +1,100 @@
+"""The programs of test_trainers.py. They are forked from one process that has imported this module and TRL."""
+
+import contextlib
+import io
+import os
+import runpy
+import sys
+import time
+from pathlib import Path
+
+import torch
+from transformers import EarlyStoppingCallback, Trainer, TrainerCallback, TrainingArguments
+from trl import DPOTrainer, GRPOTrainer  # noqa: F401
+
+import gossamer.transformers
+from gossamer.cli.main import main
+from gossamer.node.trainer.endpoint import REPORT_S
+
+WAIT_S = 120
+STEPS = 20
+
+
+def run(program, folder, settings, joined, *arguments):
+    """Run a program whose callback waits at the barrier ``joined``, so that both members start at step 0."""
+
+    class Together(gossamer.transformers.SwarmCallback):
+        def on_train_begin(self, *args, **objects):
+            super().on_train_begin(*args, **objects)
+            joined.wait(WAIT_S)
+
+    gossamer.transformers.SwarmCallback = Together
+    os.chdir(folder)
+    os.environ.update({f"GOSSAMER_{name}": value for name, value in settings.items()})
+    program(*arguments)
+
+
+def example(where, path, *options):
+    """Run an example, with a merge after the first step and the third. Save its logs and `gossamer status`."""
+
+    class Merging(gossamer.transformers.SwarmCallback):
+        def on_step_end(self, args, state, control, **objects):
+            if state.global_step in (1, 3):
+                self.swarm.merge()
+            if state.global_step == 2:
+                time.sleep(REPORT_S)  # The next step is then reported to the node.
+            if state.global_step == 3:
+                Path("status.txt").write_text(status_with_logged_values())
+            super().on_step_end(args, state, control, **objects)
+
+    gossamer.transformers.SwarmCallback = Merging
+    sys.argv = [path, where, "--output_dir", "out", *options]
+    runpy.run_path(path)["trainer"].save_state()
+
+
+def status_with_logged_values():
+    deadline_s = time.perf_counter() + WAIT_S
+    while True:
+        with contextlib.redirect_stdout(io.StringIO()) as output:
+            main(["status"])
+        if "\nlogged" in output.getvalue() or time.perf_counter() > deadline_s:
+            return output.getvalue()
+        time.sleep(0.1)
+
+
+class Constant(torch.nn.Module):
+    def __init__(self):
+        super().__init__()
+        self.weight = torch.nn.Parameter(torch.zeros(8))
+
+    def forward(self, labels):
+        return {"loss": (self.weight - labels).square().mean()}
+
+
+def trainer(where, stops_early, has_stopped):
+    """Approach a constant. One member takes the first evaluation for the best, and the other goes on without it."""
+
+    class InTurn(TrainerCallback):
+        def on_evaluate(self, args, state, control, **_):
+            if control.should_training_stop:
+                has_stopped.set()
+            assert stops_early or has_stopped.wait(WAIT_S)
+
+    data = [{"labels": torch.rand(8) + 10} for _ in range(8)]
+    arguments = TrainingArguments(
+        "out",
+        max_steps=STEPS,
+        learning_rate=0.1,
+        eval_strategy="steps",
+        eval_steps=2,
+        save_steps=2,
+        load_best_model_at_end=stops_early,
+        greater_is_better=True,
+        use_cpu=True,
+    )
+    stopping = [EarlyStoppingCallback()] if stops_early else []
+    callbacks = [gossamer.transformers.SwarmCallback(where), *stopping, InTurn()]
+    member = Trainer(Constant(), arguments, train_dataset=data, eval_dataset=data, callbacks=callbacks)
+    member.train()
+    member.save_model()
+    member.save_state()
