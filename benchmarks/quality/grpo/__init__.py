@@ -1,0 +1,1 @@
+"""How many tuned machines four GRPO members are worth."""
