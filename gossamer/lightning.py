@@ -7,7 +7,7 @@ import warnings
 from collections.abc import Mapping
 from typing import Any
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, report_finished, unsupported, xla_error
+from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import log
 
 try:
@@ -34,8 +34,8 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
     validation that stops it. If training raises an exception, the member leaves at once. With `fast_dev_run`, it does
     not join.
 
-    With manual optimization, a step is complete when the last optimizer has stepped. A member that joins late assumes
-    that every optimizer steps once per batch, and does not advance the schedulers.
+    With manual optimization, a step is complete when the last optimizer in use has stepped. A member that joins late
+    assumes that every optimizer steps once per batch, and does not advance the schedulers.
 
     The trainer's loggers receive `swarm/merges`, `swarm/peers`, `swarm/bytes_sent` and `swarm/bytes_received`, and
     Gossamer's dashboard shows the loss that `training_step` returns.
@@ -59,6 +59,7 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
 
     _batches_to_skip = 0
     """How far into its first epoch the member starts."""
+    _is_finished = False
 
     def setup(self, trainer: Any, pl_module: Any, stage: str) -> None:
         if stage == "fit":
@@ -68,11 +69,11 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
         if trainer.fast_dev_run:
             log.info("not joining the swarm, because fast_dev_run is set")
             return
-        swarm, loop = self._join(pl_module, trainer.optimizers), trainer.fit_loop
-        own_step = trainer.global_step // _counts_per_step(trainer)
+        plateaus = [config.scheduler for config in trainer.lr_scheduler_configs if config.reduce_on_plateau]
+        swarm = self._join(pl_module, trainer.optimizers, plateaus, steps=_last_step(trainer))
+        loop, own_step = trainer.fit_loop, trainer.global_step // _counts_per_step(trainer)
         step = int(min(swarm.step, _last_step(trainer)))
-        if step == _last_step(trainer):
-            report_finished(step)
+        self._is_finished = step == _last_step(trainer)
         self._batches_to_skip = _skip_steps(trainer, own_step, step) if step > own_step else 0
         is_varied = self._vary_data(swarm, loop._combined_loader.flattened, has_skipped=step > own_step)
         if is_varied:
@@ -116,6 +117,11 @@ class SwarmCallback(BaseCallback, Callback):  # type: ignore[misc]
             self._leave()
 
     def on_train_end(self, trainer: Any, pl_module: Any) -> None:
+        if not self._is_finished:
+            self._leave()
+
+    def on_fit_end(self, trainer: Any, pl_module: Any) -> None:
+        # If no step was left, a callback may have loaded an untrained average. Leaving restores the run's weights.
         self._leave()
 
     def on_exception(self, trainer: Any, pl_module: Any, exception: BaseException) -> None:

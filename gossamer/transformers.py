@@ -11,7 +11,7 @@ from typing import Any
 from packaging.specifiers import SpecifierSet
 from transformers import Trainer, TrainerCallback, __version__
 
-from gossamer.loop.callback import BaseCallback, deepspeed_error, report_finished, unsupported, xla_error
+from gossamer.loop.callback import BaseCallback, deepspeed_error, unsupported, xla_error
 from gossamer.loop.errors import SwarmError, log
 
 __all__ = ["SwarmCallback"]
@@ -68,15 +68,14 @@ class SwarmCallback(BaseCallback, TrainerCallback):  # type: ignore[misc]
         trainer, scheduler = _calling_trainer(), objects["lr_scheduler"]
         _check_supported(trainer)
         self._unwrap()
-        follows_metric = type(scheduler).__name__ == "GreedyLR"
-        swarm = self._join(objects["model"], objects["optimizer"], None if follows_metric else scheduler)
+        scheduler = None if type(scheduler).__name__ == "GreedyLR" else scheduler  # It follows a metric.
+        swarm = self._join(objects["model"], objects["optimizer"], scheduler, steps=state.max_steps)
         self._wrap(trainer)
         loader = objects["train_dataloader"]
         skipped = max(0, min(swarm.step, state.max_steps) - state.global_step)
         self._skip(skipped, loader)
         self._vary_data(swarm, [loader], has_skipped=skipped > 0)
         if state.global_step >= state.max_steps:
-            report_finished(state.max_steps)
             control.should_training_stop = True
             self._leave()
 

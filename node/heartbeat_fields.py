@@ -43,5 +43,6 @@ def is_allowed_in(spec: RunSpec, body: GossipMessage) -> bool:
         and (body.stop_or_idle is UNSET or spec.train.patience is not UNSET or spec.is_custom)
         and (body.votes is UNSET or spec.merge.robust is True)
         and (body.finish is UNSET or spec.recipe_number >= 2)
+        and (body.fingerprint is UNSET or (spec.is_custom and spec.recipe_number >= 2))
         and (body.loss >= 0 or spec.is_custom)
     )

@@ -38,7 +38,6 @@ from msgspec.structs import replace
 from benchmarks.shaped_links import Daemon, ShapedHost, shaped_hosts
 from benchmarks.throughput.timed_trainer import SPEC
 from gossamer.loop.discovery import find_tensors
-from gossamer.loop.frozen import frozen_digests
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.status import NodeStatus
@@ -67,9 +66,7 @@ def spec_of(kind: str) -> RunSpec:
         return SPEC
     entries = [each.entry for each in find_tensors(GPT(SPEC.model, torch.Generator()), ()).merged]
     size = sum(entry.size for entry in entries)
-    return custom_run(
-        SPEC.name, CustomSpec(tensors=pack_table(entries), parameters=size, frozen=frozen_digests([]))
-    )
+    return custom_run(SPEC.name, CustomSpec(tensors=pack_table(entries), parameters=size))
 
 
 def status_of(daemon: Daemon) -> NodeStatus:

@@ -2,15 +2,16 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 from typing import Any
 
 import torch.distributed as dist
 from torch import nn
 
-from gossamer.loop.errors import SwarmError, log
+from gossamer.loop.errors import SwarmError
 from gossamer.loop.reseeding import reseed
-from gossamer.loop.swarm import Swarm
+from gossamer.loop.swarm import STEPS_MAX, Swarm
 
 
 class BaseCallback:
@@ -19,7 +20,7 @@ class BaseCallback:
     ) -> None:
         if not isinstance(where, str):
             raise TypeError("SwarmCallback takes an invite, a run id or a name for a run")
-        if taken := options.keys() & {"model", "optimizer", "scheduler"}:
+        if taken := options.keys() & {"model", "optimizer", "scheduler", "steps"}:
             raise TypeError(f"SwarmCallback takes no {min(taken)}: it uses the trainer's")
         self._where = where
         self._may_reseed = reseed
@@ -28,9 +29,12 @@ class BaseCallback:
         self.swarm: Swarm | None = None
         self._is_open = False
 
-    def _join(self, model: nn.Module, optimizer: Any, scheduler: Any = None) -> Swarm:
+    def _join(
+        self, model: nn.Module, optimizer: Any, scheduler: Any = None, *, steps: float = math.inf
+    ) -> Swarm:
         self._leave(wait=False)
-        swarm = Swarm(self._where, model, optimizer, scheduler=scheduler, **self._options)
+        length = int(steps) if 1 <= steps <= STEPS_MAX else None
+        swarm = Swarm(self._where, model, optimizer, scheduler=scheduler, steps=length, **self._options)
         swarm.exit_wait_s = self._exit_wait_s
         self.swarm, self._is_open = swarm.start(), True
         return swarm
@@ -56,14 +60,6 @@ class BaseCallback:
     def _stats(self) -> dict[str, float]:
         stats = {} if self.swarm is None else self.swarm.stats()
         return {f"swarm/{name}": value for name, value in stats.items()}
-
-
-def report_finished(steps: int) -> None:
-    log.warning(
-        "nothing is trained, because the run has already reached step %s. The model gets the run's weights."
-        " To start over, give SwarmCallback a new name",
-        f"{steps:,}",
-    )
 
 
 def unsupported(what: str, why: str) -> SwarmError:

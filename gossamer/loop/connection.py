@@ -2,24 +2,25 @@
 
 from __future__ import annotations
 
-import _signal  # type: ignore[import-not-found]
 import contextlib
 import os
-import signal
 import statistics
-import threading
 import time
 import weakref
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable
+from typing import Protocol
 
+from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.loop.errors import describe, log
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues
+from gossamer.loop.pacing import Pacing
 from gossamer.loop.ranks import Order
+from gossamer.loop.signals import uninterrupted
 from gossamer.node.daemon.control.socket import Attach
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.channel import Channel
@@ -34,6 +35,8 @@ INTERRUPTED_S = 10.0
 """How long an interrupted program waits for the node to take its weights."""
 SILENT_S = 120.0
 """A node sends news several times a second, so a wait ends if it has been silent for this long."""
+QUIET_S = 60.0
+"""After ``reopen``, the node's problems are not repeated for this long. They may only say that the program was gone."""
 TELL_AFTER_S, TELL_EVERY_S = 2.0, 15.0
 TIMED_STEPS = 5
 _ORDERS: dict[type, Order] = {protocol.Read: Order.READ, protocol.Write: Order.WRITE, protocol.Add: Order.ADD}
@@ -47,22 +50,31 @@ class NodeGone(GossamerError):
     """The connection to the node has ended."""
 
 
+class LiveWeights(Protocol):
+    @property
+    def device(self) -> str: ...
+    @property
+    def fingerprint(self) -> bytes: ...
+    def execute(self, order: Order, flat: Tensor) -> None: ...
+    def check(self, *, thoroughly: bool = False) -> None:
+        """Raise an error if the node must not read the weights."""
+
+
 class NodeConnection:
-    """``execute`` reads or changes the model. The methods raise its errors, and other GossamerErrors where noted."""
+    """The methods raise the errors of ``weights``, and other GossamerErrors where noted."""
 
     _endpoint: Endpoint
 
     def __init__(
-        self,
-        launcher: NodeLauncher,
-        execute: Callable[[Order, Tensor], None],
-        device: str,
-        logged: LoggedValues,
+        self, launcher: NodeLauncher, weights: LiveWeights, logged: LoggedValues, pacing: Pacing
     ) -> None:
         self._launcher = launcher
-        self._execute = execute
-        self._device = device
+        self._weights = weights
         self._logged = logged
+        self._pacing = pacing
+        self.length = 0
+        """The program's steps in all, to tell the other members, or 0."""
+        self.has_had_company = False
         self.peer = ""
         self.news = protocol.News()
         self.is_alone = False
@@ -71,7 +83,8 @@ class NodeConnection:
         self._was_dismissed = False
         self._restarts_s: deque[float] = deque(maxlen=RESTARTS_MAX)
         self._durations_s: deque[float] = deque(maxlen=TIMED_STEPS)
-        self._stepped_s = self._heard_s = 0.0
+        self._pauses_s: deque[float] = deque([0.0], maxlen=TIMED_STEPS)
+        self._stepped_s = self._heard_s = self._quiet_until_s = 0.0
         self._unreported = 0
         self._problems: set[str] = set()
 
@@ -84,10 +97,11 @@ class NodeConnection:
             version=protocol.VERSION,
             run_id=launcher.run.hex(),
             pid=os.getpid(),
-            device=self._device,
+            device=self._weights.device,
             may_found=launcher.is_named,
             step=step,
             based_on=self._based_on.hex(),
+            steps=self.length or UNSET,
         )
         for attempts_left in reversed(range(RESTARTS_MAX)):
             try:
@@ -117,9 +131,21 @@ class NodeConnection:
         self._endpoint.limit = OPEN_ENDED.steps
         self._endpoint.start()
 
+    def reopen(self) -> None:
+        """Attach again, which replaces the weights with the swarm's. Raises GossamerError."""
+        self.close()
+        self._based_on, self.is_alone, self._quiet_until_s = b"", False, time.perf_counter() + QUIET_S
+        try:
+            self.open(self._endpoint.step)
+        except BaseException:
+            self.close()
+            raise
+
     def _recover(self) -> None:
         """Start a new node after the old one has died, or else go on alone."""
         now_s = time.perf_counter()
+        if not self._was_dismissed:
+            self._weights.check(thoroughly=True)  # The node disconnects a program that has diverged.
         try:
             if self._was_dismissed:
                 raise GossamerError("the node was stopped")
@@ -135,20 +161,21 @@ class NodeConnection:
 
     # --- training -----------------------------------------------------------------------------------------------------
 
-    def after_step(self) -> None:
+    def after_step(self, steps: int) -> None:
         if self.is_alone:
             return
         endpoint = self._endpoint
         self._logged.collect()
         with endpoint.changed:
-            self._durations_s.append(time.perf_counter() - self._stepped_s)
-            endpoint.step += 1
-            endpoint.tokens += 1
-            self._unreported += 1
+            self._durations_s.append((time.perf_counter() - self._stepped_s) / steps)
+            endpoint.step += steps
+            endpoint.tokens += steps
+            self._unreported += steps
             if endpoint.is_report_due():
                 endpoint.report()
         if endpoint.jobs or endpoint.step >= endpoint.limit:
             self._serve_between_steps()
+        self._pauses_s.append(self._pause() if self.news.stepping else 0.0)
         if endpoint.is_closed:
             self._recover()
         self._stepped_s = time.perf_counter()
@@ -164,6 +191,17 @@ class NodeConnection:
             elif not self._wait(lambda: endpoint.step < endpoint.limit, deadline_s - time.perf_counter()):
                 endpoint.limit = OPEN_ENDED.steps
 
+    def _pause(self) -> float:
+        """Wait for slower members while serving the node, and return for how long."""
+        endpoint, now_s = self._endpoint, time.perf_counter()
+        pause_s = self._pacing.pause_s(
+            endpoint.step, self._step_s(), self.news.stepping, now_s - self._heard_s
+        )
+        while not endpoint.is_closed and (left_s := now_s + pause_s - time.perf_counter()) > 0:
+            if self._wait(lambda: False, left_s):
+                self._serve_next()
+        return pause_s
+
     def _step_s(self) -> float:
         """Return the median duration of a step, which ignores compilation and pauses for validation."""
         return statistics.median_low(self._durations_s) if self._durations_s else 0.0
@@ -176,9 +214,10 @@ class NodeConnection:
             self._endpoint.step,
             steps=steps,
             tokens=steps,
-            seconds=steps * self._step_s(),
+            seconds=steps * (self._step_s() + statistics.fmean(self._pauses_s.copy())),
             loss=logged.pop("loss", None),
             logged=logged,
+            fingerprint=self._weights.fingerprint,
         )
 
     # --- waiting for the node -----------------------------------------------------------------------------------------
@@ -258,7 +297,7 @@ class NodeConnection:
 
     def _serve_next(self) -> protocol.Resume | None:
         endpoint = self._endpoint
-        with _uninterrupted():
+        with uninterrupted():
             if (job := endpoint.next_job()) is None:
                 return None
             if isinstance(job.command, protocol.Resume):
@@ -268,7 +307,7 @@ class NodeConnection:
                 return job.command
             order = _ORDERS[type(job.command)]
             try:
-                self._execute(order, endpoint.buffer)
+                self._weights.execute(order, endpoint.buffer)
             except BaseException:
                 self.close()  # The node continues from the last merge.
                 raise
@@ -282,30 +321,13 @@ class NodeConnection:
             self._was_dismissed = True
         elif job is not None and isinstance(news := job.command, protocol.News):
             self.news, self._heard_s = news, time.perf_counter()
+            self.has_had_company |= bool(news.peers)
             self._based_on = news.based_on or self._based_on
-            kinds = {"".join(filter(str.isalpha, problem)): problem for problem in news.problems}
+            problems = news.problems if self._heard_s > self._quiet_until_s else []
+            kinds = {"".join(filter(str.isalpha, problem)): problem for problem in problems}
             for kind in kinds.keys() - self._problems:  # A countdown in the text makes no new problem.
                 self._warn(kinds[kind])
             self._problems = set(kinds)
 
     def _warn(self, text: str) -> None:
         log.warning("%s", self._launcher.adapt_commands(text))
-
-
-@contextlib.contextmanager
-def _uninterrupted() -> Iterator[None]:
-    """Delay Ctrl-C until the block ends, so that weights are never half written.
-
-    This calls the C module, because the wrappers in ``signal`` spend 0.1 ms on converting handlers to enums.
-    """
-    if threading.current_thread() is not threading.main_thread() or _signal.getsignal(signal.SIGINT) is None:
-        yield
-        return
-    received: list[int] = []
-    previous = _signal.signal(signal.SIGINT, lambda number, _: received.append(number))
-    try:
-        yield
-    finally:
-        _signal.signal(signal.SIGINT, previous)
-        if received:
-            signal.raise_signal(signal.SIGINT)

@@ -53,6 +53,8 @@ class FoundTensors:
     merged: list[FoundTensor]
     """The trainable parameters, followed by the buffers."""
     frozen: list[FoundTensor]
+    unaveraged: list[FoundTensor]
+    """The other buffers: indices, flags and masks."""
 
 
 def find_tensors(model: nn.Module, local: Sequence[str]) -> FoundTensors:
@@ -84,7 +86,9 @@ def find_tensors(model: nn.Module, local: Sequence[str]) -> FoundTensors:
             "the model has no trainable parameters", fix="set requires_grad on the ones to train"
         )
     buffers = [each for each in kept if each.kind == "buffer" and _can_average(each)]
-    return FoundTensors(trained + buffers, [each for each in parameters if not each.tensor.requires_grad])
+    frozen = [each for each in parameters if not each.tensor.requires_grad]
+    unaveraged = [each for each in kept if each.kind == "buffer" and each not in buffers]
+    return FoundTensors(trained + buffers, frozen, unaveraged)
 
 
 def _walk(module: nn.Module, prefix: str) -> Iterator[FoundTensor]:

@@ -1,49 +1,58 @@
-"""Compares the frozen parameters of members by hash, because adapters for different base models must not be merged."""
+"""Compares the frozen parameters of members, because adapters for different base models must not be merged.
+
+Each group of tensors has a fingerprint of 8 bytes. From recipe 2 on, it holds four random projections, which rounding
+to fp16 or bf16 barely changes. Earlier runs have a hash of the values in bf16. Of a quantized tensor only the name
+counts, because its bits depend on the GPU.
+"""
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+import math
+from collections.abc import Collection, Iterator, Sequence
 
+import numpy as np
 import torch
 from blake3 import blake3
+from torch import Tensor
 
 from gossamer.loop.discovery import FoundTensor, ModelError
 from gossamer.loop.ranks import whole
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.models import FROZEN_GROUPS_MAX
 
-BLOCK = 1 << 22
+BLOCK, ROW, PROJECTIONS = 1 << 22, 1 << 11, 4
+TOLERANCE = 0.006
+"""Relative to the size of the weights. Rounding to bf16 changes them by 0.002 on average, and by 0.004 at most."""
+VALUE_MAX = 1e4
 
 
-def frozen_digests(frozen: Sequence[FoundTensor]) -> tuple[str, ...]:
-    """Hash the tensors in groups. All ranks must call this.
+class FrozenFingerprints:
+    """All ranks must create it if a tensor is sharded."""
 
-    Values are rounded to bf16, so that a model hashes alike in bf16 and fp32. Of a quantized tensor only the name
-    counts, because its bits depend on the GPU.
-    """
-    digests = []
-    for group in _groups(frozen):
-        hasher = blake3()
-        for each in group:
-            hasher.update(each.name.encode())
-            if each.tensor.is_floating_point() and not hasattr(each.tensor, "quant_state"):
-                values = whole(each.tensor.detach()).flatten()
-                for start in range(0, len(values), BLOCK):
-                    hasher.update(memory_of(values[start : start + BLOCK].to(torch.bfloat16).cpu()))
-        digests.append(hasher.hexdigest(8))
-    return tuple(digests)
+    def __init__(self, frozen: Sequence[FoundTensor], recipe: int) -> None:
+        ordered, count = sorted(frozen, key=lambda each: each.name), min(len(frozen), FROZEN_GROUPS_MAX)
+        self._groups = [
+            ordered[len(ordered) * k // count : len(ordered) * (k + 1) // count] for k in range(count)
+        ]
+        self._own = [_project(group) if recipe >= 2 else (_hash(group), None) for group in self._groups]
+
+    @property
+    def digests(self) -> tuple[str, ...]:
+        return tuple(digest for digest, _ in self._own)
+
+    def check(self, theirs: Sequence[str], run: str, *, excused: Collection[str]) -> None:
+        """Raise ModelError if a group differs from the run's, unless it has a tensor that is ``excused``."""
+        if len(theirs) != len(self._own):
+            raise _differ(run, "there is a different number of them")
+        for group, (own, size), other in zip(self._groups, self._own, theirs, strict=True):
+            is_same = own == other or (size is not None and _distance(own, other) <= TOLERANCE * size)
+            if not is_same and not any(each.name in excused for each in group):
+                rest = f" or the {len(group) - 1} after it" if len(group) > 1 else ""
+                raise _differ(run, f"the first difference is in {group[0].name}{rest}")
 
 
-def check_frozen(frozen: Sequence[FoundTensor], own: Sequence[str], theirs: Sequence[str], run: str) -> None:
-    """Raise ModelError if the digests differ."""
-    if own == theirs:
-        return
-    where = "there is a different number of them"
-    if len(own) == len(theirs) and frozen:
-        group = next(group for group, a, b in zip(_groups(frozen), own, theirs, strict=True) if a != b)
-        where = f"the first difference is in {group[0].name}"
-        where += f" or the {len(group) - 1} after it" if len(group) > 1 else ""
-    raise ModelError(
+def _differ(run: str, where: str) -> ModelError:
+    return ModelError(
         f"the frozen parameters are not those of the run {run}: {where}",
         why="what the members learn fits only the weights that they have in common",
         fix=[
@@ -53,6 +62,41 @@ def check_frozen(frozen: Sequence[FoundTensor], own: Sequence[str], theirs: Sequ
     )
 
 
-def _groups(frozen: Sequence[FoundTensor]) -> list[list[FoundTensor]]:
-    ordered, count = sorted(frozen, key=lambda each: each.name), min(len(frozen), FROZEN_GROUPS_MAX)
-    return [ordered[len(ordered) * k // count : len(ordered) * (k + 1) // count] for k in range(count)]
+def _blocks(each: FoundTensor) -> Iterator[Tensor]:
+    if each.tensor.is_floating_point() and not hasattr(each.tensor, "quant_state"):
+        yield from torch.split(whole(each.tensor.detach()).flatten(), BLOCK)
+
+
+def _hash(group: Sequence[FoundTensor]) -> str:
+    hasher = blake3()
+    for each in group:
+        hasher.update(each.name.encode())
+        for block in _blocks(each):
+            hasher.update(memory_of(block.to(torch.bfloat16).cpu()))
+    return hasher.hexdigest(8)
+
+
+def _project(group: Sequence[FoundTensor]) -> tuple[str, float]:
+    """Return the projections of the group in fp16, and the root mean square of its values."""
+    sums, squares, count = np.zeros(PROJECTIONS), 0.0, 0
+    for each in group:
+        for number, block in enumerate(_blocks(each)):
+            values = block.float().nan_to_num(0.0).clamp_(-VALUE_MAX, VALUE_MAX)
+            rows = torch.nn.functional.pad(values, (0, -len(values) % ROW)).view(-1, ROW)
+            signs = _signs(f"{each.name}/{number}", ROW + len(rows)).to(rows.device)
+            with torch.autocast(rows.device.type, enabled=False):
+                sums += (rows @ signs[:ROW] * signs[ROW:]).sum(0).cpu().numpy()
+            squares, count = squares + float(rows.square().sum()), count + len(values)
+    if not squares:
+        sums, count = _signs(" ".join(each.name for each in group), 1 << 8).mean(0).numpy(), 1
+    return (sums / math.sqrt(count)).astype("<f2").tobytes().hex(), math.sqrt(squares / count)
+
+
+def _signs(seed: str, count: int) -> Tensor:
+    bits = np.unpackbits(np.frombuffer(blake3(seed.encode()).digest(count), np.uint8)).reshape(count, 8)
+    return torch.from_numpy(bits[:, :PROJECTIONS].astype(np.float32) * 2 - 1)
+
+
+def _distance(first: str, second: str) -> float:
+    one, other = (np.frombuffer(bytes.fromhex(each), "<f2").astype(float) for each in (first, second))
+    return float(np.sqrt(np.mean(np.square(one - other))))

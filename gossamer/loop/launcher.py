@@ -14,6 +14,7 @@ from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 from typing import Any
 
+import msgspec
 import psutil
 
 from gossamer.common.errors import GossamerError, InviteError
@@ -24,6 +25,8 @@ from gossamer.node.home.config_file import ENVIRONMENT_PREFIX, load_config
 from gossamer.node.home.folder import SPEC_FILE, AlreadyRunning, Home
 from gossamer.node.model.past_runs import past_run, past_runs
 from gossamer.node.params import Params
+from gossamer.node.status import NodeStatus
+from gossamer.node.trainer.protocol import News
 from gossamer.p2p.identity.invite import Invite
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec, canonical_bytes, parse_run_spec, run_id
 
@@ -75,12 +78,14 @@ class NodeLauncher:
             return text
         return re.sub(r"(?<=: )gossamer(?= [a-z])", lambda _: f"gossamer {option}", text)
 
-    def choose_run(self, new_spec: Callable[[str], RunSpec]) -> None:
-        """Set ``run``. A name means this home's run of that name, or else a new one."""
+    def find_run(self) -> RunSpec | None:
+        """Set ``run`` and return its spec, or return None for a name that no run in this home has."""
         if self.is_named:
             runs = sorted(past_runs(self.home), key=lambda past: past.id != self.home.remembered_run())
-            named = (past.id for past in runs if past.spec.name == self._where and past.spec.is_custom)
-            self.run = next(named, None) or self._store(new_spec(self._where))
+            named = [past.id for past in runs if past.spec.name == self._where and past.spec.is_custom]
+            if not named:
+                return None
+            self.run = named[0]
         elif re.fullmatch("[0-9a-f]{64}", self._where):
             self.run = bytes.fromhex(self._where)
         elif ":" in self._where:
@@ -91,14 +96,20 @@ class NodeLauncher:
                 why="a name has up to 48 lowercase letters, digits, dots, dashes and underscores",
                 fix=['use a name such as "my-run"', "or the line that a member gets from: gossamer invite"],
             )
+        return self.stored_spec() or parse_run_spec(self.ask_when_up("spec")["toml"])
 
-    def _store(self, spec: RunSpec) -> bytes:
-        folder = self.home.run_folder(run := run_id(spec))
+    def create_run(self, new_spec: Callable[[str], RunSpec]) -> RunSpec:
+        spec = new_spec(self._where)
+        self.run = run_id(spec)
         self.home.create()
         with self.home.translate_errors():
-            folder.mkdir(mode=0o700, exist_ok=True)
-            (folder / SPEC_FILE).write_bytes(canonical_bytes(spec))
-        return run
+            self.run_folder.mkdir(mode=0o700, exist_ok=True)
+            (self.run_folder / SPEC_FILE).write_bytes(canonical_bytes(spec))
+        return spec
+
+    @property
+    def run_folder(self) -> Path:
+        return self.home.run_folder(self.run)
 
     def stored_spec(self) -> RunSpec | None:
         return past.spec if (past := past_run(self.home, self.run)) else None
@@ -108,6 +119,9 @@ class NodeLauncher:
         with ThreadPoolExecutor(1) as pool:
             answer: dict[str, Any] = pool.submit(call, self.home.control_socket, method, params).result()
             return answer
+
+    def ask_news(self) -> News:
+        return News.of(msgspec.convert(self.ask("status"), NodeStatus))
 
     def ask_when_up(self, method: str, params: Params | None = None) -> dict[str, Any]:
         """Like ``ask``, but first start the run's node if it is not running, and wait until it can answer."""
@@ -127,9 +141,6 @@ class NodeLauncher:
         raise GossamerError(
             f"the node did not start within {START_S:.0f} s", fix=f"read its log: {self.log_file}"
         )
-
-    def spec(self) -> RunSpec:
-        return self.stored_spec() or parse_run_spec(self.ask_when_up("spec")["toml"])
 
     def _is_in_run(self, status: dict[str, Any]) -> bool:
         """Return whether this node can be used. Stop a node that only lingers after a program of another run."""

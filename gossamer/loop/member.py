@@ -4,32 +4,42 @@ from __future__ import annotations
 
 import contextlib
 import time
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from functools import partial
+from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
+from torch.optim import Optimizer
 
 from gossamer.common.errors import GossamerError
 from gossamer.loop.connection import NodeConnection
 from gossamer.loop.discovery import ModelError
-from gossamer.loop.errors import log
-from gossamer.loop.frozen import check_frozen, frozen_digests
+from gossamer.loop.errors import describe, log
+from gossamer.loop.frozen import FrozenFingerprints
+from gossamer.loop.guarded import GuardedWeights, Spoiled
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.logged import LoggedValues
+from gossamer.loop.new_run import new_spec
+from gossamer.loop.pacing import Pacing
 from gossamer.loop.ranks import Order, RankLost, Ranks
+from gossamer.loop.schedulers import Schedulers
+from gossamer.loop.unmerged import UnmergedTensors
 from gossamer.loop.weights import ModelWeights
-from gossamer.node.home.config import format_bytes
+from gossamer.node.model.program_state import ProgramPosition, read_state
 from gossamer.node.trainer.protocol import Failure, News
-from gossamer.training.spec.defaults import custom_run
-from gossamer.training.spec.models import CustomSpec
-from gossamer.training.spec.run_spec import SPEC_BYTES_MAX, RunSpec, check_custom
-from gossamer.training.spec.tensor_table import pack_table, unpack_table
+from gossamer.training.spec.recipe import LATEST
+from gossamer.training.spec.run_spec import RunSpec, check_custom
+from gossamer.training.spec.tensor_table import unpack_table
+
+T = TypeVar("T")
 
 CHECK_MODEL_S = 1.0
 """How often to check that the program has not replaced a parameter."""
-TABLE_CHARS_MAX = SPEC_BYTES_MAX - 4096
-BUFFER_BYTES_NOTED = 1 << 20
+EARLY_SAVES = (1, 4)
+"""Flags flip in the first step, and a few steps show how often a scheduler steps."""
+POLLING_S = 5.0
+"""Ranks must agree on the news after a step. One that keeps asking for this long without a step gets current news."""
 
 
 class SharedState(msgspec.Struct, frozen=True):
@@ -43,93 +53,191 @@ class SharedState(msgspec.Struct, frozen=True):
 
 
 class Member:
-    """All ranks must call each method except ``abandon``, which raise the same GossamerError on all of them."""
+    """All ranks must call each method except ``abandon`` and ``news``. They raise the same GossamerError on all."""
 
-    def __init__(self, launcher: NodeLauncher, weights: ModelWeights, ranks: Ranks) -> None:
+    _guarded: GuardedWeights
+    _connection: NodeConnection
+    _unmerged: UnmergedTensors
+
+    def __init__(
+        self, launcher: NodeLauncher, weights: ModelWeights, ranks: Ranks, schedulers: Schedulers
+    ) -> None:
         self._launcher = launcher
         self._weights = weights
+        self._schedulers = schedulers
         self.ranks = ranks
         self.logged = LoggedValues()
-        self._connection = NodeConnection(launcher, weights.execute, weights.device, self.logged)
         self.state = self._sent = SharedState()
+        self.steps = 0
+        """The steps since the entry."""
+        self._is_joined = False
         self._checked_s = 0.0
+        self._asked_s: float | None = None
 
-    def join(self, *, merge_every: int, on_attached: Callable[[], None]) -> None:
+    @property
+    def step(self) -> int:
+        return self.state.first_step + self.steps
+
+    # --- joining ------------------------------------------------------------------------------------------------------
+
+    def join(
+        self,
+        optimizers: Sequence[Optimizer],
+        pacing: Pacing,
+        merge_every: int,
+        on_attached: Callable[[], None],
+    ) -> None:
         weights, launcher = self._weights, self._launcher
-        hashes = self.ranks.is_leader or weights.has_sharded_frozen
-        frozen = frozen_digests(weights.frozen) if hashes else ()
-        table = b""
+        found = self._share(launcher.find_run, RunSpec | None)
+        frozen = weights.frozen if self.ranks.is_leader or weights.has_sharded_frozen else []
+        fingerprints = FrozenFingerprints(frozen, found.recipe_number if found else LATEST)
 
-        def find_run() -> None:
-            nonlocal table
-            launcher.choose_run(partial(self._new_spec, frozen, merge_every))
-            spec = launcher.spec()
-            model = check_custom(spec)
-            weights.follow(unpack_table(model.tensors), spec.name)
-            check_frozen(weights.frozen, frozen, model.frozen, spec.name)
-            table = model.tensors.encode()
+        def prepare() -> RunSpec:
+            self._unmerged = unmerged = UnmergedTensors(weights)
+            spec = found or launcher.create_run(partial(new_spec, weights, fingerprints.digests, merge_every))
+            weights.follow(unpack_table(check_custom(spec).tensors), spec.name)
+            changing = {*unmerged.following, *unmerged.stored_names(launcher.run_folder)}
+            fingerprints.check(check_custom(spec).frozen, spec.name, excused=changing)
+            if not found:
+                unmerged.save(launcher.run_folder, ProgramPosition())
+            return spec
 
-        self._together(find_run)
-        _, table = self.ranks.broadcast_order(data=table)
-        weights.follow(unpack_table(table.decode()), "of rank 0")
+        spec = self._share(prepare, RunSpec)
+        weights.follow(unpack_table(check_custom(spec).tensors), "of rank 0")
+        self._guarded = GuardedWeights(weights, optimizers, self._is_harmless)
+        self._connection = NodeConnection(launcher, self._guarded, self.logged, pacing)
+        self._connection.length = self._schedulers.length if spec.recipe_number >= 2 else 0
 
-        def attach() -> None:
+        def attach() -> tuple[ProgramPosition, list[str]]:
             step = self._connection.open(on_attached=on_attached)
             self.state = SharedState(launcher.run, self._connection.peer, step)
+            position, loaded = self._load_state(spec)
+            fingerprints.check(check_custom(spec).frozen, spec.name, excused=loaded)
+            return position, loaded
 
-        self._together(attach)
+        position, loaded = self._share(attach, tuple[ProgramPosition, list[str]])
+        weights.share(loaded)
+        self._schedulers.advance(self.step, position)
+        self._is_joined = True
 
-    def _new_spec(self, frozen: tuple[str, ...], merge_every: int, name: str) -> RunSpec:
-        entries = [each.entry for each in self._weights.merged]
-        total, table = sum(entry.size for entry in entries), pack_table(entries)
-        try:
-            if len(table) > TABLE_CHARS_MAX:
-                raise ValueError(f"the names of its {len(entries):,} tensors do not fit into a run spec")
-            model = CustomSpec(tensors=table, parameters=total, frozen=frozen)
-        except ValueError as error:
+    def _load_state(self, spec: RunSpec) -> tuple[ProgramPosition, list[str]]:
+        if (state := read_state(self._launcher.run_folder)) is not None:
+            return state.position, self._unmerged.load(state)
+        if spec.recipe_number >= 2 and self._connection.has_had_company and self._unmerged.buffer_names:
             raise ModelError(
-                f"this model cannot be merged: {error}",
-                fix="train fewer parameters, for example with adapters",
-            ) from error
-        buffers = [entry for entry in entries if entry.kind == "buffer"]
-        # Parameters are sent in about a sixteenth of their size.
-        if 4 * (size := sum(entry.size for entry in buffers)) > max(BUFFER_BYTES_NOTED, (total - size) / 4):
-            log.warning(
-                "the model's buffers add %s to every merge. If they are constant, exclude them, as in local=[%r]",
-                format_bytes(4 * size),
-                max(buffers, key=lambda entry: entry.size).name,
+                f"no member has sent the run's values of {self._unmerged.buffer_names[0]}",
+                why="it is not merged, and the weights may depend on it",
+                fix=["start the program again", "or, if members may have their own, list it in local=[...]"],
             )
-        return custom_run(name, model, every_steps=merge_every)
+        return ProgramPosition(), []
 
-    def after_step(self) -> None:
-        self._together(self._lead_after_step)
+    def _is_harmless(self, after_steps: int) -> bool:
+        """An overwrite stands if the run has learned nothing yet, or if it is part of a lone program's training."""
+        is_new = not self.state.first_step and after_steps <= 1
+        return is_new or (after_steps > 0 and not self._connection.has_had_company)
 
-    def _lead_after_step(self) -> None:
-        self._connection.after_step()
-        if (now_s := time.perf_counter()) > self._checked_s + CHECK_MODEL_S:
+    # --- training -----------------------------------------------------------------------------------------------------
+
+    def before_step(self) -> None:
+        if self.ranks.is_leader and not self._connection.is_alone:
+            self._guarded.guard.before_step()
+
+    def after_step(self, steps: int) -> None:
+        """Call this after every optimizer, with the number of the loop's steps that it has completed."""
+        if self.ranks.is_leader and not self._connection.is_alone:
+            self._guarded.guard.after_step(self.steps)
+        if steps:
+            if self.steps <= 1:
+                self._guarded.copies.find()
+            self._schedulers.observe(self.step + steps - 1)
+            self.steps += steps
+            self._together(partial(self._lead_after_step, steps))
+            self._schedulers.check_next_step()
+
+    def _lead_after_step(self, steps: int) -> None:
+        now_s, connection = time.perf_counter(), self._connection
+        self._restoring(partial(connection.after_step, steps))
+        if is_due := now_s > self._checked_s + CHECK_MODEL_S:
             self._checked_s = now_s
             self._weights.check_unchanged()
+        if (is_due or self._guarded.guard.is_due) and not connection.is_alone:
+            self._restoring(self._guarded.check)
+        if (self.steps in EARLY_SAVES or now_s > self._unmerged.due_s) and not connection.is_alone:
+            self._save_state(self.step - 1)  # The schedulers have yet to follow this step.
+
+    def _restoring(self, action: Callable[[], None], *, is_leaving: bool = False) -> bool:
+        """Run ``action`` and return True, or else replace spoiled weights with the swarm's."""
+        try:
+            action()
+        except Spoiled as error:
+            self._connection.close()
+            if not self._guarded.may_restore(error.finding, is_leaving=is_leaving):
+                raise
+            error.what += ", so the model continues from the swarm's last merge"
+            log.warning("%s", describe(error))
+            self._connection.reopen()
+            return False
+        return True
+
+    def _save_state(self, step: int) -> None:
+        self._schedulers.observe(step)
+        self._unmerged.save(self._launcher.run_folder, self._schedulers.position(step))
 
     def merge(self) -> None:
-        self._together(self._weights.check_unchanged)
-        self._together(self._connection.merge)
-        self._weights.share_buffers()
+        self._request(self._connection.merge)
 
     def leave(self, wait_s: float) -> None:
-        self._together(self._weights.check_unchanged)
-        self._together(partial(self._connection.leave, wait_s))
+        self._request(partial(self._connection.leave, wait_s), is_leaving=True)
+
+    def _request(self, request: Callable[[], None], *, is_leaving: bool = False) -> None:
+        def lead() -> None:
+            self._weights.check_unchanged()
+            self._save_progress()
+            if not self._restoring(request, is_leaving=is_leaving):
+                request()
+
+        self._together(lead)
         self._weights.share_buffers()
+
+    def _save_progress(self) -> None:
+        if self._is_joined and self.steps and not self._connection.is_alone:
+            self._save_state(self.step)
 
     def abandon(self) -> None:
         """Leave without the other ranks, which may have died or be elsewhere in the program."""
         self.ranks.disband()
-        if self.ranks.is_leader and not self._weights.is_sharded:
-            self._connection.abandon()
-        self._connection.close()
+        if self.ranks.is_leader and hasattr(self, "_connection"):
+            with contextlib.closing(self._connection):
+                self._save_progress()
+                if not self._weights.is_sharded:
+                    self._connection.abandon()
+
+    def news(self) -> News:
+        if not self.ranks.are_several:
+            return self._connection.news
+        now_s = time.perf_counter()
+        self._asked_s = self._asked_s or now_s
+        if now_s > self._asked_s + POLLING_S:
+            with contextlib.suppress(GossamerError):  # Only ranks on the node's machine can ask it.
+                return self._launcher.ask_news()
+        return self.state.news
+
+    # --- ranks --------------------------------------------------------------------------------------------------------
+
+    def _share(self, lead: Callable[[], T], kind: object) -> T:
+        """Like ``_together``, and return the result of ``lead`` on all ranks."""
+        results: list[T] = []
+        self._together(lambda: results.append(lead()))
+        if not self.ranks.are_several:
+            return results[0]
+        _, data = self.ranks.broadcast_order(data=msgspec.msgpack.encode(results[0]) if results else b"")
+        shared: T = msgspec.msgpack.decode(data, type=kind)
+        return shared
 
     def _together(self, lead: Callable[[], None]) -> None:
         """Run ``lead`` on rank 0 while the other ranks follow its orders, and then share its state."""
         self._weights.reshard()
+        self._asked_s = None
         if not self.ranks.is_leader:
             self._follow()
             return
@@ -142,7 +250,7 @@ class Member:
         except BaseException:
             self.ranks.disband()  # The other ranks may be in the middle of an order.
             raise
-        if self._connection.news is not self.state.news:
+        if hasattr(self, "_connection") and self._connection.news is not self.state.news:
             self.state = replace(self.state, news=self._connection.news)
         self._release(self.state)
 
@@ -154,7 +262,7 @@ class Member:
     def _follow(self) -> None:
         order, data = self.ranks.broadcast_order()
         while order != Order.CONTINUE:
-            self._weights.obey(order)
+            self._guarded.obey(order)
             order, data = self.ranks.broadcast_order()
         if data:
             self.state = msgspec.msgpack.decode(data, type=SharedState)

@@ -111,6 +111,13 @@ def is_sharded(tensor: Tensor) -> bool:
     return hasattr(tensor, "full_tensor")
 
 
+def local_part(tensor: Tensor) -> Tensor:
+    """Return this rank's values as real numbers, outside of autograd and without the tensor's version counter."""
+    data: Any = tensor.data
+    local: Tensor = data.to_local().data if is_sharded(data) else data
+    return torch.view_as_real(local) if local.is_complex() else local
+
+
 def whole(tensor: Tensor) -> Tensor:
     """Return ``tensor`` itself, or gather it if it is sharded. All ranks must then call this."""
     if not is_sharded(tensor):

@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import os
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -12,6 +13,9 @@ from torch.optim import Optimizer
 
 from gossamer.common.errors import GossamerError
 from gossamer.loop.errors import log
+
+DORMANT_STEPS = 16
+"""An optimizer is dormant while another takes this many steps, which is more than a GAN's critic takes per turn."""
 
 
 def unwrap_optimizer(optimizer: Any) -> Optimizer:
@@ -50,19 +54,58 @@ def check_optimizers(optimizers: Iterable[Optimizer], model: nn.Module) -> None:
         )
 
 
-class StepWatcher:
-    """Calls ``on_step`` once after each step that ``optimizer`` takes in this process."""
+def with_inner(optimizer: Optimizer) -> list[Optimizer]:
+    """Return ``optimizer`` and any single one that it wraps. A program may bypass the outer ``step``, as with SAM."""
+    inner = {id(each): each for each in vars(optimizer).values() if isinstance(each, Optimizer)}
+    return [optimizer, *inner.values()] if len(inner) == 1 else [optimizer]
 
-    def __init__(self, optimizer: Optimizer, on_step: Callable[[], None]) -> None:
-        self._on_step = on_step
+
+class StepCounter:
+    """Counts a step of the loop for each step of the last optimizer that is not dormant."""
+
+    def __init__(self, optimizers: int) -> None:
+        self._last = optimizers - 1
+        self._uncounted = [0] * optimizers
+
+    def count(self, index: int) -> int:
+        """Return how many steps of the loop are complete, now that this optimizer has stepped."""
+        is_awakened = index > self._last  # An earlier optimizer has already counted this step.
+        self._uncounted[index] += 1
+        if index < self._last and self._uncounted[index] < DORMANT_STEPS:
+            return 0
+        self._last = max(each for each, steps in enumerate(self._uncounted) if steps)
+        steps, self._uncounted = self._uncounted[self._last], [0] * len(self._uncounted)
+        return 0 if is_awakened else steps
+
+
+class StepWatcher:
+    """Calls ``before`` and ``after`` around each step that one of the ``optimizers`` takes in this process.
+
+    ``after`` receives the number of the loop's steps that this has completed.
+    """
+
+    def __init__(
+        self,
+        optimizers: Sequence[Optimizer],
+        after: Callable[[int], None],
+        before: Callable[[], None] = lambda: None,
+    ) -> None:
+        self._on_before, self._on_after = before, after
+        self._counter = StepCounter(len(optimizers))
         self._pid = os.getpid()
         self._depth = 0
         """A subclass that calls ``super().step()`` runs the hooks twice."""
         self._is_unwinding = False
         disable: Any = torch.compiler.disable
         self._handles = [
-            optimizer.register_step_pre_hook(disable(self._before)),
-            optimizer.register_step_post_hook(disable(self._after)),
+            handle
+            for index, optimizer in enumerate(optimizers)
+            for each in with_inner(optimizer)
+            if hasattr(each, "_optimizer_step_post_hooks")
+            for handle in (
+                each.register_step_pre_hook(disable(self._before)),
+                each.register_step_post_hook(partial(disable(self._after), index)),
+            )
         ]
 
     def close(self) -> None:
@@ -73,12 +116,14 @@ class StepWatcher:
         # Start over after every step, because one that raised an exception has left the depth too high.
         self._depth = 1 if self._is_unwinding else self._depth + 1
         self._is_unwinding = False
+        if self._depth == 1 and os.getpid() == self._pid:
+            self._on_before()
 
-    def _after(self, optimizer: Optimizer, *_: object) -> None:
+    def _after(self, index: int, optimizer: Optimizer, *_: object) -> None:
         self._depth -= 1
         self._is_unwinding = True
         if self._depth == 0 and os.getpid() == self._pid and not _was_skipped(optimizer):
-            self._on_step()
+            self._on_after(self._counter.count(index))
 
 
 def _was_skipped(optimizer: Optimizer) -> bool:

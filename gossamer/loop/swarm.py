@@ -5,7 +5,6 @@ from __future__ import annotations
 import atexit
 import os
 import time
-import warnings
 from collections.abc import Sequence, Sized
 from pathlib import Path
 from typing import Any, Self
@@ -13,22 +12,27 @@ from typing import Any, Self
 from blake3 import blake3
 from torch import Tensor, nn
 from torch.optim import Optimizer
-from torch.optim.lr_scheduler import LRScheduler, ReduceLROnPlateau
+from torch.optim.lr_scheduler import LRScheduler
 from torch.utils.data import Sampler
 
 from gossamer.common.errors import GossamerError
 from gossamer.loop.errors import SwarmError, as_swarm_error, log
 from gossamer.loop.launcher import NodeLauncher
 from gossamer.loop.member import Member
+from gossamer.loop.pacing import Pacing
 from gossamer.loop.ranks import Ranks
 from gossamer.loop.sampler import SwarmSampler
+from gossamer.loop.schedulers import Schedulers
+from gossamer.loop.signals import Termination
 from gossamer.loop.steps import StepWatcher, check_optimizers, unwrap_optimizer
 from gossamer.loop.weights import ModelWeights
 from gossamer.node.status import pluralize
+from gossamer.training.spec.run_spec import OPEN_ENDED
 
 INVITE_S, INVITE_POLL_S = 30.0, 0.5
 """How long ``invite`` waits for a router or a relay to provide an address."""
 MERGE_EVERY_MAX = 1_000_000
+STEPS_MAX = OPEN_ENDED.steps - 1
 
 _open: dict[Path, Swarm] = {}
 """This process's open swarms, by home."""
@@ -49,14 +53,15 @@ class Swarm:
     ```
 
     Entering the block starts a node, unless one is running in the home, and returns once `model` has the swarm's
-    weights. In a new run, those are the weights that `model` already has. The loop then trains at its own speed,
-    while the node merges in the background and changes the weights in place, between two steps. Leaving the block
-    merges the last steps and waits for the other members, so that all end with the same weights. If the block
-    raises an exception, the node keeps the weights and the program leaves at once.
+    weights. In a new run, those are the weights that `model` already has. The loop then trains while the node
+    merges in the background and changes the weights in place, between two steps. A fast member pauses for slower
+    ones. Leaving the block merges the last steps and waits for the other members, so that all end with the same
+    weights. After an exception or SIGTERM, the node keeps the weights and the program leaves at once.
 
-    Trainable parameters are merged. Floating-point buffers, such as BatchNorm's statistics, are averaged. Frozen
-    parameters are compared with the run's once. The optimizer's state is yours: it is never sent, changed or
-    saved. Members should train on different data: see `sampler` and `seed`.
+    Trainable parameters are merged. Floating-point buffers, such as BatchNorm's statistics, are averaged. Other
+    buffers, and frozen parameters that change, are copied on entry. The remaining frozen parameters are compared with
+    the run's. The optimizer's state is never sent or saved, but any copies of the weights in it move with each merge.
+    Members should train on different data: see `sampler` and `seed`.
 
     Under `torchrun`, with DistributedDataParallel or FSDP2, all ranks create a `Swarm` and form one member. They must
     all call `merge` and `close` together.
@@ -65,9 +70,13 @@ class Swarm:
         where: An invite or a run id, to join a run. Or a name, such as `"my-run"`, to start a run, or to resume
             this home's run of that name.
         model: Any module, also a compiled or distributed one. To merge several, pass an `nn.ModuleDict`.
-        optimizer: The optimizer, or a list of them. A step is complete when the last one has stepped.
-        scheduler: A learning-rate scheduler that steps once per optimizer step, or a list of them. On entry, it is
-            advanced to the swarm's step.
+        optimizer: The optimizer, or a list of them. A step is complete when the last one that is in use has stepped.
+        scheduler: A learning-rate scheduler, or a list of them. On entry, it is advanced to the swarm's step, whether
+            it steps with the optimizer or once per epoch.
+        steps: How many steps this program takes in all. Pass it if the members' lengths differ, as when each takes
+            three epochs of its own data. They then keep to the same share of their lengths, and end together.
+        slowdown_max: By how many times this member may slow down for slower ones. With 1, it never pauses, which suits
+            members that all have the same data.
         home: The folder for the node's identity, weights and log. By default, the one that the `gossamer` command
             uses. Each member needs its own.
         private: In a new run, admit only peers that have the key in its invite.
@@ -83,7 +92,8 @@ class Swarm:
 
     Raises:
         SwarmError: On entry, if the model is not the run's or the swarm cannot be reached. From `optimizer.step()`,
-            if a parameter was replaced.
+            if a parameter was replaced, if the optimizer undoes merges, or if the weights have diverged or been
+            overwritten and cannot be restored.
     """
 
     def __init__(
@@ -93,6 +103,8 @@ class Swarm:
         optimizer: Optimizer | Sequence[Optimizer],
         *,
         scheduler: LRScheduler | Sequence[LRScheduler] | None = None,
+        steps: int | None = None,
+        slowdown_max: float = 10,
         home: str | os.PathLike[str] | None = None,
         private: bool = False,
         merge_every: int = 2,
@@ -105,17 +117,23 @@ class Swarm:
             )
         if not (isinstance(merge_every, int) and 1 <= merge_every <= MERGE_EVERY_MAX):
             raise ValueError(f"merge_every must be an integer from 1 to {MERGE_EVERY_MAX:,}")
+        if not (steps is None or (isinstance(steps, int) and 1 <= steps <= STEPS_MAX)):
+            raise ValueError(f"steps must be an integer from 1 to {STEPS_MAX:,}")
+        if not slowdown_max >= 1:
+            raise ValueError("slowdown_max must be at least 1")
         with as_swarm_error():
             self._launcher = NodeLauncher(where, home, settings, private=private)
             self._optimizers = list(map(unwrap_optimizer, _listed(optimizer)))
         self._model = model
         self._schedulers = _listed(scheduler)
+        self._length = steps or 0
+        self._slowdown_max = slowdown_max
         self._merge_every = merge_every
         self._local = _listed(local)
         self.exit_wait_s = 600.0
         self._joined: Member | None = None
         self._watcher: StepWatcher | None = None
-        self._step = 0
+        self._termination: Termination | None = None
         self._pid = os.getpid()
 
     def __enter__(self) -> Self:
@@ -141,22 +159,29 @@ class Swarm:
             except BaseException:
                 ranks.disband()
                 raise
-            member = Member(self._launcher, weights, ranks)
+            schedulers = Schedulers(self._schedulers, processes=ranks.count, length=self._length)
+            member = Member(self._launcher, weights, ranks, schedulers)
             try:
-                member.join(merge_every=self._merge_every, on_attached=self._announce_wait)
+                member.join(
+                    self._optimizers, Pacing(self._slowdown_max), self._merge_every, self._announce_wait
+                )
             except BaseException:
                 member.abandon()
                 raise
-        self._joined, self._step, _open[home] = member, member.state.first_step, self
-        self._watcher = StepWatcher(self._optimizers[-1], self._after_step)
-        for scheduler in self._schedulers:
-            _advance(scheduler, self._step)
+        self._joined, _open[home] = member, self
+        self._watcher = StepWatcher(self._optimizers, self._after_step, member.before_step)
         if ranks.is_leader:
-            text = f"training from step {self._step:,}, with {pluralize(len(self.peers), 'other member')}"
-            log.info(
-                "%s", self._launcher.adapt_commands(f"{text}; watch: gossamer top    invite: gossamer invite")
-            )
+            self._termination = Termination()
+            self._announce_start()
         return self
+
+    def _announce_start(self) -> None:
+        if self._launcher.is_named and self.step:
+            log.info("resuming this home's run of that name, with its weights. To start over, use a new name")
+        text = f"training from step {self.step:,}, with {pluralize(len(self.peers), 'other member')}"
+        log.info(
+            "%s", self._launcher.adapt_commands(f"{text}; watch: gossamer top    invite: gossamer invite")
+        )
 
     def _announce_wait(self) -> None:
         """Show the invite, because a program that waits for members cannot."""
@@ -182,15 +207,26 @@ class Swarm:
         del _open[self._launcher.home.state_folder]
         try:
             if wait:
-                with as_swarm_error(self._launcher.adapt_commands):
-                    self._member.leave(max(0.0, float(self.exit_wait_s)))
+                self._leave()
         finally:
             self._member.abandon()
+            if self._termination is not None:
+                self._termination.finish()
 
-    def _after_step(self) -> None:
-        self._step += 1
+    def _leave(self) -> None:
+        member = self._member
+        if member.step and not member.steps and member.ranks.is_leader:
+            log.warning(
+                "nothing was trained: the run had already reached step %s, and the model has the run's weights."
+                " To start over, use a new name",
+                f"{member.step:,}",
+            )
+        with as_swarm_error(self._launcher.adapt_commands):
+            member.leave(max(0.0, float(self.exit_wait_s)))
+
+    def _after_step(self, steps: int) -> None:
         try:
-            self._member.after_step()
+            self._member.after_step(steps)
         except GossamerError:
             with as_swarm_error(self._launcher.adapt_commands):
                 raise
@@ -206,12 +242,12 @@ class Swarm:
     @property
     def step(self) -> int:
         """The swarm's step on entry, plus this loop's steps since. Resume with `range(swarm.step, steps)`."""
-        return self._step
+        return 0 if self._joined is None else self._joined.step
 
     @property
     def peers(self) -> list[str]:
         """The peer ids of the other live members."""
-        return list(self._member.state.news.peers)
+        return list(self._member.news().peers)
 
     @property
     def seed(self) -> int:
@@ -226,7 +262,7 @@ class Swarm:
 
     def stats(self) -> dict[str, int]:
         """Return `merges` (in the run so far), `peers`, `bytes_sent` and `bytes_received`, for your own logger."""
-        news = self._member.state.news
+        news = self._member.news()
         return {
             "merges": news.merges,
             "peers": len(news.peers),
@@ -290,17 +326,6 @@ class Swarm:
 
 def _listed(value: Any) -> list[Any]:
     return [] if value is None else list(value) if isinstance(value, list | tuple) else [value]
-
-
-def _advance(scheduler: Any, step: int) -> None:
-    scheduler = getattr(scheduler, "scheduler", scheduler)  # accelerate's wrapper would skip these steps.
-    if isinstance(scheduler, ReduceLROnPlateau):
-        return
-    step = min(step, getattr(scheduler, "total_steps", step))
-    with warnings.catch_warnings():
-        warnings.simplefilter("ignore")  # It warns that the optimizer has not stepped.
-        for _ in range(getattr(scheduler, "last_epoch", 0), step):
-            scheduler.step()
 
 
 @atexit.register

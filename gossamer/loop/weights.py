@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 
 import torch
 from torch import Tensor, nn
@@ -26,7 +26,7 @@ class ModelWeights:
         self._fsdp_modules = fsdp_modules(model)
         self.reshard()
         found = find_tensors(model, local)
-        self.merged, self.frozen = found.merged, found.frozen
+        self.merged, self.frozen, self.unaveraged = found.merged, found.frozen, found.unaveraged
         self.is_sharded = any(is_sharded(each.tensor) for each in self.merged)
         self.has_sharded_frozen = any(is_sharded(each.tensor) for each in self.frozen)
         self._parameters = dict(model.named_parameters())
@@ -98,6 +98,15 @@ class ModelWeights:
             if each.kind == "buffer" and not is_sharded(tensor := _data_of(each.tensor)):
                 self._ranks.store(tensor, tensor)
 
+    def share(self, names: Collection[str]) -> None:
+        """Give all ranks these unmerged tensors of rank 0. All must call this."""
+        for each in self.unaveraged + self.frozen:
+            if each.name in names:
+                self._ranks.store(each.tensor.data, each.tensor.data)
+
+    def tensors(self, *, buffers: bool = True) -> list[Tensor]:
+        return [each.tensor for each in self.merged if buffers or each.kind != "buffer"]
+
     def _plan_for(self, flat: Tensor) -> _CopyPlan:
         if self._plan is None or not self._plan.is_valid_for(flat):
             plan = _CopyPlan(flat)
@@ -108,27 +117,37 @@ class ModelWeights:
             self._plan = plan
         return self._plan
 
+    # Conversions happen on the tensor's device. A CPU is slow at them, and MPS gets a converting copy of a view wrong.
+
     def _read(self, each: FoundTensor, values: Tensor, out: Tensor) -> Tensor:
-        out.copy_(values)
+        out.copy_(values if values.is_cpu else values.float())
         return out if (remainder := self._remainders.get(each)) is None else out.add_(remainder)
 
     def _write(self, each: FoundTensor, values: Tensor, new: Tensor) -> None:
-        values.copy_(new if values.is_floating_point() else new.round())
         if values.dtype in _HALF or not values.is_floating_point():
-            self._remainders[each] = new - values.cpu()
+            self._remainders[each] = _round_into(values, new.to(values.device, copy=True)).cpu()
         else:
+            values.copy_(new)
             self._remainders.pop(each, None)
 
     def _add(self, each: FoundTensor, values: Tensor, change: Tensor) -> None:
-        if each.kind != "buffer" and values.dtype not in _HALF:
-            values.add_(change.to(values.device))
-            return
-        old = self._read(each, values, torch.empty_like(change))
-        new = old + change
-        if each.kind == "buffer" and old.min() >= 0:
+        if each.kind == "buffer":
+            old = self._read(each, values, torch.empty_like(change))
             # The change is relative to an earlier snapshot, and the buffer may have fallen since.
-            new = torch.maximum(new, BUFFER_FLOOR * old)
-        self._write(each, values, new)
+            floor = BUFFER_FLOOR * old if old.min() >= 0 else old + change
+            self._write(each, values, torch.maximum(old + change, floor))
+        elif values.dtype in _HALF:
+            remainder = self._remainders.get(each)
+            total = change.clone() if remainder is None else remainder.add_(change)
+            self._remainders[each] = _round_into(values, total.to(values.device).add_(values)).cpu()
+        else:
+            values.add_(change.to(values.device))
+
+
+def _round_into(values: Tensor, exact: Tensor) -> Tensor:
+    """Copy ``exact`` to ``values``, and turn it into what rounding has removed."""
+    values.copy_(exact if values.is_floating_point() else exact.round())
+    return exact.sub_(values)
 
 
 class _CopyPlan:
@@ -186,5 +205,5 @@ def _changed(what: str) -> ModelError:
     return ModelError(
         f"{what} while the model was in the swarm",
         why="the swarm merges the tensors that the model had when it joined",
-        fix=["change the model before it joins", "or change values in place, as load_state_dict does"],
+        fix="change the model before it joins",
     )

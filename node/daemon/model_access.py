@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Mapping
 from functools import partial
+from pathlib import Path
 from typing import Protocol, TypeVar, cast
 
 import trio
@@ -13,6 +14,7 @@ from torch import Tensor
 from gossamer.common.background import in_thread
 from gossamer.node.compute import Compute
 from gossamer.node.mode import Weights
+from gossamer.node.model.program_state import unmerged_tensors
 from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
 from gossamer.node.model.results import write_result
 from gossamer.node.model.service import ModelService
@@ -60,7 +62,8 @@ class OwnModel:
 class ProgramsModel:
     """A user's model, of which the node has only the weights. ``device()`` returns where the program trains."""
 
-    def __init__(self, spec: RunSpec, device: Callable[[], str]) -> None:
+    def __init__(self, spec: RunSpec, run_folder: Path, device: Callable[[], str]) -> None:
+        self._run_folder = run_folder
         self._spec = spec
         self._device = device
         self._facts = ModelFacts(device="", parameters=spec.model.parameters, unit="step")
@@ -72,12 +75,13 @@ class ProgramsModel:
     async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         if not isinstance(request, WriteExport):
             raise needs_program(self._spec, "has a model that the node cannot run")
+        unmerged = await trio.to_thread.run_sync(unmerged_tensors, self._run_folder)
         write = partial(
             write_result,
             request.export,
             self._spec,
             None,
-            Weights(dict(weights), request.weights_hash),
+            Weights({**unmerged, **weights}, request.weights_hash),
             data="",
             provenance=request.provenance,
             record=request.record,

@@ -7,6 +7,7 @@ from collections.abc import Callable
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
@@ -17,7 +18,7 @@ from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.channel import Channel, ChannelListener
 from gossamer.node.trainer.link import TrainerLink
 from gossamer.node.trainer.protocol import VERSION, Event, Leave, News, WantMerge
-from gossamer.node.weights.program_sessions import Program, ProgramSessions
+from gossamer.node.weights.programs.sessions import Program, ProgramSessions
 from gossamer.training.spec.run_spec import RunSpec, check_custom, run_id
 
 CONNECT_S = 10.0
@@ -112,6 +113,7 @@ class ProgramGateway:
             device=request.device,
             may_found=request.may_found,
             step=request.step,
+            length=request.steps or 0,
             based_on=bytes.fromhex(request.based_on),
             news=self._news,
         )
@@ -129,13 +131,10 @@ class ProgramGateway:
         is_slow_wait = status.arrival is not None or (
             status.phase == "waiting" and status.waiting is not None
         )
-        return News(
+        return replace(
+            News.of(status),
             training=self._sessions.training_members(),
-            peers=[peer.peer for peer in status.peers if peer.state == "alive"],
-            merges=status.last_merge.height if status.last_merge else 0,
-            bytes_sent=status.bytes_sent,
-            bytes_received=status.bytes_received,
             based_on=self._sessions.based_on,
             waiting=progress_text(status) if is_slow_wait else program.waiting if program else "",
-            problems=status.problems,
+            stepping=self._sessions.stepping_members(),
         )

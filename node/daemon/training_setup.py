@@ -76,8 +76,8 @@ async def open_training(
     """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     spec, config = context.spec, context.config
     if spec.is_custom:
-        program = ProgramHandle(spec, compute, context.home.run_folder(run_id(spec)))
-        yield Training(program, ProgramsModel(spec, lambda: program.program_device))
+        program = ProgramHandle(spec, compute, folder := context.home.run_folder(run_id(spec)))
+        yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
     source = BaseSource(
         path=config.base_path, store=store, providers=await _holders(context), downloading=downloading

@@ -36,6 +36,7 @@ from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
 from gossamer.node.model.past_runs import PastRun
+from gossamer.node.model.program_state import unmerged_tensors
 from gossamer.node.model.results import write_result
 from gossamer.node.model.trained_data import read_trained_data
 from gossamer.node.model.unmerged import far_behind
@@ -104,7 +105,7 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         request,
         run.spec,
         model,
-        Weights(layout.views(values), weights_hash(values)),
+        Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), weights_hash(values)),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=provenance,
         record=training_record(history, provenance.curve.summary()),

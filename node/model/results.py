@@ -149,7 +149,7 @@ def _write_gguf(
 
 def _state_dict(model: CustomSpec, tensors: Mapping[str, Tensor]) -> dict[str, Tensor]:
     """Return the tensors of a user's model under all of their tied names, with counters as integers."""
-    state: dict[str, Tensor] = {}
+    state = dict(tensors)
     for entry in unpack_table(model.tensors):
         tensor = tensors[entry.name]
         if entry.kind == "buffer" and entry.name.rpartition(".")[2] == COUNTER:

@@ -39,6 +39,10 @@ class ProgramHandle(TrainerHandle):
         super().__init__(spec, ParameterLayout.of_table(unpack_table(spec.model.tensors)), compute, folder)
         self.program_device = ""
         self.step_s = 0.0
+        self.length = 0
+        """The steps that the latest program takes in all, or 0 if it has not said."""
+        self.fingerprints: list[bytes] = []
+        """Of the program's batches, the latest last. There is one for each doubling of its steps."""
         self.logged: dict[str, float] = {}
         """The latest values that the program has passed to ``Swarm.log``."""
         self._identity = {"format": "custom-1", "run": run_id(spec).hex()}
@@ -61,13 +65,27 @@ class ProgramHandle(TrainerHandle):
         progress = super()._note_progress(call)
         self.step_s = progress.seconds / progress.steps if progress.steps else self.step_s
         self.logged = self.logged | progress.logged
+        if progress.fingerprint and progress.fingerprint not in self.fingerprints:
+            self.fingerprints = [*self.fingerprints, progress.fingerprint]
         return progress
 
     def _patience_s(self) -> float:
         return self.stalled_after_s
 
     def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        return super().use_weights(lambda values: use(_finite(values)))
+        return super().use_weights(lambda values: use(self._finite(values)))
+
+    def _finite(self, values: Tensor) -> Tensor:
+        """Disconnect a program whose weights are not finite. It then attaches again, and gets the last merge."""
+        if all_finite(values):
+            return values
+        if self._link is not None:
+            self._link.close()
+        raise WeightsUnavailable(
+            "the program's weights are not finite",
+            why="its training has diverged",
+            fix="lower its learning rate, and start it again: it then continues from the last merge",
+        )
 
     def checkpoint(self) -> tuple[int, Snapshot]:
         weights = self.copy()
@@ -87,13 +105,3 @@ class ProgramHandle(TrainerHandle):
         except (ValueError, KeyError) as error:
             raise bad_checkpoint(str(error)) from error
         self.step, self.tokens = step, tokens
-
-
-def _finite(values: Tensor) -> Tensor:
-    if not all_finite(values):
-        raise WeightsUnavailable(
-            "the program's weights are not finite",
-            why="its training has diverged",
-            fix="lower its learning rate, and start it again: it then continues from the last merge",
-        )
-    return values

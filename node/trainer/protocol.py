@@ -15,6 +15,7 @@ import msgspec
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.requests import ModelFacts, ModelRequest
+from gossamer.node.status import NodeStatus
 from gossamer.training.data.sharing import Holder, ReadingState
 from gossamer.training.layout import ParameterLayout
 
@@ -88,6 +89,8 @@ class Progress(msgspec.Struct, frozen=True):
     loss: float | None = None
     reading: ReadingState | None = None
     logged: dict[str, float] = {}
+    fingerprint: bytes = b""
+    """The latest fingerprint of a program's batches (``gossamer.loop.batches``)."""
 
 
 # --- commands for the built-in trainer --------------------------------------------------------------------------------
@@ -194,6 +197,14 @@ class UseModel(Message, frozen=True):
 # --- commands for a user's program ------------------------------------------------------------------------------------
 
 
+class MemberStep(msgspec.Struct, frozen=True):
+    """How far another member has come, in this program's steps."""
+
+    peer: str
+    step: float
+    steps_per_s: float
+
+
 class News(Message, frozen=True):
     """What a program shows and decides by. It needs no reply."""
 
@@ -208,6 +219,18 @@ class News(Message, frozen=True):
     waiting: str = ""
     """What the node is waiting for while it keeps the program waiting."""
     problems: list[str] = []
+    stepping: list[MemberStep] = []
+
+    @classmethod
+    def of(cls, status: NodeStatus) -> News:
+        """Return the part of the news that a status has."""
+        return cls(
+            peers=[peer.peer for peer in status.peers if peer.state == "alive"],
+            merges=status.last_merge.height if status.last_merge else 0,
+            bytes_sent=status.bytes_sent,
+            bytes_received=status.bytes_received,
+            problems=status.problems,
+        )
 
 
 class Resume(BetweenSteps, frozen=True):

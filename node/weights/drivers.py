@@ -16,7 +16,7 @@ from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S
 from gossamer.node.weights.pacing.schedule import AwaitFinalMerge, Finished, Train
-from gossamer.node.weights.program_sessions import ProgramSessions
+from gossamer.node.weights.programs.sessions import ProgramSessions
 from gossamer.node.weights.status import remaining_s
 
 SLICE_S = 0.1
@@ -186,6 +186,11 @@ class ProgramDriver:
             )
         if node.losses.non_finite_steps >= NON_FINITE_STEPS:
             return "the loss that the program logs is not a number"
+        if twins := self.programs.twin_members():
+            return (
+                f"this member computes the same updates as {min(twins)}, so they gain nothing from each other. Give"
+                " them different batches: use swarm.sampler(dataset), or call torch.manual_seed(swarm.seed)"
+            )
         return ""
 
 

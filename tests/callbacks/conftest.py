@@ -2,8 +2,11 @@ import pytest
 import torch
 
 from gossamer.loop import callback
+from gossamer.loop.errors import log
+from gossamer.loop.schedulers import Schedulers
 from gossamer.loop.steps import StepWatcher, unwrap_optimizer
-from gossamer.loop.swarm import _advance, _listed
+from gossamer.loop.swarm import _listed
+from gossamer.node.model.program_state import ProgramPosition
 
 
 @pytest.fixture
@@ -15,16 +18,15 @@ def swarm(monkeypatch):
         final = None
         """The value that the last merge gives every parameter."""
 
-        def __init__(self, where, model, optimizer, *, scheduler):
+        def __init__(self, where, model, optimizer, *, scheduler, steps):
             self._model, self._schedulers = model, _listed(scheduler)
-            self._optimizer = unwrap_optimizer(_listed(optimizer)[-1])
+            self._optimizers = list(map(unwrap_optimizer, _listed(optimizer)))
             self.step = self.first_step
-            FakeSwarm.closes, FakeSwarm.losses = [], []
+            FakeSwarm.closes, FakeSwarm.losses, FakeSwarm.length = [], [], steps
 
         def start(self):
-            self._watcher = StepWatcher(self._optimizer, lambda: setattr(self, "step", self.step + 1))
-            for scheduler in self._schedulers:
-                _advance(scheduler, self.step)
+            self._watcher = StepWatcher(self._optimizers, lambda new: setattr(self, "step", self.step + new))
+            Schedulers(self._schedulers, processes=1).advance(self.step, ProgramPosition())
             return self
 
         def close(self, *, wait):
@@ -47,5 +49,5 @@ def swarm(monkeypatch):
 def warnings(monkeypatch):
     """The warnings that Gossamer logs."""
     texts = []
-    monkeypatch.setattr(callback.log, "warning", lambda text, *values: texts.append(text % values))
+    monkeypatch.setattr(log, "warning", lambda text, *values: texts.append(text % values))
     return texts

@@ -3,7 +3,7 @@
 import pytest
 import torch
 from lightning.pytorch import LightningModule, Trainer, seed_everything
-from lightning.pytorch.callbacks import EarlyStopping, LambdaCallback, ModelCheckpoint
+from lightning.pytorch.callbacks import EarlyStopping, EMAWeightAveraging, LambdaCallback, ModelCheckpoint
 from lightning.pytorch.loggers.logger import DummyLogger
 from torch import nn
 from torch.optim.lr_scheduler import ExponentialLR
@@ -126,11 +126,11 @@ def test_late_member_with_manual_optimization_counts_every_optimizer(swarm, fit)
     assert swarm.closes == [(15, True)]
 
 
-def test_member_of_a_finished_run_takes_no_step(swarm, fit, warnings):
+def test_member_of_a_finished_run_takes_no_step_and_leaves_after_other_callbacks_have_ended(swarm, fit):
     swarm.first_step, swarm.final = 16, FINAL
-    module = fit()
-    assert "already reached step 15" in warnings[0]
+    module = fit(EMAWeightAveraging())
     assert (module.batches, module.weight.item(), module.trainer.global_step) == ([], FINAL, 15)
+    assert swarm.length == 15
 
 
 @pytest.mark.parametrize(("length", "last"), [({"max_epochs": 3}, 15), ({"max_steps": 10}, 10)])

@@ -103,10 +103,10 @@ def test_late_member_continues_at_the_swarms_step(swarm, build, tmp_path, resume
     assert history(late, "loss")[8] == pytest.approx(sum(swarm.losses[:batches]) / batches)
 
 
-def test_member_of_a_finished_run_takes_no_step(swarm, build, warnings):
+def test_member_of_a_finished_run_takes_no_step(swarm, build):
     swarm.first_step, swarm.final = 16, FINAL
     trainer = trained(build(lr_scheduler_type="constant"))
-    assert "already reached step 15" in warnings[0]
+    assert swarm.length == 15
     assert (trainer.model.batches, trainer.model.weight.item(), trainer.state.global_step) == ([], FINAL, 15)
 
 

@@ -9,7 +9,7 @@ import torch
 from torch import nn
 
 from gossamer.loop.discovery import ModelError, find_tensors
-from gossamer.loop.frozen import check_frozen, frozen_digests
+from gossamer.loop.frozen import FrozenFingerprints
 from gossamer.loop.logged import LoggedValues
 from gossamer.loop.ranks import Order, Ranks
 from gossamer.loop.sampler import SwarmSampler
@@ -106,16 +106,38 @@ def test_modules_in_another_order_are_the_same_model():
     torch.testing.assert_close(second.state_dict(), first.state_dict(), rtol=0, atol=0)
 
 
-def test_frozen_weights_agree_across_precisions_and_a_difference_is_named():
+def fingerprints(model, recipe=2):
+    return FrozenFingerprints(find_tensors(model, ()).frozen, recipe)
+
+
+@pytest.mark.parametrize("recipe", [1, 2])
+def test_frozen_weights_agree_across_precisions_and_a_difference_is_named(recipe):
     model = Model()
-    theirs = frozen_digests(find_tensors(model, ()).frozen)
-    assert frozen_digests(find_tensors(copy.deepcopy(model).bfloat16(), ()).frozen) == theirs
+    theirs = fingerprints(model, recipe).digests
+    fingerprints(copy.deepcopy(model).bfloat16(), recipe).check(theirs, "ours", excused=())
     model.base.weight[0, 0] += 1
-    frozen = find_tensors(model, ()).frozen
     with pytest.raises(ModelError, match=r"first difference is in base\.weight$"):
-        check_frozen(frozen, frozen_digests(frozen), theirs, "ours")
+        fingerprints(model, recipe).check(theirs, "ours", excused=["base.bias"])
+    fingerprints(model, recipe).check(theirs, "ours", excused=["base.weight"])
     with pytest.raises(ModelError, match="different number"):
-        check_frozen([], frozen_digests([]), theirs, "ours")
+        FrozenFingerprints([], recipe).check(theirs, "ours", excused=())
+
+
+@pytest.mark.parametrize("stored_as", [torch.float32, torch.bfloat16, torch.float16])
+def test_copies_of_a_base_in_fp16_and_bf16_agree_and_a_fine_tuned_one_does_not(stored_as):
+    def base(dtype, noise=0.0):
+        rng = torch.Generator().manual_seed(0)
+        values = 0.02 * torch.randn(100, 3000, generator=rng)
+        values = (
+            values.add_(torch.randn(100, 3000, generator=rng), alpha=0.02 * noise).to(stored_as).to(dtype)
+        )
+        frozen = [nn.Parameter(row, requires_grad=False) for row in values]
+        return fingerprints(nn.ParameterList([nn.Parameter(torch.ones(1)), *frozen]))
+
+    base(torch.float16).check(base(torch.bfloat16).digests, "ours", excused=())
+    base(torch.bfloat16).check(base(torch.float16).digests, "ours", excused=())
+    with pytest.raises(ModelError, match="first difference"):
+        base(torch.bfloat16, noise=0.006).check(base(torch.bfloat16).digests, "ours", excused=())
 
 
 @pytest.mark.parametrize(

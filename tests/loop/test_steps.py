@@ -7,8 +7,8 @@ import torch
 from torch import nn
 
 from gossamer.common.errors import GossamerError
-from gossamer.loop.connection import _uninterrupted
-from gossamer.loop.steps import StepWatcher, check_optimizers, unwrap_optimizer
+from gossamer.loop.signals import uninterrupted
+from gossamer.loop.steps import StepCounter, StepWatcher, check_optimizers, unwrap_optimizer
 
 
 class Subclass(torch.optim.SGD):
@@ -23,7 +23,7 @@ class Subclass(torch.optim.SGD):
 
 def watched(optimizer):
     steps = []
-    return steps, StepWatcher(optimizer, lambda: steps.append(getattr(optimizer, "finished", None)))
+    return steps, StepWatcher([optimizer], lambda _: steps.append(getattr(optimizer, "finished", None)))
 
 
 def test_a_subclass_is_counted_once_after_all_of_its_step_and_also_after_a_failure():
@@ -76,6 +76,41 @@ def test_a_compiled_step_is_counted():
     assert len(steps) == 3
 
 
+def test_a_wrapper_is_counted_once_whether_or_not_its_own_step_is_called():
+    class Wrapper(torch.optim.Optimizer):
+        def __init__(self, parameters):
+            super().__init__(parameters, {})
+            self.base = torch.optim.SGD(self.param_groups)
+
+        def second_step(self):
+            self.base.step()
+
+        def step(self):
+            self.second_step()
+
+    optimizer = Wrapper(nn.Linear(2, 1).parameters())
+    steps, _ = watched(optimizer)
+    optimizer.second_step()
+    optimizer.step()
+    assert len(steps) == 2
+
+
+@pytest.mark.parametrize(
+    ("order", "expected"),
+    [
+        ([0, 1] * 40, 40),
+        ([1, 0] * 40, 40),
+        ([0, 0, 0, 0, 0, 1] * 40, 40),
+        ([0] * 40, 40),
+        ([0] * 40 + [0, 1] * 30, 70),
+        ([0, 1] * 30 + [0] * 40, 70),
+        ([1] * 40 + [0, 1] * 30, 70),
+    ],
+)
+def test_a_step_is_complete_when_the_last_optimizer_in_use_has_stepped(order, expected):
+    assert sum(map(StepCounter(2).count, order)) == expected
+
+
 def test_an_optimizer_of_another_model_or_kind_is_refused():
     optimizer = torch.optim.SGD(nn.Linear(2, 1).parameters())
     wrapper = type("Wrapper", (), {})()
@@ -91,7 +126,7 @@ def test_ctrl_c_waits_until_the_weights_are_written():
     written = []
 
     def write():
-        with _uninterrupted():
+        with uninterrupted():
             signal.raise_signal(signal.SIGINT)
             written.append(True)
 

@@ -1,8 +1,6 @@
 """Training loops with real nodes. Each member's loop is a thread of the test."""
 
-import contextlib
 import copy
-import logging
 import os
 import signal
 import subprocess
@@ -18,8 +16,7 @@ from torch import nn
 
 import gossamer
 from gossamer.cli.main import main
-from gossamer.loop.errors import log
-from gossamer.node.daemon.control.socket import NoDaemon, call
+from gossamer.node.daemon.control.socket import call
 from gossamer.node.home.folder import Home
 
 pytestmark = pytest.mark.system
@@ -84,24 +81,6 @@ def wait_until(condition):
     while not condition():
         assert time.perf_counter() < deadline_s
         time.sleep(0.05)
-
-
-@pytest.fixture
-def homes(tmp_path):
-    folders = [tmp_path / "ada", tmp_path / "bo"]
-    yield folders
-    for folder in folders:
-        with contextlib.suppress(NoDaemon):
-            os.kill(status(folder)["pid"], signal.SIGKILL)
-
-
-@pytest.fixture
-def warnings():
-    seen, handler = [], logging.Handler(logging.WARNING)
-    handler.emit = lambda record: seen.append(record.getMessage())
-    log.addHandler(handler)
-    yield seen
-    log.removeHandler(handler)
 
 
 def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_death_of_its_node(

@@ -49,12 +49,13 @@ def classifier_run(name: str, model: MlpSpec) -> RunSpec:
     return _new_run(name, model=model, data={"source": "npz"})
 
 
-def custom_run(name: str, model: CustomSpec, *, every_steps: int = MERGE_STEPS_MIN) -> RunSpec:
+def custom_run(name: str, model: CustomSpec, *, every_steps: int = MERGE_STEPS_MIN, seed: int = 0) -> RunSpec:
     """Return the spec of a run that the members' own programs train.
 
-    Its first merge is the founder's weights, so members need not initialize their models alike.
+    Its first merge is the founder's weights, so members need not initialize their models alike. ``seed`` only
+    tells runs of the same name and model apart.
     """
-    return _new_run(name, model=model, train=OPEN_ENDED, exchange={"every_steps": every_steps})
+    return _new_run(name, seed=seed, model=model, train=OPEN_ENDED, exchange={"every_steps": every_steps})
 
 
 def for_new_run(spec: RunSpec) -> RunSpec:

@@ -180,6 +180,8 @@ class Attach(Params, frozen=True):
     step: Annotated[int, Meta(ge=0, le=1 << 53)] = 0
     based_on: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
     """After a lost connection, the merge that the program's weights at ``step`` are based on."""
+    steps: Annotated[int, Meta(ge=1, le=1 << 53)] | msgspec.UnsetType = msgspec.UNSET
+    """The program's length, if it has stated one."""
 
 
 METHODS: Mapping[str, type[Params]] = {

@@ -11,8 +11,11 @@ import math
 
 import trio
 from msgspec import UNSET
+from msgspec.structs import replace
 
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.merger import Merger
+from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 from gossamer.node.weights.pacing.intervals import MemberPace, SwarmPace
 from gossamer.node.weights.pacing.pace import AdoptedMerges
@@ -23,6 +26,15 @@ class OpenEndedPace(AdaptivePace):
     is_idle = True
     is_flushing = False
     """True while this node contributes to every merge, whether or not its program takes steps."""
+
+    _trainer: ProgramHandle
+
+    def heartbeat(self, beat: Heartbeat) -> Heartbeat:
+        program = self._trainer
+        if self._node.spec.recipe_number >= 2:
+            fingerprint = program.fingerprints[-1] if program.fingerprints else UNSET
+            beat = replace(beat, steps_total=program.length or beat.steps_total, fingerprint=fingerprint)
+        return super().heartbeat(beat)
 
     def _members(self) -> dict[PeerId, MemberPace]:
         members = super()._members()

@@ -14,7 +14,7 @@ from safetensors.torch import load_file
 from torch import nn
 
 from gossamer.loop.discovery import find_tensors
-from gossamer.loop.frozen import frozen_digests
+from gossamer.loop.frozen import FrozenFingerprints
 from gossamer.node.daemon.lifecycle import start_daemon
 from gossamer.node.daemon.model_access import ProgramsModel
 from gossamer.node.daemon.monitoring.progress_log import RunSummary
@@ -46,7 +46,7 @@ def spec_of(model):
     found = find_tensors(model, ())
     entries = [each.entry for each in found.merged]
     size = sum(entry.size for entry in entries)
-    frozen = frozen_digests(found.frozen)
+    frozen = FrozenFingerprints(found.frozen, 2).digests
     return custom_run("own", CustomSpec(tensors=pack_table(entries), parameters=size, frozen=frozen))
 
 
@@ -124,7 +124,7 @@ def test_export_is_a_state_dict_with_tied_names_and_integer_counters(gossamer, h
 
     async def export(request):
         write = WriteExport(request, bytes(32), Provenance(0, None), TrainingRecord(), [])
-        return await ProgramsModel(spec_of(model), str).ask(write, dict, weights)
+        return await ProgramsModel(spec_of(model), home.runs_folder, str).ask(write, dict, weights)
 
     with fake_node.running(home, {"export": export}):
         result = gossamer("export", "--out", "own.safetensors", "--dtype", dtype)

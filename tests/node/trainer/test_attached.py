@@ -169,11 +169,15 @@ async def test_the_node_keeps_the_steps_of_a_program_that_leaves(attached, tmp_p
         await ProgramHandle(custom_run("other", SPEC.model), ThreadCompute(), tmp_path).restore(saved)
 
 
-def test_weights_that_have_diverged_are_neither_contributed_nor_kept(attached):
+def test_weights_that_have_diverged_are_neither_contributed_nor_kept(attached, start):
     learner, program = attached
     program.weights[3] = float("inf")
     with pytest.raises(WeightsUnavailable, match="not finite"):
         program.serving(1, learner.copy)
+    assert program.link.is_closed
+    assert not learner.has_weights
+    program = start("nan")
+    learner.attach(program.link, keeps_its_weights=True)
     program.serving(1, learner.detach)
     assert not learner.has_weights
 

@@ -21,9 +21,11 @@ from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.status import duration, pluralize
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_handle import ProgramHandle
-from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, News, Resume, WantMerge
+from gossamer.node.trainer.protocol import Failure, Goodbye, Leave, MemberStep, News, Resume, WantMerge
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
+from gossamer.node.weights.programs.others import entry_step, member_steps, twins
+from gossamer.node.weights.programs.state_exchange import StateExchange
 from gossamer.p2p.transport import PeerId
 
 POLL_S = 0.05
@@ -48,6 +50,7 @@ class Program:
     device: str
     may_found: bool
     step: int
+    length: int
     based_on: bytes
     news: Callable[[], News]
     continues: bool | None = None
@@ -70,6 +73,7 @@ class ProgramSessions:
         self._host = mode.merge_host
         self._pace = mode.pace
         self._closing = mode.closing
+        self._states = StateExchange(mode.node)
         self.arrivals, self._arrivals = trio.open_memory_channel[Program](1)
         self.current: Program | None = None
         self.is_training = False
@@ -90,6 +94,14 @@ class ProgramSessions:
         beats = self._heartbeats().items()
         others = [peer for peer, beat in beats if not Signals.read(self._node.spec, beat).idle]
         return sorted([self._node.contact.local, *others])
+
+    def stepping_members(self) -> list[MemberStep]:
+        beats = self._node.contact.members.latest_heartbeats(trio.current_time())
+        return member_steps(beats, self._trainer.length)
+
+    def twin_members(self) -> list[PeerId]:
+        beats = self._node.contact.members.latest_heartbeats(trio.current_time())
+        return twins(beats, self._trainer.fingerprints)
 
     def _heartbeats(self) -> dict[PeerId, Heartbeat]:
         beats = self._node.contact.members.latest_heartbeats(trio.current_time())
@@ -114,6 +126,7 @@ class ProgramSessions:
             await self._node.changed.wait()
 
     async def run(self) -> None:
+        self._states.serve()
         while True:
             if self.current is None:
                 self._set_phase("idle")
@@ -157,6 +170,7 @@ class ProgramSessions:
         if continues:
             trainer.step, self._host.based_on = program.step, based_on
         trainer.program_device, program.continues, self._pace.is_idle = program.device, continues, False
+        trainer.length, trainer.fingerprints = program.length, []
 
     def _is_continued_by(self, older: bytes, head: bytes) -> bool:
         """Return whether weights that are based on ``older`` are based on ``head``: a merge alone changes nothing."""
@@ -175,11 +189,11 @@ class ProgramSessions:
         if self._merger.head_record is None and program.may_found:
             await self._found_run(program)
         await self._catch_up(program)
-        step = (
-            trainer.step
-        )  # Members that wait for each other start at the same step, whichever is released first.
-        if not program.continues:
-            step = max(step, program.step, self._swarm_step())
+        # Members that wait for each other start at the same step, whichever is released first.
+        step = program.step or (trainer.step if program.continues else self._entry_step(program))
+        if not program.step and node.spec.recipe_number >= 2:
+            beats = self._heartbeats()
+            await self._states.update(step, sorted(beats, key=lambda peer: -beats[peer].step))
         if node.is_held:
             program.waiting = ""
             await node.wait_for_release()
@@ -191,11 +205,10 @@ class ProgramSessions:
         self._set_phase("training")
         await self._resume(program)
 
-    def _swarm_step(self) -> int:
-        """Return the step in the last merge's record, which is an estimate, unless no member has come that far."""
+    def _entry_step(self, program: Program) -> int:
         head = self._merger.head_record
         recorded = 0 if head is None else head.record.point * self._node.spec.exchange.every_steps
-        return min(recorded, max((beat.step for beat in self._heartbeats().values()), default=recorded))
+        return entry_step(self._trainer.step, recorded, list(self._heartbeats().values()), program.length)
 
     async def _found_run(self, program: Program) -> None:
         """Make the program's weights the first merge."""
@@ -287,10 +300,20 @@ class ProgramSessions:
         return _not_merged(self._merger.waiting or self._merger.problem or "too few members answered")
 
     async def _wait_for_others(self, program: Program, timeout_s: float) -> GossamerError | None:
-        """Wait until every member is idle and has this node's last merge, so that all end with the same weights."""
+        """Wait until every member is idle and has this node's last merge, so that all end with the same weights.
+
+        A member that is too far behind to finish in time is not waited for, because its steps alone would make the
+        model forget the other members' data.
+        """
+        late = {
+            each.peer
+            for each in self.stepping_members()
+            if self._trainer.step - each.step > timeout_s * each.steps_per_s
+        }
 
         def are_done() -> bool:
-            beats, others = self._heartbeats().values(), len(self.training_members()) - 1
+            beats = [beat for peer, beat in self._heartbeats().items() if peer not in late]
+            others = len(set(self.training_members()) - late) - 1
             training = pluralize(others, "member")
             program.waiting = (
                 f"waiting up to {duration(timeout_s)} for {training} to finish; Ctrl-C ends the wait"
@@ -298,10 +321,10 @@ class ProgramSessions:
             has_same_head = all(beat.head == self._merger.head for beat in beats)
             return not others and has_same_head and self._merges.is_settled()
 
-        if await self._wait_until(are_done, timeout_s) or not timeout_s:
+        if (await self._wait_until(are_done, timeout_s) and not late) or not timeout_s:
             return None
         return GossamerError(
-            f"other members were still training after {duration(timeout_s)}",
+            f"other members need more than {duration(timeout_s)} to finish",
             why="the model has the weights of the latest merge, and theirs will move on",
             fix="to wait longer, set swarm.exit_wait_s",
         )

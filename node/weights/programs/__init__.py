@@ -1,0 +1,1 @@
+"""The node's side of a run that users' own programs train."""

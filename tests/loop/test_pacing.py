@@ -1,0 +1,97 @@
+"""Members of different speeds and lengths keep to one schedule. Time is simulated."""
+
+import statistics
+from collections import deque
+
+import pytest
+from msgspec import UNSET
+
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.loop.pacing import Pacing
+from gossamer.node.weights.programs.others import entry_step, member_steps
+from gossamer.training.spec.run_spec import OPEN_ENDED
+
+
+def beat(step, steps_per_s=1.0, length=0, fingerprint=UNSET):
+    return Heartbeat(
+        addresses=[],
+        agent="",
+        step=step,
+        steps_total=length or OPEN_ENDED.steps,
+        steps_per_s=steps_per_s,
+        tokens=step,
+        loss=0.0,
+        head=bytes(32),
+        head_height=0,
+        head_participants=0,
+        leaving=False,
+        probes_or_departure=0,
+        vector=b"",
+        state=b"",
+        fingerprint=fingerprint,
+    )
+
+
+class Member:
+    def __init__(self, step_s, length=4000, *, step=0, slowdown_max=10):
+        self.step_s, self.length, self.step = step_s, length, step
+        self.pacing, self.pauses = Pacing(slowdown_max), deque([0.0], maxlen=5)
+        self.now_s, self.beat_s, self.beat = 0.0, -100.0, beat(0, 0.0)
+
+
+def ends_s(members, heartbeat_s):
+    """Return when each member takes its last step."""
+    while training := [each for each in members if each.step < each.length]:
+        own = min(training, key=lambda each: each.now_s)
+        own.step += 1
+        if own.now_s >= own.beat_s + heartbeat_s:
+            speed = 1 / (own.step_s + statistics.fmean(own.pauses))
+            own.beat, own.beat_s = beat(own.step, speed, own.length), own.now_s
+        beats = [("peer", each.beat, own.now_s - each.beat_s) for each in training if each is not own]
+        own.pauses.append(own.pacing.pause_s(own.step, own.step_s, member_steps(beats, own.length), 0.0))
+        own.now_s += own.pauses[-1] + own.step_s
+    return [each.now_s for each in members]
+
+
+@pytest.mark.parametrize("heartbeat_s", [1, 10])
+@pytest.mark.parametrize(
+    "members",
+    [
+        lambda: [Member(0.1), Member(0.1)],
+        lambda: [Member(0.1), Member(0.05), Member(0.02)],
+        lambda: [Member(0.1), Member(0.1, 800), Member(0.03, 8000)],
+        lambda: [Member(0.1), Member(0.1, step=400)],
+    ],
+    ids=["equal", "unequal speeds", "unequal lengths", "one is ahead"],
+)
+def test_members_end_together_and_as_soon_as_the_slowest_can(members, heartbeat_s):
+    assert ends_s(members(), heartbeat_s) == pytest.approx([400] * len(members()), rel=0.02)
+
+
+def test_a_member_slows_down_only_as_far_as_it_allows_and_says_whom_it_leaves_behind(warnings):
+    assert ends_s([Member(0.1, slowdown_max=1), Member(0.2)], 1) == pytest.approx([400, 800])
+    assert not warnings
+    assert ends_s([Member(0.1), Member(2.0)], 1) == pytest.approx([400, 8000])
+    assert len(warnings) == 1
+    assert "over 10 times slower" in warnings[0]
+
+
+def test_a_member_that_takes_no_steps_is_not_waited_for():
+    assert member_steps([("peer", beat(5, 0.0), 1.0)], 0) == []
+
+
+@pytest.mark.parametrize(
+    ("own", "beats", "length", "expected"),
+    [
+        (0, [], 0, 300),
+        (0, [beat(280)], 0, 280),
+        (350, [beat(280)], 0, 350),
+        (0, [beat(300, length=400)], 100, 75),
+        (0, [beat(300)], 400, 300),
+        (50, [], 100, 50),
+        (50, [beat(400, 0.0, length=400)], 400, 400),
+        (400, [beat(400, 0.0, length=400)], 800, 400),
+    ],
+)
+def test_a_program_enters_at_the_swarms_share_of_its_own_length(own, beats, length, expected):
+    assert entry_step(own, 300, beats, length) == expected
