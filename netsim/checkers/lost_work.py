@@ -90,7 +90,7 @@ class LostWork(BaseChecker):
             account.waiting_since_s = None
         else:
             self._left_out(machine, account)
-        if included and discarded <= 0:
+        if adoption.contributed and discarded <= 0:  # A restarted node also replays its predecessor's merges.
             account.was_impaired = _is_failing(machine, node)
         account.settled_tokens, account.head, account.height = (
             settled_tokens,
