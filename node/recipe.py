@@ -42,6 +42,7 @@ class Recipe(MergeRules):
             adaptive=spec.schedule.preset == "adaptive",
             robust=bool(spec.merge.robust),
             spares_slow_links=spec.recipe_number >= 2,
+            favors_final_merge=spec.recipe_number >= 2,
             weighting=weighting_of(spec),
         )
 

@@ -39,6 +39,8 @@ class MergeRules:
     robust: bool = False
     spares_slow_links: bool = False
     """True if a member with a poor connection may decline to own partitions, and hand its inputs over to another."""
+    favors_final_merge: bool = False
+    """True if, of two branches, the one whose final merge has more contributors wins."""
     weighting: Weighting = field(default_factory=Weighting)
 
     @property

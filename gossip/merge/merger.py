@@ -166,7 +166,7 @@ class Merger:
             self.guard = RobustGuard(
                 context,
                 ask=self._request,
-                sitting_out=self.participation.slow_members,
+                sitting_out=self._sitting_out,
                 objected=self.objected,
             )
         timeout_s = self._timeouts.transfer_s_max
@@ -197,6 +197,10 @@ class Merger:
     @property
     def head_height(self) -> int:
         return self.chain.current_round.height - 1
+
+    @property
+    def merges_behind(self) -> int:
+        return self.head_height - self._adopter.height
 
     @property
     def head_participants(self) -> int:
@@ -426,6 +430,10 @@ class Merger:
             # The other members have the record. This node fetches it again until the write succeeds.
             self._rotation.failed(committed.ballot, None, trio.current_time())
             self._problem = f"merge {committed.record.height} cannot be written to disk: {error.strerror}"
+
+    def _sitting_out(self) -> frozenset[PeerId]:
+        stranded = filter(self._catch_up.stranded_s, self.chain.current_round.members)
+        return self.participation.slow_members().union(stranded)
 
     def _alive(self) -> frozenset[PeerId]:
         """Return the members that are alive and may vote, including this node."""

@@ -60,6 +60,7 @@ from gossamer.gossip.merge.record import (
     input_bytes,
     next_review,
     next_roster,
+    participants_after,
     quorum,
     record_hash,
     require,
@@ -371,7 +372,7 @@ class Proposal:
             updates=updates,
             roster=next_roster(self.round, peers, self._alive, self._absent, self._shape.rules),
             absent=list(self._absent),
-            participants_total=self.round.participants_total + len(peers),
+            participants_total=participants_after(self.round, self._point, len(peers), self._shape.rules),
         )
 
     def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:

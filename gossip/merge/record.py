@@ -44,6 +44,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
 
+FINAL_BONUS = 1 << 32
 ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
 FIXED_OWNERS_BYTES = 1 << 28
@@ -286,6 +287,16 @@ def inputs_to(partition: int, contributions: Sequence[Contribution]) -> list[Blo
     ]
 
 
+def participants_after(round_: MergeRound, point: int, contributors: int, rules: MergeRules) -> int:
+    """Return the total for a record of ``round_``.
+
+    A branch stops growing with its final merge. That merge may therefore count for more than any number of others, or
+    a member that merged alone for longer would never return to it.
+    """
+    is_final = rules.favors_final_merge and round_.point < rules.points <= point
+    return round_.participants_total + contributors + (FINAL_BONUS * (contributors - 1) if is_final else 0)
+
+
 def outranks(participants: int, head: bytes, over_participants: int, over_head: bytes) -> bool:
     """The fork-choice rule: return whether ``head`` wins, by more total participants and then by lower hash.
 
@@ -392,7 +403,7 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     unchanged = all(record.results[partition] == round_.results[partition] for partition in skipped)
     require(unchanged, "malformed", "a record that changes partitions without averaging them")
     contributors = [contribution.peer for contribution in record.contributors]
-    total = round_.participants_total + len(contributors)
+    total = participants_after(round_, record.point, len(contributors), shape.rules)
     require(record.participants_total == total, "malformed", "a record that miscounts its participants")
     _check_ascending(record.absent, "absent members")
     roster = {entry.peer for entry in round_.roster}

@@ -49,6 +49,8 @@ CATCH_UP_FACTOR = 4.0
 """While a node serves a member that is catching up, it asks for merges this much less often. Each would add an update
 to that member's download, and leave it only a small part of the uplink.
 """
+BEHIND_STEP_SHARE = 0.2
+"""A node that is several merges behind pauses for this share of a step, so that it adopts more than one per step."""
 ALONE_S, ALONE_SHARE = 10.0, 0.05
 """A member alone merges only to evaluate and save its work: after this time, or this share of a shorter run."""
 
@@ -304,6 +306,10 @@ class AdaptivePace:
         if has_long_steps:
             await self._meet_swarm(merger)
             swarm = self.swarm()
+        elif merger.merges_behind > 1:
+            await self._wait_until(
+                lambda: not merger.is_behind, timeout_s=BEHIND_STEP_SHARE * self._own().step_s
+            )
         step = int(self.shares.rate_step(swarm.progress.step))
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
 

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import replace
+from functools import partial
 from types import SimpleNamespace
 
 import pytest
@@ -10,6 +11,7 @@ import trio
 from msgspec import structs
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
@@ -70,6 +72,34 @@ async def test_members_stranded_on_their_own_branches_do_not_block_the_others(au
         world.due(3)
         await world.committed(3, within_s=30)
         assert len(world[0].merger.head_record.record.contributors) == 6
+
+
+@pytest.mark.parametrize("favors_final_merge", [False, True])
+async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
+    autojump_clock, monkeypatch, favors_final_merge
+):
+    rules = partial(MergeRules, points=12, favors_final_merge=favors_final_merge)
+    monkeypatch.setattr("tests.gossip.merge.world.MergeRules", rules)
+    async with open_world(4) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        world.network.cut([peer_named(3)], [peer_named(n) for n in range(3)])
+        await trio.sleep(4 * PERIOD_S)
+        for point in range(2, 13):
+            world[3].merger.due(point)
+            await trio.sleep(10)
+        world.due(12)
+        await trio.sleep(30)
+        world.network.heal()
+        await trio.sleep(60)
+        assert [member.merger.head_height for member in world.up] == [
+            2,
+            2,
+            2,
+            2 if favors_final_merge else 12,
+        ]
+        # No acceptor misses the contribution of a stranded member.
+        assert (peer_named(3) in world[0].merger._sitting_out()) is not favors_final_merge
 
 
 def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
