@@ -378,7 +378,7 @@ def _refuse_pairs(layout: Layout, record: Record) -> None:
         f"this is preference data: it has chosen and rejected answers ({printable_name(layout.rejected)})",
         why="the built-in trainer does supervised fine-tuning, which cannot learn from a comparison",
         fix=[
-            "train it with TRL's DPOTrainer: see the DPO example in docs/TRL.md",
+            "train it with TRL's DPOTrainer: the manual's page 'DPO and GRPO' has an example",
             f"or learn only the chosen answers: --columns {printable_name(mapping)}",
         ],
     )

@@ -244,7 +244,7 @@ def test_preference_data_is_refused_with_advice_that_works(tmp_path, record, tra
     with pytest.raises(PreferenceData, match="preference data") as caught:
         read(file)
     assert f"{trainer}Trainer" in caught.value.fix
-    assert ("docs/TRL.md" in caught.value.fix) == (trainer == "DPO")
+    assert ("DPO and GRPO" in caught.value.fix) == (trainer == "DPO")
     assert caught.value.fix.endswith(f"--columns {columns}")
     assert read(file, columns.split(","))[0] == [TALK]
 
