@@ -4,6 +4,9 @@
 
 A case is named MEMBERS-WORD-...-SECONDSs, with any combination of the words below. The members are production nodes in
 the simulator, with the spec of ``gossamer train new --lora --public``. docs/SIMULATOR.md defines the figures.
+
+A newcomer replays the updates of earlier merges, after a full state if it needs one. Its download ends when it first
+holds the newest merge, because it cannot contribute before that.
 """
 
 from __future__ import annotations

@@ -6,7 +6,7 @@ import itertools
 import math
 import statistics
 from collections import Counter
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Any
 
 from benchmarks.merge.crowd.history import Commit, History, Member
@@ -132,17 +132,22 @@ class Outcome:
             peer: member for peer, member in history.members.items() if member.started_s > history.began_s
         }
         joins_s = [first_s[peer] - member.started_s for peer, member in late.items() if peer in first_s]
-        missed = [
-            self._merges_between(member.downloaded_s, first_s.get(peer, member.stopped_s or math.inf))
-            for peer, member in late.items()
-            if member.downloaded_s is not None
-        ]
+
+        def most_missed(since_s: Callable[[Member], float | None]) -> int | None:
+            missed = (
+                self._merges_between(after_s, first_s.get(peer, member.stopped_s or math.inf))
+                for peer, member in late.items()
+                if (after_s := since_s(member)) is not None
+            )
+            return max(missed, default=None)
+
         return {
             "newcomers": len(late),
             "newcomers_merged": len(joins_s),
             "newcomers_downloading": sum(not (each.downloaded_s or each.stopped_s) for each in late.values()),
             "join_s": _median(joins_s),
-            "newcomer_merges_missed": max(missed, default=None),
+            "newcomer_merges_missed": most_missed(lambda member: member.downloaded_s),
+            "newcomer_merges_missed_since_state": most_missed(lambda member: member.first_adopted_s),
             "state_fetches": history.state_fetches,
         }
 

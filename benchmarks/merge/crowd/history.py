@@ -52,8 +52,9 @@ class Member:
     host: NodeMergeHost
     started_s: float
     stopped_s: float | None = None
+    first_adopted_s: float | None = None
     downloaded_s: float | None = None
-    """When it first adopted a merge."""
+    """When it first held the newest merge."""
     steps_s: list[float] = field(default_factory=list)
     """When each step ended."""
     offers: dict[BlobRef, Offer] = field(default_factory=dict)
@@ -128,12 +129,19 @@ class History:
 
     def _adopted(self, member: Member, _: None, adoption: Adoption) -> None:
         if member.downloaded_s is None:
-            member.downloaded_s = trio.current_time()
-            if member.started_s > self.began_s:
-                self._trace(f"  m{member.number} has the state of merge {adoption.record.height}")
+            self._downloaded(member, adoption.record.height)
         for entry in adoption.record.contributors:
             if entry.peer == member.host.local:
                 self.delays_s.append(trio.current_time() - self.offer_of(entry).at_s)
+
+    def _downloaded(self, member: Member, height: int) -> None:
+        newest = max(commit.committed.record.height for commit in self.commits.values())
+        if member.first_adopted_s is None:
+            member.first_adopted_s = trio.current_time()
+        if height >= newest:
+            member.downloaded_s = trio.current_time()
+        if member.started_s > self.began_s:
+            self._trace(f"  m{member.number} has the state of merge {height} of {newest}")
 
     def _committed(self, _: None, committed: CommittedRecord) -> None:
         record = committed.record

@@ -161,6 +161,6 @@ class Crowd:
         for crash in itertools.cycle((self.world.power_cut, self.world.kill)):
             await trio.sleep(60 * self._case.churn / self._case.members * self._rng.uniform(0.5, 1.5))
             victim = self._rng.choice(self.world.up())
-            if any(members[other.peer].downloaded_s for other in self.world.up() if other is not victim):
+            if any(members[other.peer].first_adopted_s for other in self.world.up() if other is not victim):
                 crash(victim.number)
                 await self._join(self._add_machine(self._seat_of[victim.peer]))
