@@ -110,7 +110,6 @@ CHAT_1000 = Workload(
     first_rate=7e-4,
     momentum_swept_up_to=3,
     batch_swept_up_to=1,
-    seeds=(1,),
     evaluated_bytes=HELD_OUT_BYTES,
 )
 CHAT_4000 = replace(
