@@ -7,6 +7,7 @@ pull the weights back to where they were before a merge.
 from __future__ import annotations
 
 import contextlib
+import re
 from collections import defaultdict
 from collections.abc import Iterator, Sequence
 
@@ -17,10 +18,10 @@ from torch.optim import Optimizer
 from gossamer.loop.ranks import local_part
 
 COMPARED_TENSORS, COMPARED_VALUES = 32, 256
-DISTANCE_SHARE = 0.5
-"""A copy's squared distance from the weights is below this share of their squared norm."""
-GRADIENTS = frozenset({"momentum_buffer", "exp_avg", "exp_avg_sq"})
-"""Common entries that are no copies, even if the gradient happens to equal the weights."""
+SPREAD_SHARE, ROUNDING_SHARE = 0.7, 0.01
+"""A copy is this close to the weights: relative to their spread or, if they are all alike, to their size."""
+STATISTICS = re.compile(r"step|momentum_buffer|exp_|square_avg|sum|mu_product")
+"""The common entries that are no copies, even if they happen to equal a few weights."""
 
 Pairs = list[tuple[Tensor, Tensor]]
 
@@ -35,7 +36,7 @@ class WeightCopies:
         """Return each copy and its parameter. Call this early too, because a copy may drift away."""
         entries: dict[tuple[int, object], Pairs] = defaultdict(list)
         for index, parameter, key, value in self._state():
-            if key not in GRADIENTS and value.numel() == parameter.numel() and key != "step":
+            if value.numel() == parameter.numel() and not STATISTICS.search(str(key)):
                 entries[index, key].append((value, parameter))
         self._copies |= {key for key in entries.keys() - self._copies if _are_close(entries[key])}
         return [pair for key, pairs in entries.items() if key in self._copies for pair in pairs]
@@ -72,8 +73,8 @@ def _add_weights(pairs: Pairs, sign: int) -> None:
 def _are_close(pairs: Pairs) -> bool:
     chosen = pairs[:: max(1, len(pairs) // COMPARED_TENSORS)]
     copies, weights = (torch.cat([_some_values(pair[side]) for pair in chosen]) for side in (0, 1))
-    is_alike = copies.shape == weights.shape
-    return is_alike and bool((copies - weights).square().sum() < DISTANCE_SHARE * weights.square().sum())
+    limit = max(SPREAD_SHARE * (weights - weights.mean()).norm(), ROUNDING_SHARE * weights.norm())
+    return copies.shape == weights.shape and bool((copies - weights).norm() < limit)
 
 
 def _some_values(tensor: Tensor) -> Tensor:

@@ -69,7 +69,7 @@ class WeightsGuard:
         self._sums = None if self._steps else self._exact_sums()
 
     def _exact_sums(self) -> list[float]:
-        return [float(local_part(each).sum().abs().float()) for each in self._tensors()]
+        return [float(local_part(each).sum(dtype=torch.float32)) for each in self._tensors()]
 
     def before_step(self) -> None:
         self._before = self._sample.take()
@@ -102,8 +102,9 @@ class WeightsGuard:
     def inspect(self) -> list[Finding]:
         """Return what has gone wrong since the last call, in order."""
         pending, self._pending = self._pending, []
-        taken = [sample for _, *pair in pending for sample in pair]
-        *samples, now = _values(torch.stack([*taken, self._sample.take()]))
+        latest = self._sample.take()
+        taken = [sample.to(latest.device) for _, *pair in pending for sample in pair]
+        *samples, now = _values(torch.stack([*taken, latest]))
         if not np.isfinite(now).all():
             return [Finding("not finite", self._steps)]
         findings = []

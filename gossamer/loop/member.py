@@ -192,7 +192,8 @@ class Member:
     def _request(self, request: Callable[[], None], *, is_leaving: bool = False) -> None:
         def lead() -> None:
             self._weights.check_unchanged()
-            self._save_progress()
+            if is_leaving:
+                self._save_progress()
             if not self._restoring(request, is_leaving=is_leaving):
                 request()
 

@@ -35,6 +35,8 @@ def build_model(kind=None, width=7):
     model = nn.Sequential(nn.Linear(4, 5), nn.Linear(5, width), nn.BatchNorm1d(width), nn.Linear(width, 1))
     model[0].requires_grad_(False)
     torch.manual_seed(int.from_bytes(NAME.encode()))
+    model.register_buffer("order", torch.randperm(9))  # Every process has its own until it joins.
+    model.register_buffer("flags", torch.rand(9) > 0.5)
     if kind == "fsdp":
         from torch.distributed.fsdp import fully_shard
 

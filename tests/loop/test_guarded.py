@@ -9,6 +9,7 @@ import torch
 from torch import nn
 from torch.optim import SGD, AdamW
 
+from gossamer.loop.copies import WeightCopies
 from gossamer.loop.guarded import GuardedWeights, Spoiled
 from gossamer.loop.ranks import Order, Ranks
 from gossamer.loop.steps import StepWatcher
@@ -101,6 +102,14 @@ def test_a_merge_survives_later_steps_and_changes_nothing_but_copies(kind, lr):
     torch.testing.assert_close(others, before, rtol=0, atol=0)
     member.train(20)
     torch.testing.assert_close(member.read(), expected)
+
+
+def test_a_statistic_that_passes_the_value_of_equal_weights_is_no_copy():
+    norm = nn.LayerNorm(32, bias=False)
+    optimizer = SGD(norm.parameters())
+    optimizer.state[norm.weight].update(master=torch.ones(32), accumulator=torch.linspace(0.7, 1.3, 32))
+    ((found, _),) = WeightCopies([optimizer]).find()
+    assert found is optimizer.state[norm.weight]["master"]
 
 
 def test_an_optimizer_that_undoes_merges_is_refused():
