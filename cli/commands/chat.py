@@ -18,8 +18,8 @@ from msgspec.structs import replace
 from gossamer.cli.commands.control import WEIGHTS_NAMES
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
-from gossamer.cli.custom_runs import refuse_custom_run
 from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
+from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
@@ -36,7 +36,6 @@ from gossamer.node.model.chat_request import (
 from gossamer.node.status import pluralize
 
 if TYPE_CHECKING:
-    from gossamer.node.daemon.control.socket import NoDaemon
     from gossamer.node.model.chat_models import LoadedModel
 
 Ask: TypeAlias = Callable[[Chat, Callable[[ChatPart], None]], ChatReply]
@@ -58,6 +57,14 @@ class ModelOptions:
             "--model",
             metavar="FOLDER",
             help="Chat with an exported folder, or a model on the Hugging Face hub, instead of this home's run.",
+        ),
+    ] = None
+    run: Annotated[
+        str | None,
+        typer.Option(
+            "--run",
+            metavar="RUN",
+            help="Run to chat with, by its name or at least 8 digits of its id. Defaults to the last run of this home.",
         ),
     ] = None
     base: Annotated[
@@ -162,6 +169,8 @@ def _check_arguments(message: str, source: ModelOptions) -> None:
             )
     elif not source.model.strip():
         raise typer.BadParameter("--model is empty; is a shell variable unset?")
+    elif source.run is not None:
+        raise typer.BadParameter("--run selects one of this home's runs, and cannot be used with --model")
     elif source.which is not None:
         raise typer.BadParameter(
             "--which selects weights of this home's run, and cannot be used with --model"
@@ -185,13 +194,22 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
     """Yield the function that answers, and a description of the model. Raises GossamerError if it cannot chat."""
     from gossamer.node.daemon.control.socket import NoDaemon
 
+    home, owner = common.home, "the stopped node's"
     if source.model is not None:
         model = _load_folder(common, source.model, source)
+    elif source.run is not None and (earlier := find_run(home, source.run)).id != home.remembered_run():
+        missing = GossamerError(
+            f"the run {earlier.spec.name} has no weights to chat with in this home",
+            fix=f"start its node: gossamer run --run {earlier.id.hex()[:16]}",
+        )
+        model, owner = _load_stored(common, source, earlier.id, missing), f"{earlier.spec.name}'s"
     else:
         try:
             ready = _check_node(common, request)
         except NoDaemon as error:
-            model = _load_last_result(common, source, error)
+            if home.lock_holder() is not None:
+                raise
+            model = _load_stored(common, source, home.remembered_run(), error)
         else:
             assert ready.which is not None
             weights = WEIGHTS_NAMES[ready.which]
@@ -199,7 +217,7 @@ def _open_model(common: CommandContext, source: ModelOptions, request: Chat) -> 
             return
     with contextlib.closing(model):
         model.format.context(request.context)
-        yield model.answer, source.model or f"the stopped node's {WEIGHTS_NAMES[str(model.which)]}"
+        yield model.answer, source.model or f"{owner} {WEIGHTS_NAMES[str(model.which)]}"
 
 
 def _check_node(common: CommandContext, request: Chat) -> ChatReply:
@@ -244,24 +262,27 @@ def _load_folder(common: CommandContext, name: str, source: ModelOptions) -> Loa
         return load_named(name, source.base, _settings(common, source))
 
 
-def _load_last_result(common: CommandContext, source: ModelOptions, no_daemon: NoDaemon) -> LoadedModel:
-    """Load the home's last run from disk. Raises ``no_daemon`` if that is impossible or a node holds the home."""
+def _load_stored(
+    common: CommandContext, source: ModelOptions, run_id: bytes | None, missing: GossamerError
+) -> LoadedModel:
+    """Load a run that no node is in. Raises ``missing`` if its weights cannot be read from disk."""
     import trio
 
     from gossamer.node.model.past_runs import past_run
+    from gossamer.training.spec.run_spec import needs_program
 
     home = common.home
-    if home.lock_holder() is not None:
-        raise no_daemon
-    refuse_custom_run(home, "has a model that Gossamer cannot chat with")
-    run = past_run(home, home.remembered_run())
+    run = past_run(home, run_id)
+    if run is not None and run.spec.is_custom:
+        raise needs_program(run.spec, "has a model that Gossamer cannot chat with")
     if run is None or not run.step or run.spec.one_byte:
-        no_daemon.fixes.append("or chat with an export: gossamer chat --model FOLDER")
-        raise no_daemon
+        missing.fixes.append("or chat with an export: gossamer chat --model FOLDER")
+        raise missing
     with common.activity("loading the model"):
         from gossamer.node.model.chat_models import load_last_result
 
-        with home.lock(), home.translate_errors():
+        # A running node touches only its own run's folder.
+        with home.lock() if home.lock_holder() is None else contextlib.nullcontext(), home.translate_errors():
             return trio.run(load_last_result, home, run, source.which, _settings(common, source))
 
 

@@ -25,6 +25,7 @@ from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import RUN_ID, read_invite
 from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
+from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.common.errors import GossamerError
 from gossamer.common.imports import large_imports
 from gossamer.common.private_file import create_private
@@ -78,8 +79,8 @@ def run(
         str | None,
         typer.Option(
             "--run",
-            metavar="SPEC.toml|RUN_ID",
-            help="Run spec file or run id. Defaults to the last run of this home.",
+            metavar="SPEC.toml|RUN",
+            help="Run spec file, run id, or a run that `gossamer runs` lists. Defaults to the last run of this home.",
         ),
     ] = None,
     private: Annotated[
@@ -108,7 +109,7 @@ def run(
     if private and config.public:
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
     known, public_peers = split_bootstrap(common, config, flags.bootstrap)
-    run_spec, run_id = _parse_run(spec)
+    run_spec, run_id = _parse_run(home, spec)
     if for_program:
         prepare_home(home)
     # Fail early: importing torch takes seconds.
@@ -235,14 +236,16 @@ def _config(common: CommandContext, flags: NodeFlags) -> NodeConfig:
     return load_config(common.home.config_file, os.environ, overrides).config
 
 
-def _parse_run(text: str | None) -> tuple[RunSpec | None, bytes | None]:
-    """Parse ``--run``, which is a run spec file or a hexadecimal run id. Return ``(spec, run id)``."""
+def _parse_run(home: Home, text: str | None) -> tuple[RunSpec | None, bytes | None]:
+    """Parse ``--run``, which is a run spec file, a run id or one of the home's runs. Return ``(spec, run id)``."""
     from gossamer.training.spec.run_spec import load_run_spec
 
     if text is None:
         return None, None
     if re.fullmatch(RUN_ID, text):
         return None, bytes.fromhex(text)
+    if not os.path.isfile(text) and names_a_run(home, text):
+        return None, find_run(home, text).id
     return load_run_spec(Path(text)), None
 
 

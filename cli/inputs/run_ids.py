@@ -14,6 +14,17 @@ if TYPE_CHECKING:
     from gossamer.node.model.past_runs import PastRun
 
 LISTED_MAX = 20
+ID = "[0-9a-fA-F]{8,64}"
+
+
+def _matches(run: PastRun, text: str) -> bool:
+    return run.spec.name == text or bool(re.fullmatch(ID, text) and run.id.hex().startswith(text.lower()))
+
+
+def names_a_run(home: Home, text: str) -> bool:
+    from gossamer.node.model.past_runs import past_runs
+
+    return any(_matches(run, text) for run in past_runs(home))
 
 
 def find_run(home: Home, text: str) -> PastRun:
@@ -21,17 +32,14 @@ def find_run(home: Home, text: str) -> PastRun:
     from gossamer.node.model.past_runs import past_runs
 
     runs = past_runs(home)
-    is_id = re.fullmatch("[0-9a-fA-F]{8,64}", text)
-    found = [
-        run for run in runs if run.spec.name == text or (is_id and run.id.hex().startswith(text.lower()))
-    ]
+    found = [run for run in runs if _matches(run, text)]
     if len(found) == 1:
         return found[0]
     listed = ", ".join(
         f"{run.id.hex()[:16]} ({run.spec.name}, step {run.step:,})" for run in (found or runs)[:LISTED_MAX]
     )
     known = f"this home has {listed or 'no runs'}"
-    if not found and not is_id:
+    if not found and not re.fullmatch(ID, text):
         raise typer.BadParameter(f"{text!r} is not a run id or the name of a run; {known}")
     raise GossamerError(
         f"several runs match {text}" if found else f"the run {text[:16]} is not in this home",

@@ -10,7 +10,7 @@ import contextlib
 import random
 import shlex
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from pathlib import Path
@@ -21,7 +21,7 @@ import trio
 from blake3 import blake3
 
 from gossamer.common.background import open_service_nursery
-from gossamer.common.errors import SwarmKeyError
+from gossamer.common.errors import GossamerError, SwarmKeyError
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.address_book import AddressBook, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
@@ -39,6 +39,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.joining import SpecFetcher
+from gossamer.node.model.past_runs import past_run
 from gossamer.node.version import VERSION
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
@@ -193,26 +194,46 @@ async def open_daemon_context(
             startup.spec = spec
             disk = LocalDisk(home.run_folder(run))
             await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
-            home.remember_run(run)
-            yield DaemonContext(
-                home=home,
-                config=config,
-                limits=limits,
-                identity=identity,
-                transport=transport,
-                spec=spec,
-                disk=disk,
-                bootstrap=bootstrap,
-                public_bootstrap=public_bootstrap,
-                allowed=allowed,
-                swarm_key=swarm_key,
-                lan_peers=found,
-                addresses=addresses,
-                relays=relays,
-                relay_problem=relay_problem,
-                metrics=metrics,
-                startup=startup,
-            )
+            with _as_last_run(home, run):
+                yield DaemonContext(
+                    home=home,
+                    config=config,
+                    limits=limits,
+                    identity=identity,
+                    transport=transport,
+                    spec=spec,
+                    disk=disk,
+                    bootstrap=bootstrap,
+                    public_bootstrap=public_bootstrap,
+                    allowed=allowed,
+                    swarm_key=swarm_key,
+                    lan_peers=found,
+                    addresses=addresses,
+                    relays=relays,
+                    relay_problem=relay_problem,
+                    metrics=metrics,
+                    startup=startup,
+                )
+
+
+@contextlib.contextmanager
+def _as_last_run(home: Home, run: bytes) -> Iterator[None]:
+    """Make ``run`` the home's default. If it fails before its first checkpoint, return to a trained run before it."""
+    earlier = past_run(home, home.remembered_run())
+    home.remember_run(run)
+    try:
+        yield
+    except Exception:
+        failed = past_run(home, run)
+        if earlier is not None and earlier.step and not (failed and failed.step):
+            with contextlib.suppress(OSError, GossamerError):
+                home.remember_run(earlier.id)
+                log.warning(
+                    "this home's default is still its earlier run",
+                    run=earlier.spec.name,
+                    fix="to try the new one again, repeat the whole command",
+                )
+        raise
 
 
 def _swarm_key(file: Path) -> SwarmKey | None:

@@ -118,6 +118,9 @@ class Home:
         partial.write_text(run.hex() + "\n")
         partial.replace(self.runs_folder / "current")
 
+    def forget_run(self) -> None:
+        (self.runs_folder / "current").unlink(missing_ok=True)
+
     def remembered_run(self) -> bytes | None:
         try:
             with self.translate_errors():

@@ -1,0 +1,156 @@
+"""Commands that list and remove the runs in a home."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Annotated
+
+import msgspec
+import typer
+from rich.text import Text
+
+from gossamer.cli.common import CommandContext, command
+from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.views.status import plain_table
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import format_bytes
+from gossamer.node.home.folder import AlreadyRunning, Home
+from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec
+
+if TYPE_CHECKING:
+    from gossamer.node.model.past_runs import PastRun
+
+runs_app = typer.Typer(help="List the runs in this home, or remove one.")
+
+
+class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
+    name: str
+    run_id: str
+    model: str
+    step: int
+    """Of the newest checkpoint."""
+    steps_total: int
+    """0 if the members' own programs decide."""
+    loss: float | None
+    """The held-out loss of the last merge, if it was measured."""
+    bytes: int
+    is_last: bool
+    """True for the run that commands use by default."""
+    is_private: bool
+
+
+@command(runs_app, is_default=True)
+def runs(common: CommandContext) -> None:
+    """List the runs in this home, with their progress, held-out loss and size on disk."""
+    from gossamer.node.model.past_runs import past_runs
+
+    summaries = [_summary(common.home, run) for run in past_runs(common.home)]
+    summaries.sort(key=lambda each: (not each.is_last, each.name))
+    table = plain_table(
+        "", "name", "run", "model", "step", "loss", "size", right=("step", "loss", "size"), no_wrap=("run",)
+    )
+    for each in summaries:
+        table.add_row(
+            "*" if each.is_last else "",
+            each.name + (" (private)" if each.is_private else ""),
+            each.run_id[:16],
+            Text(each.model),
+            _progress(each),
+            "" if each.loss is None else f"{each.loss:.4f}",
+            format_bytes(each.bytes),
+        )
+    common.print({"runs": summaries}, table if summaries else "this home has no runs")
+    if len(summaries) > 1:
+        common.hint(
+            "* is the default. To use another, pass --run NAME to run, export, chat or train continue"
+        )
+
+
+@command(runs_app, "remove")
+def remove(
+    common: CommandContext,
+    run: Annotated[
+        str, typer.Argument(metavar="RUN", help="The run's name, or at least 8 digits of its id.")
+    ],
+    yes: Annotated[bool, typer.Option("--yes", "-y", help="Do not ask for confirmation.")] = False,
+) -> None:
+    """Delete a run's weights, checkpoints, base model and swarm key from this home.
+
+    Exports, your data and the other members are not affected.
+    """
+    home = common.home
+    past = find_run(home, run)
+    summary, is_running = _summary(home, past), home.lock_holder() is not None
+    if is_running and summary.is_last:
+        raise AlreadyRunning(
+            f"the node in this home is in the run {summary.name}",
+            why="it is using the run's files",
+            fix="stop it: gossamer stop",
+        )
+    if not yes:
+        _confirm(summary)
+    folder = home.run_folder(past.id)
+    with contextlib.nullcontext() if is_running else home.lock(), home.translate_errors():
+        if summary.is_last:
+            home.forget_run()
+        shutil.rmtree(folder)
+    common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
+
+
+def _confirm(run: RunSummary) -> None:
+    if sys.stdin is None or not sys.stdin.isatty():
+        raise GossamerError(
+            f"{run.name} was not removed",
+            why="there is no terminal to ask for confirmation",
+            fix=f"confirm it in advance: gossamer runs remove {run.run_id[:16]} --yes",
+        )
+    question = f"Delete {run.name} ({run.run_id[:16]}) at step {_progress(run)}, {format_bytes(run.bytes)}?"
+    sys.stderr.write(f"{question} This cannot be undone. [y/N] ")
+    sys.stderr.flush()
+    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+        raise GossamerError(f"{run.name} was not removed", why="it was not confirmed")
+
+
+def _progress(run: RunSummary) -> str:
+    return (
+        f"{min(run.step, run.steps_total):,} of {run.steps_total:,}" if run.steps_total else f"{run.step:,}"
+    )
+
+
+def _summary(home: Home, run: PastRun) -> RunSummary:
+    import trio
+
+    from gossamer.node.home.disk import LocalDisk
+    from gossamer.node.persistent_state import STATE_FILE
+
+    spec, folder = run.spec, home.run_folder(run.id)
+    state = trio.run(STATE_FILE.load, LocalDisk(folder))
+    return RunSummary(
+        name=spec.name,
+        run_id=run.id.hex(),
+        model=_model_text(spec.model),
+        step=run.step,
+        steps_total=0 if spec.is_custom else spec.train.steps,
+        loss=state.last_merge.loss_merged if state and state.last_merge else None,
+        bytes=_size_of(folder),
+        is_last=run.id == home.remembered_run(),
+        is_private=home.swarm_key_file(run.id).exists(),
+    )
+
+
+def _model_text(model: ModelSpec) -> str:
+    if isinstance(model, HuggingFaceSpec):
+        return (model.name or "a local model") + (" with LoRA" if model.lora else "")
+    kind = {"custom": "your own", "gpt": "GPT", "mlp": "MLP"}[str(model.__struct_config__.tag)]
+    return f"{kind}, {model.parameters:,} parameters"
+
+
+def _size_of(folder: Path) -> int:
+    size = 0
+    for path in folder.rglob("*"):
+        with contextlib.suppress(OSError):  # A running node deletes files.
+            size += 0 if path.is_dir() else path.lstat().st_size
+    return size

@@ -1,0 +1,99 @@
+"""A home with several runs."""
+
+import io
+import json
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.cli.commands import chat, node
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.common.errors import GossamerError
+from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.daemon.context import open_daemon_context
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.persistent_state import STATE_FILE, NodeState
+from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from tests.cli.fake_node import MERGE
+
+NOTES = parse_run_spec('name = "notes"\n[train]\nsteps = 400')
+TUNED = parse_run_spec(
+    'name = "tuned"\ninit = "shared"\n[model]\nkind = "huggingface"\nname = "org/model"\n[model.lora]\nrank = 4'
+)
+
+
+@pytest.fixture(autouse=True)
+def two_runs(gossamer, home):
+    async def store(spec, step):
+        disk = LocalDisk(home.run_folder(run_id(spec)))
+        await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
+        await Checkpoints(disk).save(step, bytes(5000))
+        await STATE_FILE.write(disk, NodeState(last_merge=replace(MERGE, loss_merged=step / 100)))
+
+    gossamer("init")
+    trio.run(store, NOTES, 120)
+    trio.run(store, TUNED, 30)
+    home.remember_run(run_id(TUNED))
+
+
+def names(gossamer):
+    return [run["name"] for run in json.loads(gossamer("runs", "--json").out)["runs"]]
+
+
+def test_runs_are_listed_with_the_default_first(gossamer):
+    _, first, second = (" ".join(line.split()) for line in gossamer("runs").out.splitlines())
+    assert first.startswith(f"* tuned {run_id(TUNED).hex()[:16]} org/model with LoRA 30 of ")
+    assert "GPT" in second
+    assert "120 of 400 1.2000" in second
+    assert all(run["bytes"] > 5000 for run in json.loads(gossamer("runs", "--json").out)["runs"])
+
+
+@pytest.mark.parametrize(
+    ("typed", "is_terminal", "is_removed"), [("y\n", True, True), ("\n", True, False), ("y\n", False, False)]
+)
+def test_a_run_is_removed_only_after_confirmation(gossamer, monkeypatch, typed, is_terminal, is_removed):
+    terminal = type("Terminal", (io.StringIO,), {"isatty": lambda self: is_terminal})
+    monkeypatch.setattr("sys.stdin", terminal(typed))
+    done = gossamer("runs", "remove", run_id(NOTES).hex()[:8])
+    assert (done.code == ExitCode.OK) == is_removed
+    assert names(gossamer) == (["tuned"] if is_removed else ["tuned", "notes"])
+
+
+def test_the_run_of_a_running_node_is_not_removed(gossamer, home):
+    with home.lock():
+        assert "gossamer stop" in gossamer("runs", "remove", "tuned", "--yes").err
+        assert gossamer("runs", "remove", "notes", "--yes").code == ExitCode.OK
+    assert gossamer("runs", "remove", "tuned", "--yes").code == ExitCode.OK
+    assert (gossamer("runs").out, home.remembered_run()) == ("this home has no runs\n", None)
+
+
+@pytest.mark.parametrize("text", ["notes", run_id(NOTES).hex()[:16]])
+def test_run_takes_a_name_or_a_printed_id(gossamer, monkeypatch, text):
+    started = []
+    monkeypatch.setattr(node, "_serve", lambda *_, run, **__: started.append(run))
+    assert gossamer("run", "--run", text).code == ExitCode.OK
+    assert started == [run_id(NOTES)]
+
+
+def test_chat_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, monkeypatch):
+    async def load(home, run, which, settings):
+        raise GossamerError(f"loading {run.spec.name}")
+
+    monkeypatch.setattr("gossamer.node.model.chat_models.load_last_result", load)
+    monkeypatch.setattr(chat, "_single_question", str)
+    with home.lock():
+        assert "loading notes" in gossamer("chat", "--run", "notes", "Hello").err
+
+
+@pytest.mark.parametrize(
+    ("spec", "default"), [(replace(NOTES, name="new"), TUNED), (NOTES, NOTES)], ids=["new", "trained"]
+)
+async def test_a_run_that_fails_to_start_does_not_hide_a_trained_one(home, spec, default):
+    config = NodeConfig(listen=("/ip4/127.0.0.1/tcp/0",), lan=False, upnp=False, dashboard_port=0)
+    with pytest.raises(GossamerError, match="no data"):
+        async with open_daemon_context(home, config, spec=spec, run=None, bootstrap=()):
+            raise GossamerError("no data")
+    assert home.remembered_run() == run_id(default)
