@@ -12,6 +12,7 @@ from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
+from gossamer.cli.commands.runs import describe_last_run
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
 from gossamer.cli.views.model_text import model_text
@@ -55,14 +56,19 @@ def status(
 ) -> None:
     """Show the node's status.
 
-    Exits with code 4 if no node is running.
+    If no node is running, shows the last run as it is on disk, and exits with code 4.
     """
     import trio
 
     from gossamer.cli.unresponsive import status_of
+    from gossamer.node.daemon.control.socket import NoDaemon
 
     def fetch() -> NodeStatus:
-        return trio.run(status_of, common.home)
+        try:
+            return trio.run(status_of, common.home)
+        except NoDaemon:
+            describe_last_run(common)
+            raise
 
     def render(current: NodeStatus) -> str:
         return common.target.adapt(status_text(current))

@@ -100,6 +100,17 @@ def remove(
     common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
 
 
+def describe_last_run(common: CommandContext) -> None:
+    """Say on standard error what the home holds, for a command that has found no node."""
+    from gossamer.node.model.past_runs import past_run
+
+    if not common.json and (past := past_run(common.home, common.home.remembered_run())):
+        run = _summary(common.home, past)
+        loss = "" if run.loss is None else f", held-out loss {run.loss:.4f}"
+        common.hint(f"run   {run.name} ({run.run_id[:16]}), {run.model}")
+        common.hint(f"disk  step {_progress(run)}{loss}, {format_bytes(run.bytes)}")
+
+
 def _confirm(run: RunSummary) -> None:
     if sys.stdin is None or not sys.stdin.isatty():
         raise GossamerError(

@@ -51,6 +51,14 @@ def test_runs_are_listed_with_the_default_first(gossamer):
     assert all(run["bytes"] > 5000 for run in json.loads(gossamer("runs", "--json").out)["runs"])
 
 
+def test_without_a_node_status_shows_the_run_on_disk_and_keeps_its_exit_code(gossamer):
+    shown, as_json = gossamer("status"), gossamer("status", "--json")
+    assert (shown.code, shown.out, as_json.code) == (4, "", 4)
+    assert "org/model with LoRA" in shown.err
+    assert "held-out loss 0.3000" in shown.err
+    assert "error" in json.loads(as_json.err)
+
+
 @pytest.mark.parametrize(
     ("typed", "is_terminal", "is_removed"), [("y\n", True, True), ("\n", True, False), ("y\n", False, False)]
 )
