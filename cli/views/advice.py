@@ -23,7 +23,7 @@ import gossamer
 GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
 """Commands that need a subcommand."""
 COMMANDS = (
-    *("init", "run", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
+    *("init", "run", "runs", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
     *("export", "eval", "chat", "sample", "start", "finish", "stop", "doctor", "version", "help"),
 )
 WITHOUT_HOME = ("testnet", "sim", "version", "help", "train new")
@@ -41,7 +41,7 @@ TESTNET_FOLDER = Path("swarm")
 
 _COMMAND = re.compile(
     r"(?<!there: )(?<![\w`'/.-])gossamer "
-    rf"(?P<name>peers (?:un)?block|(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
+    rf"(?P<name>peers (?:un)?block|runs remove|(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
     r"(?P<rest>.*?)(?=    |\bgossamer |$)",
     re.MULTILINE,
 )

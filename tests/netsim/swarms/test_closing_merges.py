@@ -7,6 +7,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.merge.blob_sizes import Precision
+from gossamer.gossip.merge.record import FINAL_BONUS
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
 from gossamer.training.spec.defaults import default_run, for_strangers
@@ -105,7 +106,7 @@ def test_final_merge_delivers_the_errors_of_all_earlier_ones(monkeypatch):
         changes = track_progress(world)
         await finish(nodes := await world.start_all())
         merger = nodes[0].mode.merger
-        assert merger.head_participants == 2 * merger.head_height > 6
+        assert merger.head_participants - FINAL_BONUS == 2 * merger.head_height > 6
         assert error_of(nodes[0], world, sum(changes) / 2) < 1e-5
 
     spec = spec_with(150, variance_correction=False)
