@@ -149,7 +149,8 @@ async def test_stop_does_not_wait_for_the_trainer(tmp_path: Path, monkeypatch: p
         async with open_setup(tmp_path / "founder", parse_run_spec(GPT)):
             pass
     assert stopped.cancelled_caught
-    assert hanging not in [child.cmdline() for child in psutil.Process().children()]
+    # Other tests may have left zombies, which have no command line.
+    assert {"cmdline": hanging} not in [child.as_dict(["cmdline"]) for child in psutil.Process().children()]
 
 
 async def test_run_continues_from_exported_weights(tmp_path: Path) -> None:
