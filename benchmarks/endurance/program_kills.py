@@ -62,7 +62,7 @@ def program(where: str, home: Path) -> None:
     model = nn.Sequential(nn.Linear(32, 512), nn.BatchNorm1d(512), nn.ReLU(), nn.Linear(512, 8))
     optimizer, pause_s = torch.optim.Adam(model.parameters(), 1e-3), 0.0
     options = {"listen": "/ip4/127.0.0.1/tcp/0", "lan": False, "upnp": False, "log_level": "debug"}
-    with gossamer.Swarm(where, model, optimizer, home=home, **options) as swarm:
+    with gossamer.Swarm(where, model, optimizer, slowdown_max=1, home=home, **options) as swarm:
         model.eval()
         tell(step=swarm.step, invite=swarm.invite(), loss=loss_of(1000).item())
         model.train()

@@ -88,7 +88,11 @@ def program(where: str, home: str = "") -> None:
     note_step = step_timer() if "STEPS_FILE" in os.environ else None
     if note_step is not None:  # This hook runs before Gossamer's.
         optimizer.register_step_post_hook(lambda *_: note_step(time.thread_time() - began_s))
-    with gossamer.Swarm(where, model, optimizer, home=home) if home else contextlib.nullcontext() as swarm:
+    with (
+        gossamer.Swarm(where, model, optimizer, slowdown_max=1, home=home)
+        if home
+        else contextlib.nullcontext() as swarm
+    ):
         print("training", flush=True)
         for step in itertools.count():
             began_s = time.thread_time()

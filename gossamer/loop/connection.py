@@ -73,7 +73,7 @@ class NodeConnection:
         self._logged = logged
         self._pacing = pacing
         self.length = 0
-        """The program's steps in all, to tell the other members, or 0."""
+        """The program's steps in all, to send to the other members, or 0."""
         self.has_had_company = False
         self.peer = ""
         self.news = protocol.News()

@@ -19,7 +19,7 @@ from gossamer.loop.ranks import local_part
 
 COMPARED_TENSORS, COMPARED_VALUES = 32, 256
 SPREAD_SHARE, ROUNDING_SHARE = 0.7, 0.01
-"""A copy is this close to the weights: relative to their spread or, if they are all alike, to their size."""
+"""A copy is this close to the weights: relative to their spread or, if they are all equal, to their size."""
 STATISTICS = re.compile(r"step|momentum_buffer|exp_|square_avg|sum|mu_product")
 """The common entries that are no copies, even if they happen to equal a few weights."""
 

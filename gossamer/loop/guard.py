@@ -90,8 +90,8 @@ class WeightsGuard:
         yield
         self._settle()
         size = _norm(self._last - before)
-        is_telling = size > LARGE_SHARE * _norm(self._last) or not replaces
-        self._write = _Write(before, self._last, self._steps, self._step) if is_telling else None
+        is_measurable = size > LARGE_SHARE * _norm(self._last) or not replaces
+        self._write = _Write(before, self._last, self._steps, self._step) if is_measurable else None
         self._tolerated = self._tolerated if replaces else max(self._tolerated, MERGE_FACTOR * size)
 
     def reset(self) -> None:

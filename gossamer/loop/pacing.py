@@ -14,8 +14,8 @@ LEAD_S, LEAD_STEPS = 1.0, 2
 """A member may be this far ahead."""
 PAUSE_STEPS_MAX = 1.5
 """A pause lasts at most this many steps of the slowest member, which then catches up gradually."""
-TELL_PAUSED_S = 30.0
-TELL_BEHIND_STEPS = 100
+LOG_PAUSED_S = 30.0
+WARN_BEHIND_STEPS = 100
 
 
 class Pacing:
@@ -33,14 +33,14 @@ class Pacing:
             lead = step - other.step - other.steps_per_s * age_s
             if other.steps_per_s * step_s * self._slowdown_max >= 1:
                 awaited.append((lead, other.steps_per_s, other.peer))
-            elif lead > TELL_BEHIND_STEPS:
-                self._tell_left_behind(other.peer)
+            elif lead > WARN_BEHIND_STEPS:
+                self._warn_left_behind(other.peer)
         if not awaited:
             return 0.0
         lead, speed, peer = max(awaited)
         steps = min(lead - max(LEAD_STEPS, LEAD_S * speed), PAUSE_STEPS_MAX)
         pause_s = max(0.0, min(steps / speed, (self._slowdown_max - 1) * step_s))
-        if self._paused_s <= TELL_PAUSED_S < self._paused_s + pause_s:
+        if self._paused_s <= LOG_PAUSED_S < self._paused_s + pause_s:
             log.info(
                 "pausing between steps for %s, which is behind, so that the model learns every member's data."
                 " If all members have the same data, pass slowdown_max=1 to train at full speed",
@@ -49,7 +49,7 @@ class Pacing:
         self._paused_s += pause_s
         return pause_s
 
-    def _tell_left_behind(self, peer: str) -> None:
+    def _warn_left_behind(self, peer: str) -> None:
         if peer not in self._left_behind:
             self._left_behind.add(peer)
             log.warning(

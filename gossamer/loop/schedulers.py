@@ -31,10 +31,10 @@ class Schedulers:
         self.length = length
 
     def advance(self, step: int, stored: ProgramPosition) -> None:
-        is_alike = len(stored.schedulers) == len(self._each)
+        matches = len(stored.schedulers) == len(self._each)
         scale = stored.steps / self.length if stored.steps and self.length else 1.0
         for index, scheduler in enumerate(self._each):
-            scheduler.advance(step, stored.schedulers[index] if is_alike else None, stored.step, scale)
+            scheduler.advance(step, stored.schedulers[index] if matches else None, stored.step, scale)
 
     def observe(self, step: int) -> None:
         """Note the schedulers' steps, when ``step`` optimizer steps are complete."""

@@ -1,4 +1,4 @@
-"""Lets a program hand its weights to the node when it is told to stop."""
+"""Lets a program hand its weights to the node on Ctrl-C or SIGTERM."""
 
 from __future__ import annotations
 

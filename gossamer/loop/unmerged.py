@@ -58,12 +58,12 @@ class UnmergedTensors:
             stored = state.tensors.get(each.name)
             if stored is None or is_sharded(each.tensor):
                 continue
-            is_alike = (stored.shape, stored.is_floating_point()) == (
+            matches = (stored.shape, stored.is_floating_point()) == (
                 each.tensor.shape,
                 each.tensor.is_floating_point(),
             )
             if (
-                is_alike
+                matches
                 and not stored.is_complex()
                 and (each.kind == "buffer" or stored.float().isfinite().all())
             ):

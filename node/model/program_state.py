@@ -21,7 +21,6 @@ from gossamer.training.serialization import read_safetensors
 
 FILE = "program-state.safetensors"
 TENSOR_BYTES_MIN, TENSOR_BYTES_PER_VALUE, TENSOR_BYTES_MAX = 64 << 20, 16, 1 << 30
-HEADER_BYTES_MAX = 16 << 20
 
 Amount = Annotated[float, Meta(ge=0, le=1 << 53)]
 

@@ -52,6 +52,6 @@ def test_order_that_cannot_be_cut_is_kept_with_one_warning(warnings):
     assert ["same batches" in text for text in warnings] == [True]
 
 
-def test_sampler_is_still_told_the_epoch():
+def test_sampler_still_receives_the_epoch():
     reseeded(order := InOrder(range(4)), 2, 1).batch_sampler.sampler.set_epoch(3)
     assert order.epoch == 3

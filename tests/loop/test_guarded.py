@@ -84,7 +84,9 @@ def test_members_learn_each_others_data_without_a_false_alarm(kind, options, ste
     merge_often([first, second], 120 // steps, steps)
     first.train(1)
     first.guarded.check()
-    assert first.loss(second.classes, 1000) < math.log(4), "no better than guessing"
+    # After 30 large steps on half of the classes, an average is only somewhat better than guessing.
+    limit = math.log(4) if (options.get("lr"), steps) == (0.5, 30) else 1.0
+    assert first.loss(second.classes, 1000) < limit
 
 
 @pytest.mark.parametrize(("kind", "lr"), [(MasterSGD, 0.0), (DualAveraging, 0.0), (AdamW, 0.0)])
@@ -206,7 +208,7 @@ def test_a_thorough_check_finds_a_single_value():
 
 @pytest.mark.parametrize(("kind", "lr"), [(SGD, 0.1), (AdamW, 0.003)])
 @pytest.mark.parametrize("seeds", [(1, 1), (1, 2), (3, 4)])
-def test_fingerprints_tell_whether_members_have_the_same_batches_even_if_one_is_ahead(kind, lr, seeds):
+def test_fingerprints_show_whether_members_have_the_same_batches_even_if_one_is_ahead(kind, lr, seeds):
     members, seen = [Member(kind, lr=lr, seed=seed) for seed in seeds], [set(), set()]
     members[0].train(5)
     for _ in range(30):

@@ -198,7 +198,7 @@ def test_a_program_resumes_after_sigterm_and_its_finished_run_stays_as_it_is(hom
         assert status(home)["run_id"] != first_run.hex()
 
 
-def test_a_careless_newcomer_harms_nobody_and_a_member_may_stop_early(homes, warnings):
+def test_a_careless_newcomer_does_no_harm_and_a_member_may_stop_early(homes, warnings):
     founder, newcomer, entered = Program(1), Program(2, data=1), threading.Event()
 
     def join(invite):
@@ -241,7 +241,7 @@ def test_a_careless_newcomer_harms_nobody_and_a_member_may_stop_early(homes, war
     )
 
 
-def test_a_member_with_less_data_pauses_and_members_with_the_same_batches_are_told(
+def test_a_member_with_less_data_pauses_and_members_with_the_same_batches_are_warned(
     homes, warnings, monkeypatch
 ):
     paused, invites, pause_s = set(), [], Pacing.pause_s

@@ -96,7 +96,7 @@ def test_a_plateau_scheduler_keeps_its_reduced_rate():
     assert second.optimizer.param_groups[0]["lr"] == second.scheduler.get_last_lr()[0] == pytest.approx(0.01)
 
 
-def test_a_resumed_loop_that_counts_from_0_is_told_at_the_end_of_its_schedule(warnings):
+def test_a_resumed_loop_that_counts_from_0_is_reported_at_the_end_of_its_schedule(warnings):
     Loop(KINDS["one cycle"]).run(100, 400)
     Loop(KINDS["cosine"]).run(100, 400)
     Loop(KINDS["cosine"]).run(0, 500)

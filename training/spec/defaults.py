@@ -53,7 +53,7 @@ def custom_run(name: str, model: CustomSpec, *, every_steps: int = MERGE_STEPS_M
     """Return the spec of a run that the members' own programs train.
 
     Its first merge is the founder's weights, so members need not initialize their models alike. ``seed`` only
-    tells runs of the same name and model apart.
+    distinguishes runs of the same name and model.
     """
     return _new_run(name, seed=seed, model=model, train=OPEN_ENDED, exchange={"every_steps": every_steps})
 

@@ -11,7 +11,7 @@ import trio
 
 from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.node.mode import Mode
-from gossamer.node.model.program_state import FILE, HEADER_BYTES_MAX, decode_state, tensor_bytes_max
+from gossamer.node.model.program_state import FILE, decode_state, tensor_bytes_max
 from gossamer.node.node import Node
 from gossamer.node.weights.programs.messages import (
     PROGRAM_STATE_PROTOCOL,
@@ -19,6 +19,7 @@ from gossamer.node.weights.programs.messages import (
     WantProgramState,
 )
 from gossamer.p2p.transport import PeerId
+from gossamer.training.serialization import HEADER_BYTES_MAX
 
 OFFER_S = 2.0
 """Requests within this time get the same offer, so that they cannot keep the disk busy."""
