@@ -24,7 +24,10 @@ SUCCESS_RATE_MIN = 0.8
 
 
 async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
-    """Start three nodes, and return their statuses once the two behind NAT are connected without a relay."""
+    """Start three nodes, and return their statuses once the two behind NAT are connected without a relay.
+
+    Both must also have finished their reachability checks. One of them needs no result to be dialled directly.
+    """
     spec_file = folder / "run.toml"
     spec_file.write_text(SPEC)
     with internet(PLACES) as spaces, contextlib.ExitStack() as running:
@@ -44,7 +47,10 @@ async def meet(folder: Path, *, seconds: float) -> list[NodeStatus]:
                 if peer.peer == other.peer
             ) and all(len(status.peers) == 2 for status in statuses)
 
-        return await until(nodes, connected_directly, seconds=seconds)
+        def have_met(statuses: list[NodeStatus]) -> bool:
+            return connected_directly(statuses) and all(status.reach != "unknown" for status in statuses[1:])
+
+        return await until(nodes, have_met, seconds=seconds)
 
 
 def main(tries: int) -> int:
