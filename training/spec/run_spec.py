@@ -25,6 +25,7 @@ from gossamer.training.spec.sections import (
     DataSpec,
     ExchangeSpec,
     Init,
+    JsonlDataSpec,
     MergeSpec,
     NesterovSpec,
     NpzDataSpec,
@@ -36,8 +37,10 @@ from gossamer.training.spec.sections import (
     PlainOuterSpec,
     ScheduleSpec,
     StdlibDataSpec,
+    TextDataSpec,
     TrainSpec,
 )
+from gossamer.training.spec.shared_data import SharedDataSpec
 
 FORMAT = 4
 """Version of the canonical form. It is part of the run id, and other versions are rejected."""
@@ -93,7 +96,7 @@ class RunSpec(Section, frozen=True):
     model: ModelSpec = GptSpec()
     """The model to train. `model.kind` selects the type."""
     data: DataSpec = StdlibDataSpec()
-    """The type of training data, selected by `data.source`. Each node passes its own files with `--data`."""
+    """The type of training data, selected by `data.source`, and whether the run shares it."""
     optimizer: OptimizerSpec = AdamWSpec()
     """The inner optimizer, which takes each node's local steps. `optimizer.kind` selects the type."""
     train: TrainSpec = TrainSpec()
@@ -151,6 +154,10 @@ class RunSpec(Section, frozen=True):
             raise ValueError(
                 "train.slowdown_max needs recipe = 2, the adaptive schedule and train.sampling: remove it"
             )
+        if self.shared_data and not has_shares:
+            raise ValueError(
+                "data.shared needs recipe = 2, the adaptive schedule and train.sampling, which divide the data"
+            )
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
@@ -175,6 +182,11 @@ class RunSpec(Section, frozen=True):
     def is_custom(self) -> bool:
         """True if the members' own programs train the model, through ``gossamer.Swarm``."""
         return isinstance(self.model, CustomSpec)
+
+    @property
+    def shared_data(self) -> SharedDataSpec | None:
+        """The data that all members download, or None if no data travels between them."""
+        return (self.data.shared or None) if isinstance(self.data, TextDataSpec | JsonlDataSpec) else None
 
     def _check_custom(self) -> None:
         required = {

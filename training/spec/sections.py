@@ -15,6 +15,7 @@ from typing import Annotated, Literal, TypeAlias
 from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.spec.models import Section
+from gossamer.training.spec.shared_data import SharedDataSpec
 
 PHASE_MERGES_MAX = 10_000
 """Limit on the merges in one phase of the schedule."""
@@ -50,15 +51,19 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
     `recipe = 2`, `held_out_bytes` limits it. With 0, everything is trained on.
     """
+    shared: SharedDataSpec | UnsetType = UNSET
+    """With this section, all members download the same data. Without it, each member passes its own with `--data`,
+    and that never leaves its machine.
+    """
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
-    """Plain text files. Each node passes its own with `--data`."""
+    """Plain text files. Each node passes its own with `--data`, unless the run shares its data."""
 
 
 class JsonlDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="jsonl"):
     """Records in .jsonl, .json, .csv, .tsv, .parquet or .arrow files, optionally compressed: texts, conversations,
-    or questions with answers. Each node passes its own files with `--data`.
+    or questions with answers. Each node passes its own files with `--data`, unless the run shares its data.
     """
 
 

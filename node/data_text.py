@@ -1,0 +1,33 @@
+"""Describes a run's data in one line, from its spec alone. The result may hold a stranger's text, so escape it."""
+
+from __future__ import annotations
+
+from gossamer.node.home.config import format_bytes
+from gossamer.training.data.kinds import WANTED
+from gossamer.training.spec.models import MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from gossamer.training.spec.shared_data import SharedDataSpec
+
+
+def data_text(spec: RunSpec) -> str:
+    """Return what the run trains on, or what a member has to bring."""
+    if shared := spec.shared_data:
+        return f"shared by the run: {shared_text(shared)}"
+    if spec.is_custom:
+        return "whatever each member's own program reads"
+    if isinstance(spec.model, MlpSpec):
+        sizes = f"{spec.model.inputs:,} features and {spec.model.classes:,} classes"
+        return f"each member brings its own: labelled examples with {sizes}, in an .npz file"
+    if isinstance(spec.data, TextDataSpec | JsonlDataSpec):
+        return f"each member brings its own: {WANTED['text' if isinstance(spec.data, TextDataSpec) else 'jsonl']}"
+    return "the source code of Python's standard library, which every member has"
+
+
+def shared_text(shared: SharedDataSpec) -> str:
+    """Return the description, the size and the origin of shared data."""
+    origin = "the founder's files"
+    if shared.name and shared.revision:
+        origin = f"{shared.name}@{shared.revision[:8]} on the Hugging Face Hub"
+    facts = f"{format_bytes(shared.size_bytes)}, from {origin}"
+    return f"{shared.description} ({facts})" if shared.description else facts

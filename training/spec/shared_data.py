@@ -1,0 +1,56 @@
+"""The ``[data.shared]`` section of a run spec. Docstrings here are user documentation."""
+
+from __future__ import annotations
+
+from typing import Annotated
+
+from msgspec import UNSET, Meta, UnsetType
+
+from gossamer.training.spec.models import Section
+
+SHARED_BYTES_MAX = 16 << 30
+"""Limit on the files of a run's shared data, all of which every member stores."""
+
+LISTING_BYTES_MAX = 8 << 20
+
+_Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=, -]*\Z", max_length=128)]
+
+
+class SharedDataSpec(Section, frozen=True, kw_only=True):
+    """Training data that the run brings with it. Every member downloads these files, from the Hugging Face Hub or
+    from other members, so anyone who can join the run can read them. `train new --share-data` writes this section.
+    """
+
+    description: Annotated[str, Meta(max_length=200)] = ""
+    """One line about the data, which people see before they join. You may edit it."""
+    name: (
+        Annotated[
+            str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.-]*/[A-Za-z0-9_][A-Za-z0-9_.-]*\Z", max_length=192)
+        ]
+        | UnsetType
+    ) = UNSET
+    """The data set's repository on the Hub. If omitted, the data is the founder's files, which only members serve."""
+    revision: Annotated[str, Meta(pattern=r"^[0-9a-f]{40}\Z")] | UnsetType = UNSET
+    """The commit of that repository, as 40 hex digits."""
+    config: _Word | UnsetType = UNSET
+    """The data set's config, if one was named."""
+    split: _Word | UnsetType = UNSET
+    """The split to train on, if one was named."""
+    size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
+    """The size of the files. A member downloads exactly this much."""
+    listing: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
+    """Hash of the list of the files and their hashes, in hex. Do not change it."""
+    listing_bytes: Annotated[int, Meta(ge=1, le=LISTING_BYTES_MAX)]
+    """Size of that list, in bytes. Do not change it."""
+    columns: Annotated[tuple[Annotated[str, Meta(max_length=200)], ...], Meta(max_length=64)] = ()
+    """The column mapping, such as `["question=Frage"]`. It replaces each member's setting of that name."""
+    plain_completions: bool = False
+    """Learn a prompt and its completion as one text. It replaces each member's setting of that name."""
+
+    def __post_init__(self) -> None:
+        if (self.name is UNSET) != (self.revision is UNSET):
+            raise ValueError("name and revision require each other: set both or neither")
+        if self.name is UNSET and (self.config or self.split):
+            raise ValueError("config and split require name: remove them")
+        if not all(text.isprintable() for text in (self.description, *self.columns)):
+            raise ValueError("description and columns must be printable text on one line")
