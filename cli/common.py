@@ -220,6 +220,10 @@ def command(
                 values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
             if is_default and ctx.invoked_subcommand is not None:
                 ctx.find_root().obj = CommandContext(**merged)
+                # The options of `swarms --public show NAME` are meant for the subcommand.
+                ctx.default_map = {
+                    ctx.invoked_subcommand: {key: each for key, each in values.items() if each}
+                }
             else:
                 function(CommandContext(**merged), **values)
 

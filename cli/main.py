@@ -43,6 +43,7 @@ from gossamer.cli.sim.commands import sim_app
 from gossamer.cli.sim.compare import compare
 from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
+from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError, leaves
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.node.heap import use_large_pages
@@ -54,7 +55,7 @@ _PANELS: dict[str, dict[str, Any]] = {
         "run": node.run,
         "join": node.join,
         "runs": runs.runs_app,
-        "swarms": swarms.swarms,
+        "swarms": swarms.swarms_app,
         "train": train.train_app,
         "data": data.data_app,
     },
@@ -207,7 +208,7 @@ def _print_error(shown: GossamerError, code: ExitCode, arguments: Sequence[str])
     for label, style, text in [("error", "bold red", what), ("why", "bold", why), ("fix", "bold green", fix)]:
         if text:
             console.print(f"[{style}]{label:<5}[/]", end=" ")
-            console.print(text, markup=False, soft_wrap=True)
+            console.print(model_text(text), markup=False, soft_wrap=True)  # An error may quote a peer.
 
 
 def _command_target(arguments: Sequence[str]) -> CommandTarget:

@@ -41,7 +41,7 @@ from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.heartbeat_fields import is_allowed_in
 from gossamer.node.runtime import ContactOptions
-from gossamer.p2p.identity.advert import ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
+from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerDown, PeerEvent, PeerId, PeerInfo, PeerUp, Transport
@@ -229,6 +229,12 @@ class Contact:
             expires_unix_s=expires_unix_s,
         )
         return sign_advert(self.signer, claim)
+
+    def advertise_as_finished(self) -> None:
+        """Mark the advert's description. Earlier releases would reject an advert with another field."""
+        if self._about and self.adverts is not None:
+            self._about = f"(finished) {self._about}"[:ABOUT_CHARS_MAX]
+            self.adverts.renew()
 
     def _check_open(self) -> None:
         if self.swarm_key is not None:

@@ -20,6 +20,7 @@ from gossamer.common.errors import (
     PeerUnreachable,
     ProtocolUnsupported,
     SwarmKeyMismatch,
+    TransportError,
 )
 from gossamer.common.limits import Limits
 from gossamer.gossip.address_ranges import scope_of, widest_scope
@@ -29,6 +30,8 @@ from gossamer.gossip.discovery.dht.service import HINTS_MAX
 from gossamer.gossip.discovery.join_queries import fetch_spec
 from gossamer.gossip.discovery.messages import ProviderRecord
 from gossamer.gossip.discovery.transient_connections import TransientConnections
+from gossamer.gossip.presence.messages import DOWNLOADING, LOADING
+from gossamer.gossip.presence.poller import ask_presence
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.contact import parse_bootstrap
 from gossamer.p2p.identity.keys import Signer
@@ -36,11 +39,13 @@ from gossamer.p2p.libp2p.relay.client import split_circuit
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 LAN_WAIT_S = 15.0
-STARTING_ATTEMPTS, STARTING_RETRY_S = 40, 1.5
-"""Retry for a minute if a peer accepts connections but is still starting."""
+STARTING_S, STARTING_RETRY_S = 60.0, 1.5
+"""How long to retry a peer that accepts connections, but gives no sign of being a member."""
+LOADING_S_MAX = 6 * 3600.0
+"""The same for a member that reports that it is downloading or loading its model."""
 DHT_WAIT_S, DHT_RETRY_S = 60.0, 2.0
 """Total time for the DHT search, and the pause between two lookups."""
-PROGRESS_S = 4.0
+PROGRESS_S, LOADING_PROGRESS_S = 4.0, 30.0
 
 log = structlog.get_logger()
 
@@ -77,6 +82,8 @@ class SpecFetcher:
         """True if a peer failed for any reason other than belonging to another run."""
         self._connected = False
         """True if any peer answered, even if only to refuse the connection."""
+        self._member_stage = ""
+        """DOWNLOADING or LOADING, once a member has reported that it is starting."""
 
     async def fetch_spec(
         self, bootstrap: Sequence[str], lan_peers: trio.MemoryReceiveChannel[PeerInfo] | None, *, dht: bool
@@ -139,29 +146,56 @@ class SpecFetcher:
         began_s = trio.current_time()
         while True:
             await trio.sleep(PROGRESS_S)
-            event = "connected; waiting for the run spec" if self._connected else "trying to reach a member"
-            log.info(event, activity=not self._connected, waited_s=round(trio.current_time() - began_s))
+            waited_s = round(trio.current_time() - began_s)
+            if self._member_stage:
+                event = f"waiting for a member that is still {self._member_stage} the model"
+                log.info(event, activity=True, waited_s=waited_s)
+                await trio.sleep(LOADING_PROGRESS_S - PROGRESS_S)
+            else:
+                event = (
+                    "connected; waiting for the run spec" if self._connected else "trying to reach a member"
+                )
+                log.info(event, activity=not self._connected, waited_s=waited_s)
 
     async def _ask_until_up(self, nursery: trio.Nursery, info: PeerInfo, dht: bool) -> None:
         """Ask one peer for the spec. If it belongs to another run and ``dht`` is set, search the DHT through it."""
-        for attempt in range(1, STARTING_ATTEMPTS + 1):
+        try:
+            await self._ask_while_starting(nursery, info)
+        except GossamerError as error:
+            self._failures.append(f"{self._full_address(info)}: {error.what}")
+            self._connected |= isinstance(error, SwarmKeyMismatch | NotAllowed)
+            if not isinstance(error, CallRefused) or error.code != "wrong-run":
+                self._any_failed = True
+                return
+            self._other_run_peers.append(info)
+            if dht and len(self._other_run_peers) == 1:
+                nursery.start_soon(self._search_dht, nursery)
+
+    async def _ask_while_starting(self, nursery: trio.Nursery, info: PeerInfo) -> None:
+        """A member serves the spec only once its model is loaded, but its presence before. Raises GossamerError."""
+        began_s = heard_s = trio.current_time()
+        while trio.current_time() - began_s < LOADING_S_MAX:
             try:
                 await self._transport.connect(info)
                 self._connected = True
-                await self._ask(nursery, info)
-            except GossamerError as error:
-                if isinstance(error, ProtocolUnsupported) and attempt < STARTING_ATTEMPTS:
-                    await trio.sleep(STARTING_RETRY_S)
-                    continue
-                self._failures.append(f"{self._full_address(info)}: {error.what}")
-                self._connected |= isinstance(error, SwarmKeyMismatch | NotAllowed)
-                if not isinstance(error, CallRefused) or error.code != "wrong-run":
-                    self._any_failed = True
-                    return
-                self._other_run_peers.append(info)
-                if dht and len(self._other_run_peers) == 1:
-                    nursery.start_soon(self._search_dht, nursery)
-            return
+                return await self._ask(nursery, info)
+            except TransportError as error:
+                # A member that is known to be loading may be too busy to answer for a while.
+                is_starting = isinstance(error, ProtocolUnsupported) or heard_s > began_s
+                if is_starting and await self._is_loading(info.peer):
+                    heard_s = trio.current_time()
+                elif not is_starting or trio.current_time() - heard_s >= STARTING_S:
+                    raise
+            await trio.sleep(STARTING_RETRY_S)
+        raise PeerUnreachable(f"it is still loading its model after {LOADING_S_MAX / 3600:g} hours")
+
+    async def _is_loading(self, peer: PeerId) -> bool:
+        try:
+            presence = await ask_presence(self._transport, peer, self._run, self._limits)
+        except GossamerError:
+            return False
+        self._member_stage = DOWNLOADING if presence.stage == DOWNLOADING else LOADING
+        return True
 
     async def _search_dht(self, nursery: trio.Nursery) -> None:
         hints = 0

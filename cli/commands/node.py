@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import os
 import re
+import sys
 from collections.abc import Callable, Iterator, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
@@ -19,19 +20,21 @@ from rich.markup import escape
 from gossamer.cli.commands.hangups import exit_with_parent
 from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.commands.startup import StartupReporter
-from gossamer.cli.commands.swarms import From, advertised_addresses, find_by_name
+from gossamer.cli.commands.swarm_preview import confirm_joining
 from gossamer.cli.common import CommandContext
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.cli.inputs.invites import RUN_ID, read_invite
-from gossamer.cli.inputs.public_network import find_public_members, no_members_error, split_bootstrap
+from gossamer.cli.inputs.confirmation import can_ask
+from gossamer.cli.inputs.invites import RUN_ID
+from gossamer.cli.inputs.public_network import no_members_error, split_bootstrap
 from gossamer.cli.inputs.run_ids import find_run, names_a_run
+from gossamer.cli.inputs.swarm_lists import FoundSwarm, From, find_swarm, read_swarm
 from gossamer.common.errors import GossamerError
 from gossamer.common.imports import large_imports
 from gossamer.common.private_file import create_private
 from gossamer.node.home.config import NodeConfig, default_config_text
 from gossamer.node.home.config_file import load_config
-from gossamer.node.home.folder import Home
+from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec
 
@@ -41,9 +44,6 @@ if TYPE_CHECKING:
     from gossamer.p2p.identity.invite import Invite
     from gossamer.training.spec.run_spec import RunSpec
 
-
-NAME = "[a-z0-9][a-z0-9._-]{0,47}"
-"""A run's name. It cannot be mistaken for an invite, which has a colon, or a run id, which is longer."""
 
 ForProgram = Annotated[bool, typer.Option("--for-program", hidden=True)]
 """Passed by ``gossamer.Swarm``. The node waits for the program to attach, and stops after it has left."""
@@ -122,6 +122,8 @@ def run(
             why="the id of such a run depends on the model, which a rendezvous does not load",
             fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
+    if config.public and not for_program and (chosen := run_spec or _stored_spec(home, run_id)):
+        _warn_unless_for_strangers(common, chosen)
     with StartupReporter(
         common, config, trains=trains, supervised=parent is not None or for_program
     ) as startup:
@@ -158,38 +160,34 @@ def join(
         typer.Argument(
             metavar="INVITE|RUN_ID|NAME",
             help="An invite from `gossamer invite` (in quotes, or - to read it from standard input), a run id, "
-            "or the name of a swarm listed by `gossamer swarms`.",
+            "or a name or id that `gossamer swarms` lists.",
         ),
     ],
     flags: NodeFlags,
     source: From = None,
+    yes: Annotated[
+        bool, typer.Option("--yes", "-y", help="Join a public swarm without looking at it first.")
+    ] = False,
     for_program: ForProgram = False,
 ) -> None:
     """Join a swarm by invite, run id or name.
 
     Creates an identity if needed, fetches the run spec and the model from the members, and starts training.
+    On a terminal, it first shows a public swarm as `gossamer swarms show` does, and asks.
     """
     home = common.home
     config = _config(common, flags)
     known, public_peers = split_bootstrap(common, config, flags.bootstrap)
     # Read the invite before showing any progress: the user may have to paste it.
-    parsed = None if re.fullmatch(NAME, invite) else read_invite(common, invite)
+    named = read_swarm(common, invite)
     with StartupReporter(common, config, trains=not flags.bootstrap_only, supervised=for_program) as startup:
         startup.note("looking for the swarm")
         with common.activity("looking for the swarm"):
-            invited = None
-            if parsed is None:
-                run_id, listed = find_by_name(common, invite, source, public_peers)
-            else:
-                invited, run_id = parsed
-                listed = (
-                    list(invited.addresses)
-                    if invited is not None
-                    else find_public_members(run_id, public_peers)
-                )
-                if invited is None and source:
-                    listed += advertised_addresses(common, run_id, source)
-        addresses = [*listed, *known]
+            swarm = find_swarm(common, named, source, public_peers)
+        if not (yes or for_program or flags.bootstrap_only) and _needs_consent(common, config, swarm):
+            startup.note("waiting for an answer in its terminal")
+            confirm_joining(common, config, swarm)
+        invited, run_id, addresses = swarm.invite, swarm.run, [*swarm.addresses, *known]
         peer, created, _ = prepare_home(home)
         if not addresses and not config.lan:
             raise no_members_error(run_id, public_peers)
@@ -213,6 +211,24 @@ def join(
             bootstrap=addresses,
             public_peers=public_peers,
             started_by="program" if for_program else "join",
+        )
+
+
+def _needs_consent(common: CommandContext, config: NodeConfig, swarm: FoundSwarm) -> bool:
+    """Return whether a user at a terminal is about to join strangers in a run that is new to this home."""
+    is_public = bool(swarm.addresses) and (swarm.is_listed or config.public)
+    is_attended = can_ask() and sys.stderr.isatty() and not common.json
+    return is_public and is_attended and not (common.home.run_folder(swarm.run) / SPEC_FILE).exists()
+
+
+def _warn_unless_for_strangers(common: CommandContext, spec: RunSpec) -> None:
+    from gossamer.training.spec.defaults import is_for_strangers
+
+    if not is_for_strangers(spec):
+        common.warn(
+            f"warning   anyone can join, but {spec.name} lacks the rules for strangers:"
+            " a few newcomers could outvote you and spoil the model\n"
+            "fix       stop, and start from a new run spec: gossamer train new public.toml --public"
         )
 
 
@@ -247,6 +263,13 @@ def _parse_run(home: Home, text: str | None) -> tuple[RunSpec | None, bytes | No
     if not os.path.isfile(text) and names_a_run(home, text):
         return None, find_run(home, text).id
     return load_run_spec(Path(text)), None
+
+
+def _stored_spec(home: Home, run: bytes | None) -> RunSpec | None:
+    from gossamer.node.model.past_runs import past_run
+
+    past = past_run(home, run or home.remembered_run())
+    return past.spec if past else None
 
 
 def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:

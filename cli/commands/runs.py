@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import shutil
-import sys
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -13,12 +12,13 @@ import typer
 from rich.text import Text
 
 from gossamer.cli.common import CommandContext, command
+from gossamer.cli.inputs.confirmation import can_ask, confirm
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import format_bytes
 from gossamer.node.home.folder import AlreadyRunning, Home
-from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec
+from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec, describe_model
 
 if TYPE_CHECKING:
     from gossamer.node.model.past_runs import PastRun
@@ -112,16 +112,14 @@ def describe_last_run(common: CommandContext) -> None:
 
 
 def _confirm(run: RunSummary) -> None:
-    if sys.stdin is None or not sys.stdin.isatty():
+    if not can_ask():
         raise GossamerError(
             f"{run.name} was not removed",
             why="there is no terminal to ask for confirmation",
             fix=f"confirm it in advance: gossamer runs remove {run.run_id[:16]} --yes",
         )
     question = f"Delete {run.name} ({run.run_id[:16]}) at step {_progress(run)}, {format_bytes(run.bytes)}?"
-    sys.stderr.write(f"{question} This cannot be undone. [y/N] ")
-    sys.stderr.flush()
-    if sys.stdin.readline().strip().lower() not in ("y", "yes"):
+    if not confirm(f"{question} This cannot be undone."):
         raise GossamerError(f"{run.name} was not removed", why="it was not confirmed")
 
 
@@ -153,10 +151,8 @@ def _summary(home: Home, run: PastRun) -> RunSummary:
 
 
 def _model_text(model: ModelSpec) -> str:
-    if isinstance(model, HuggingFaceSpec):
-        return (model.name or "a local model") + (" with LoRA" if model.lora else "")
-    kind = {"custom": "your own", "gpt": "GPT", "mlp": "MLP"}[str(model.__struct_config__.tag)]
-    return f"{kind}, {model.parameters:,} parameters"
+    size = "" if isinstance(model, HuggingFaceSpec) else f", {model.parameters:,} parameters"
+    return describe_model(model) + size
 
 
 def _size_of(folder: Path) -> int:

@@ -41,7 +41,7 @@ TESTNET_FOLDER = Path("swarm")
 
 _COMMAND = re.compile(
     r"(?<!there: )(?<![\w`'/.-])gossamer "
-    rf"(?P<name>peers (?:un)?block|runs remove|(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
+    rf"(?P<name>peers (?:un)?block|runs remove|swarms show|(?:{'|'.join(GROUPS)}) [a-z]+|(?:{'|'.join(COMMANDS)})\b)"
     r"(?P<rest>.*?)(?=    |\bgossamer |$)",
     re.MULTILINE,
 )

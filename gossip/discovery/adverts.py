@@ -74,6 +74,10 @@ class AdvertExchange:
             self._own, self._renew_at_s = self._make_own(), now_s + RENEW_S
         return self.table.sample(self._own, count, now_unix_s=self._wall_time_s())
 
+    def renew(self) -> None:
+        """Sign this node's advert again when it is next requested."""
+        self._own = None
+
     async def _answer(self, peer: PeerId, request: WantAdverts) -> Adverts:
         self._reputation.check_not_blocked(peer)
         return Adverts(adverts=self.sample(request.count))

@@ -1,4 +1,4 @@
-"""Messages of the discovery protocols: hello, reachability, the DHT and adverts."""
+"""Messages of the discovery protocols: hello, reachability, the DHT, adverts and overviews."""
 
 from __future__ import annotations
 
@@ -17,6 +17,7 @@ HELLO_PROTOCOL = ProtocolName("/gossamer/hello/1")
 DHT_PROTOCOL = ProtocolName("/gossamer/dht/1")
 REACH_PROTOCOL = ProtocolName("/gossamer/reach/1")
 ADVERTS_PROTOCOL = ProtocolName("/gossamer/adverts/1")
+OVERVIEW_PROTOCOL = ProtocolName("/gossamer/overview/1")
 
 
 # --- hello: the first exchange on every connection ------------------------------------------------------------
@@ -152,3 +153,36 @@ class Adverts(GossipMessage, frozen=True):
     """The peer's own advert, if it has one, followed by a random sample of its stored adverts."""
 
     adverts: Annotated[list[PackedAdvert], Meta(max_length=ADVERTS_PER_REPLY_MAX)]
+
+
+# --- overview: looking at a swarm without joining it ----------------------------------------------------------
+
+
+MODEL_CONFIG_CHARS_MAX = 64 << 10
+WAITING, TRAINING, FINISHED = "waiting", "training", "finished"
+
+
+class WantOverview(GossipMessage, frozen=True):
+    """Ask a member of ``run`` for its Overview."""
+
+    run: Hash
+
+
+class Overview(GossipMessage, frozen=True):
+    """What a member reports about its swarm, beyond the run spec. The receiver cannot verify it."""
+
+    state: Label
+    """WAITING, TRAINING or FINISHED."""
+    members: Count
+    step: Count
+    remaining_s: Count | None
+    trained: Count
+    """The number of parameters that are merged."""
+    model_bytes: Count
+    """The size of the base model's files."""
+    model_config: Annotated[str, Meta(max_length=MODEL_CONFIG_CHARS_MAX)]
+    """The config.json of a Hugging Face model. Empty for other models, and if it is too long."""
+    merge_bytes: Count | None
+    """What one more member would send in a merge. It would receive as much."""
+    bytes_per_day: Count | None
+    """The same for a day, at the highest pace that the present members allow."""

@@ -108,7 +108,7 @@ class PresencePoller:
         return sorted(due, key=lambda item: item[1].due_s)
 
     async def _answer(self, peer: PeerId, request: WantPresence) -> Presence:
-        if not hmac.compare_digest(request.proof, self._proof(peer, self._transport.local.peer)):
+        if not hmac.compare_digest(request.proof, _proof(self._run, peer, self._transport.local.peer)):
             raise CallRefused("wrong-run", "this node takes part in another run")
         entry = self._entries.setdefault(peer, _Entry())
         if entry.unsupported:  # The peer was not yet serving the protocol when we polled it.
@@ -118,16 +118,7 @@ class PresencePoller:
     async def _poll(self, peer: PeerId, entry: _Entry) -> None:
         pause_s = REFRESH_S
         try:
-            presence = await call(
-                self._transport,
-                peer,
-                PRESENCE_PROTOCOL,
-                WantPresence(proof=self._proof(self._transport.local.peer, peer)),
-                Presence,
-                timeout_s=self._limits.call_timeout_s,
-                bytes_max=REPLY_BYTES_MAX,
-                depth_max=self._limits.cbor_depth_max,
-            )
+            presence = await ask_presence(self._transport, peer, self._run, self._limits)
         except ProtocolUnsupported:
             entry.unsupported = True
         except (CallRefused, MalformedMessage) as error:
@@ -153,5 +144,20 @@ class PresencePoller:
         if len(self._names) > self._limits.members_max:
             del self._names[next(iter(self._names))]
 
-    def _proof(self, asker: PeerId, asked: PeerId) -> bytes:
-        return blake3(f"{PRESENCE_PROTOCOL} {asker} {asked}".encode(), key=self._run).digest()
+
+async def ask_presence(transport: Transport, peer: PeerId, run: bytes, limits: Limits) -> Presence:
+    """Poll a connected peer once. Its name is not validated. Raises TransportError or MalformedMessage."""
+    return await call(
+        transport,
+        peer,
+        PRESENCE_PROTOCOL,
+        WantPresence(proof=_proof(run, transport.local.peer, peer)),
+        Presence,
+        timeout_s=limits.call_timeout_s,
+        bytes_max=REPLY_BYTES_MAX,
+        depth_max=limits.cbor_depth_max,
+    )
+
+
+def _proof(run: bytes, asker: PeerId, asked: PeerId) -> bytes:
+    return blake3(f"{PRESENCE_PROTOCOL} {asker} {asked}".encode(), key=run).digest()

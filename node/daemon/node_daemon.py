@@ -29,6 +29,7 @@ from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
+from gossamer.node.daemon.overview import OverviewServer
 from gossamer.node.daemon.program_gateway import ProgramGateway
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
@@ -227,6 +228,7 @@ async def _run(
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [
         data.run,
+        OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
         partial(_show_activity, commands, summary),
         partial(_finish, node, commands, summary, data, linger=linger),

@@ -177,6 +177,7 @@ class WeightsMode:
             is_far_ahead=self.is_far_ahead,
             tokens_at_last_merge=state.tokens_at_last_merge,
         )
+        self.shape = values.shape
         self.pace = self._build_pace(values.shape)
         self.closing = ClosingMerges(self.node, self.pace, self.merge_host)
         self.merger = Merger(

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import base64
 import contextlib
+import re
 from collections.abc import Sequence
 from typing import Annotated
 
@@ -29,6 +30,9 @@ _VERIFIER = Identity.generate()
 
 CHOICES_MAX = 3
 """Maximum number of join commands to suggest when several runs have the same name."""
+
+ID_DIGITS = 16
+"""The digits of a run id that commands print."""
 
 RunName = Annotated[str, Meta(pattern=r"^[a-z0-9][a-z0-9._-]{0,47}\Z")]
 RunId = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -138,9 +142,17 @@ def read_advert(line: bytes, now_unix_s: float, verifier: Signer = _VERIFIER) ->
     return advert
 
 
+def abbreviates(text: str, run: str) -> bool:
+    """Return whether ``text`` is at least 8 digits from the beginning of the run id ``run``."""
+    return bool(re.fullmatch("[0-9a-fA-F]{8,64}", text)) and run.startswith(text.lower())
+
+
 def adverts_named(adverts: Sequence[Advert], name: str) -> list[Advert]:
-    """Return all adverts of the run called ``name``. Raises AdvertError unless exactly one run has that name."""
-    named = [advert for advert in adverts if advert.claim.name == name]
+    """Return the adverts of the run with this name or abbreviated id. Raises AdvertError unless it is unique."""
+    named = [advert for advert in adverts if abbreviates(name, advert.claim.run)]
+    # Anyone can name a swarm after the printed id of another, so that id takes precedence.
+    if not named or len(name) < ID_DIGITS:
+        named += [advert for advert in adverts if advert.claim.name == name and advert not in named]
     runs = sorted({advert.claim.run for advert in named})
     if not runs:
         raise AdvertError(

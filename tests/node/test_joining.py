@@ -3,18 +3,27 @@
 from __future__ import annotations
 
 import itertools
+import random
 from types import SimpleNamespace
 
 import pytest
 import trio
+from blake3 import blake3
 
+from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import PeerUnreachable
 from gossamer.common.limits import Limits
+from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, SpecBytes, WantSpec
+from gossamer.gossip.presence.messages import DOWNLOADING, Presence
+from gossamer.gossip.presence.poller import PresencePoller
+from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.node import joining
 from gossamer.node.joining import SpecFetcher
 from gossamer.p2p.libp2p.relay.client import circuit_address
+from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES
+from tests.node.dht_world import bootstrap_address
 
 LIMITS = Limits()
 LAN, PUBLIC = "/ip4/192.168.1.5/tcp/4100", "/ip4/45.3.0.1/tcp/4100"
@@ -75,3 +84,56 @@ async def test_an_inviter_with_the_same_private_address_is_dialled_at_its_others
     with pytest.raises(PeerUnreachable):
         await fetcher.fetch_spec([f"{each}/p2p/{inviter}" for each in (LAN, PUBLIC)], None, dht=True)
     assert network.attempts == [PeerInfo(inviter, (PUBLIC,))]
+
+
+SPEC = b"a spec"
+RUN = blake3(SPEC).digest()
+
+
+async def join_a_starting_peer(monkeypatch, *, run, loads_s):
+    """Return the log of a join. The peer reports its presence in ``run`` at once, and serves the spec later."""
+    events = []
+    monkeypatch.setattr(joining, "log", SimpleNamespace(info=lambda event, **_: events.append(event)))
+    presence = Presence(name="", stage=DOWNLOADING, wait_for=0, inherited=False, started=False)
+
+    async def answer(peer, request):
+        await trio.lowlevel.checkpoint()
+        return SpecBytes(spec=SPEC)
+
+    async def load(host):
+        await trio.sleep(loads_s)
+        serve_calls(host, HELLO_PROTOCOL, WantSpec, answer, limits=LIMITS, on_malformed=print)
+
+    async with (
+        open_sim_network(random.Random(0), link=HOME_LINK) as network,
+        network.open_host(IDENTITIES[0].peer) as joiner,
+        network.open_host(IDENTITIES[1].peer) as founder,
+        open_service_nursery() as services,
+    ):
+        poller = PresencePoller(founder, run=run, limits=LIMITS, own=lambda: presence, on_presence=print)
+        services.start_soon(poller.run, tuple)
+        services.start_soon(load, founder)
+        fetcher = SpecFetcher(run=RUN, transport=joiner, signer=IDENTITIES[0], limits=LIMITS, wall_time_s=int)
+        try:
+            spec, _ = await fetcher.fetch_spec([bootstrap_address(founder.local.peer)], None, dht=False)
+        except PeerUnreachable as error:
+            return error, events
+    return spec, events
+
+
+async def test_a_joiner_waits_with_progress_while_the_founder_loads(autojump_clock, monkeypatch):
+    spec, events = await join_a_starting_peer(monkeypatch, run=RUN, loads_s=600)
+    assert spec == SPEC
+    assert 10 < sum("still downloading" in event for event in events) < 30
+
+
+async def test_the_wait_for_a_loading_founder_is_bounded(autojump_clock, monkeypatch):
+    monkeypatch.setattr(joining, "LOADING_S_MAX", 180.0)
+    error, _ = await join_a_starting_peer(monkeypatch, run=RUN, loads_s=600)
+    assert "still loading" in error.why
+
+
+async def test_a_starting_peer_of_another_run_is_not_waited_for(autojump_clock, monkeypatch):
+    error, _ = await join_a_starting_peer(monkeypatch, run=bytes(32), loads_s=600)
+    assert isinstance(error, PeerUnreachable)
+    assert trio.current_time() < joining.STARTING_S + 5

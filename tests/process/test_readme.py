@@ -65,6 +65,10 @@ async def test_two_friends_fine_tune_a_model_despite_a_crash(new_run, tmp_path):
         advice = await logged(ada, "next steps")
         assert output("status", "--home", "ada")["phase"] in ("starting", "waiting")
         invite = output(*shlex.split(advice["invite"])[1:])["invite"]
+        await logged(ada, "waiting for members")
+        preview = output("swarms", "show", invite, "--home", "bo")
+        assert (preview["state"], preview["members"], preview["fits"]) == ("waiting", 1, True)
+        assert preview["download_bytes"] > Path("model/model.safetensors").stat().st_size
         with bo.running(invite, "--data", "more-chats.jsonl", verb="join"):
             (before,) = await until([bo], lambda s: s[0].last_merge and s[0].checkpoint_step)
             bo.process.kill()

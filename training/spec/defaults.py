@@ -79,6 +79,10 @@ def for_strangers(spec: RunSpec) -> RunSpec:
     return replace(spec, outer=outer, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
 
 
+def is_for_strangers(spec: RunSpec) -> bool:
+    return spec.merge.newcomers == "earned" and spec.merge.replicas > 1
+
+
 def tuning_context(positions: int | None, *, accelerated: bool, short_examples: bool = False) -> int:
     """Return the context for fine-tuning unless records need more, at most the model's ``positions``.
 

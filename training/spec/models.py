@@ -198,3 +198,10 @@ class CustomSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="cust
 
 
 ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec
+
+
+def describe_model(model: ModelSpec) -> str:
+    """Name ``model`` for users."""
+    if isinstance(model, HuggingFaceSpec):
+        return (model.name or "a local model") + (" with LoRA" if model.lora else "")
+    return {"custom": "a program's model", "gpt": "GPT", "mlp": "MLP"}[str(model.__struct_config__.tag)]

@@ -13,6 +13,7 @@ from typing import Any
 import pytest
 
 from gossamer.cli.commands import node as node_commands
+from gossamer.cli.commands import swarms
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.gossip.discovery.public import runs
 from gossamer.node.daemon.control.socket import MakeAdvert
@@ -139,6 +140,27 @@ def test_a_swarm_is_joined_by_its_name(
     assert gossamer("join", "digits", "--from", str(listed)).code == ExitCode.OK
 
 
+@pytest.mark.parametrize("digits", [8, 16, 63])
+def test_a_swarm_is_joined_by_an_abbreviated_id(
+    gossamer: Gossamer, listed: Path, ran: list[dict[str, Any]], digits: int
+) -> None:
+    for text in (OTHER[:digits], OTHER[:digits].upper()):
+        assert gossamer("join", text, "--from", str(listed)).code == ExitCode.OK
+        assert ran.pop()["run"].hex() == OTHER
+    assert gossamer("join", OTHER[:7], "--from", str(listed)).code == ExitCode.USAGE
+
+
+def test_a_name_cannot_capture_the_id_of_another_swarm(
+    gossamer: Gossamer, tmp_path: Path, ran: list[dict[str, Any]]
+) -> None:
+    file = tmp_path / "two.jsonl"
+    file.write_text("\n".join([line("real", RUN), line(RUN[:16], OTHER, BOB), line(RUN[:8], OTHER)]))
+    assert gossamer("join", RUN[:16], "--from", str(file)).code == ExitCode.OK
+    assert ran.pop()["run"].hex() == RUN
+    assert "2 swarms" in gossamer("join", RUN[:8], "--from", str(file)).err
+    assert ran == []
+
+
 def test_ambiguous_name_is_rejected(gossamer: Gossamer, tmp_path: Path, ran: list[dict[str, Any]]) -> None:
     file = tmp_path / "two.jsonl"
     file.write_text(line("stdlib", RUN) + "\n" + line("stdlib", OTHER, BOB))
@@ -191,6 +213,7 @@ def public(monkeypatch: pytest.MonkeyPatch) -> list[Any]:
         queries.append(peers)
         return [f"/ip4/45.1.0.7/tcp/4100/p2p/{BOB.peer}"] if run.hex() == RUN else []
 
+    monkeypatch.setattr(swarms, "preview_all", lambda adverts: {})
     monkeypatch.setattr(runs, "find_adverts", find_adverts)
     monkeypatch.setattr(runs, "find_members", find_members)
     return queries

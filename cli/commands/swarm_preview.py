@@ -1,0 +1,146 @@
+"""Look at a swarm before joining it. Its members are asked under a throwaway key, and nothing is stored."""
+
+from __future__ import annotations
+
+import contextlib
+import shutil
+import sys
+from collections.abc import Mapping, Sequence
+from typing import TYPE_CHECKING
+
+from msgspec.structs import replace
+
+from gossamer.cli.common import CommandContext
+from gossamer.cli.inputs.confirmation import confirm
+from gossamer.cli.inputs.swarm_lists import FoundSwarm
+from gossamer.cli.views.status import one_line
+from gossamer.cli.views.swarms import SwarmPreview, preview_text
+from gossamer.common.errors import GossamerError, PeerUnreachable
+from gossamer.node.home.config import NodeConfig, format_bytes
+from gossamer.node.home.folder import Home
+from gossamer.training.spec.models import describe_model
+from gossamer.training.spec.sections import StdlibDataSpec
+
+if TYPE_CHECKING:
+    from gossamer.gossip.discovery.messages import Overview
+    from gossamer.gossip.discovery.visits import Visit
+    from gossamer.p2p.identity.advert import Advert
+    from gossamer.p2p.identity.swarm_key import SwarmKey
+    from gossamer.training.spec.run_spec import RunSpec
+
+REASON_CHARS_MAX = 400
+
+
+def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm) -> SwarmPreview:
+    """Ask the members of ``swarm``, and check it against this machine. Raises PeerUnreachable or SpecError."""
+    from gossamer.node.model.fit_check import check_fit
+    from gossamer.training.spec.run_spec import spec_from_bytes
+
+    with common.activity("asking the swarm's members"):
+        visit = _visit({swarm.run: swarm.addresses}, swarm.invite.swarm_key if swarm.invite else None)[
+            swarm.run
+        ]
+    if visit.spec is None:
+        raise PeerUnreachable(
+            "no member of this swarm has answered",
+            why=one_line("; ".join(visit.failures))[:REASON_CHARS_MAX]
+            or "no usable address answered in time",
+            fix="it may have ended, or still be loading its model: try again later",
+        )
+    spec = spec_from_bytes(visit.spec)
+    with common.activity("checking whether the run fits this machine"):
+        fit = check_fit(spec, visit.overview.model_config if visit.overview else "", config)
+    preview = _preview(swarm.run, spec, visit.overview, swarm.about)
+    preview = replace(preview, fits=fit.fits, fit_detail=fit.detail, fit_fix=fit.fix)
+    return preview if fit.fits is False or config.base_path else _with_disk_check(preview, common.home)
+
+
+def preview_all(adverts: Sequence[Advert]) -> dict[str, SwarmPreview]:
+    """Return the previews, by run id, of the runs that answer. They say nothing about this machine."""
+    from gossamer.training.spec.run_spec import SpecError, spec_from_bytes
+
+    addresses: dict[bytes, list[str]] = {}
+    for advert in adverts:
+        addresses.setdefault(bytes.fromhex(advert.claim.run), []).extend(advert.claim.addresses)
+    previews = {}
+    for run, visit in _visit(addresses).items():
+        if visit.spec is not None:
+            with contextlib.suppress(SpecError):
+                previews[run.hex()] = _preview(run, spec_from_bytes(visit.spec), visit.overview, "")
+    return previews
+
+
+def confirm_joining(common: CommandContext, config: NodeConfig, swarm: FoundSwarm) -> None:
+    """Show the preview on the terminal and ask. Raises GossamerError unless the user agrees."""
+    try:
+        preview = preview_swarm(common, config, swarm)
+    except PeerUnreachable as error:  # A node has more ways to reach the members.
+        common.warn(f"warning   cannot show this swarm, because {error.what}: {error.why}")
+    else:
+        sys.stderr.write(preview_text(preview, config, common.target.adapt) + "\n")
+    if not confirm("Join this swarm? Its members will see your IP address and what your node learns."):
+        raise GossamerError("the swarm was not joined", why="it was not confirmed")
+
+
+def _visit(addresses: Mapping[bytes, Sequence[str]], swarm_key: SwarmKey | None = None) -> dict[bytes, Visit]:
+    import trio
+
+    from gossamer.gossip.discovery.visits import LIMITS, visit_runs
+    from gossamer.p2p.identity.keys import Identity
+    from gossamer.p2p.libp2p.transport import open_libp2p
+
+    async def visit() -> dict[bytes, Visit]:
+        async with open_libp2p(
+            Identity.generate(), listen=[], limits=LIMITS, swarm_key=swarm_key
+        ) as transport:
+            return await visit_runs(transport, addresses)
+
+    return trio.run(visit)
+
+
+def _preview(run: bytes, spec: RunSpec, overview: Overview | None, about: str) -> SwarmPreview:
+    from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
+    from gossamer.node.data_text import data_text
+    from gossamer.training.spec.defaults import is_for_strangers
+
+    shared = spec.shared_data
+    preview = SwarmPreview(
+        name=spec.name,
+        run_id=run.hex(),
+        about=about,
+        model=describe_model(spec.model),
+        parameters=spec.model.parameters,
+        data=data_text(spec),
+        needs_own_data=not (shared or isinstance(spec.data, StdlibDataSpec)),
+        needs_program=spec.is_custom,
+        for_strangers=is_for_strangers(spec),
+        steps_total=0 if spec.is_custom else spec.train.steps,
+    )
+    if overview is None:
+        return preview
+    # The merged weights arrive in fp32, and so do those that a continued run starts from.
+    weights_bytes = 4 * overview.trained * (2 if spec.start else 1)
+    return replace(
+        preview,
+        parameters_trained=overview.trained,
+        state=overview.state if overview.state in (WAITING, FINISHED) else TRAINING,
+        members=overview.members,
+        step=overview.step,
+        remaining_s=overview.remaining_s,
+        download_bytes=overview.model_bytes + weights_bytes + (shared.size_bytes if shared else 0),
+        merge_bytes=overview.merge_bytes,
+        bytes_per_day=overview.bytes_per_day,
+    )
+
+
+def _with_disk_check(preview: SwarmPreview, home: Home) -> SwarmPreview:
+    folder = next(each for each in (home.data_folder, *home.data_folder.parents) if each.exists())
+    free = shutil.disk_usage(folder).free
+    if (preview.download_bytes or 0) <= free:
+        return preview
+    return replace(
+        preview,
+        fits=False,
+        fit_detail=f"the download is larger than the {format_bytes(free)} that are free in {folder}",
+        fit_fix="free some space, or use a home on another disk: --home PATH",
+    )
