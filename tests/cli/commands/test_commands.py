@@ -98,6 +98,7 @@ def test_common_commands_have_only_the_known_flags(gossamer: Gossamer) -> None:
             "--metrics-listen",
             "--linger",
             "--from",
+            "--yes",
             "--no-linger",
         },
         "status": {"--watch"},
