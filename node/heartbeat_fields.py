@@ -11,6 +11,13 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
 
+PAUSED = b"paused"
+"""The ``state`` of a paused member. Only one-byte mode has a hash there, so earlier releases ignore it."""
+
+
+def is_paused(beat: Heartbeat) -> bool:
+    return beat.state == PAUSED
+
 
 class Signals(NamedTuple):
     """Four facts that share two fields of a heartbeat. No run uses both meanings of a field."""

@@ -31,8 +31,10 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.block_list import BlockList
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact, Membership
+from gossamer.node.heartbeat_fields import PAUSED, is_paused
 from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
 from gossamer.node.mode import Mode
+from gossamer.node.pause import Pause
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.time_remaining import Forecast, SwarmSpeeds
@@ -110,6 +112,7 @@ class Node(Generic[M]):
         self.is_held = False
         self.changed = ChangeNotifier()
         """Notified whenever training may be able to continue, or the run may have finished."""
+        self.pause = Pause(runtime.wall_time_s, self.changed)
         self.checkpoints = Checkpoints(disk)
         self.block_list = BlockList(disk, contact.reputation)
         self.blob_server = blobs or open_blobs(transport, disk, options)
@@ -168,7 +171,7 @@ class Node(Generic[M]):
         self.changed.notify()
 
     async def wait_for_release(self) -> None:
-        while self.is_held and not self.is_stopping:
+        while self.is_held and not (self.is_stopping or self.pause.is_wanted):
             self.phase = "waiting"
             await self.changed.wait()
 
@@ -224,15 +227,15 @@ class Node(Generic[M]):
             loss=min(
                 max(self.loss or 0.0, -HEARTBEAT_LOSS_MAX if self.spec.is_custom else 0.0), HEARTBEAT_LOSS_MAX
             ),
-            # A stopping or paused node still sends heartbeats while it finishes merges and checkpoints. They must
-            # not undo its goodbye.
+            # A node that is stopping, or has reached a daily limit, still sends heartbeats while it finishes merges
+            # and checkpoints. They must not undo its goodbye.
             leaving=self._withdrawn or bool(self.contact.reputation.pause_reason),
             head=bytes(32),
             head_height=0,
             head_participants=0,
             probes_or_departure=0,
             vector=b"",
-            state=b"",
+            state=PAUSED if self.pause.is_active else b"",
         )
         return self.mode.heartbeat(common)
 
@@ -276,8 +279,13 @@ class Node(Generic[M]):
     def forecasts(self) -> list[Forecast]:
         """Return the step and speed of this node and of each live member, or nothing while its speed is unknown."""
         now_s = trio.current_time()
-        others = self.contact.members.latest_heartbeats(now_s)
+        others = [each for each in self.contact.members.latest_heartbeats(now_s) if not is_paused(each[1])]
         return self._speeds.forecasts(self.step, self.stepped_s, others, now_s)
+
+    def forget_speed(self) -> None:
+        """Report no speed until the next step. The others then neither wait for this node nor leave it any data."""
+        self.steps_per_s = self.tokens_per_s = 0.0
+        self._speeds = SwarmSpeeds(self.spec.train.steps)
 
     def record_steps(self, steps: int, tokens: int, loss: float | None, elapsed_s: float) -> None:
         """Update the smoothed loss and speed after ``steps`` steps.

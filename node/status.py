@@ -20,9 +20,10 @@ PHASES = (
     "stopping",
     "rendezvous",
     "idle",
+    "paused",
 )
-"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in gossip mode,
-and ``idle`` only in a run of users' programs, while none is training on this node.
+"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` and ``paused`` only in
+gossip mode, and ``idle`` only in a run of users' programs, while none is training on this node.
 """
 
 MEMBER_STATES = ("alive", "suspect", "gone", "left", "banned")
@@ -115,6 +116,20 @@ class PaceStatus(msgspec.Struct, frozen=True, kw_only=True):
     """True if this node sits out most merges, because it needs much longer for one than the majority."""
     waits_for: str | None = None
     """The slower member with other data for which this node pauses between steps, if any."""
+
+
+PauseStage = Literal["pausing", "paused", "resuming"]
+
+
+class PauseStatus(msgspec.Struct, frozen=True, kw_only=True):
+    """The progress of ``gossamer pause`` and ``gossamer resume``."""
+
+    stage: PauseStage
+    """The device's memory is free only while this is ``paused``."""
+    resumes_in_s: float | None = None
+    """None if the pause lasts until ``gossamer resume``."""
+    failure: str = ""
+    """Why the last attempt to resume failed; empty if it did not."""
 
 
 class FinishVotes(msgspec.Struct, frozen=True, kw_only=True):
@@ -271,7 +286,7 @@ class PeerStatus(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     """The member's display name; empty if it has none or has never been connected to this node."""
     phase: str = ""
-    """``waiting``, ``idle`` or ``finished`` if a live member is known not to be training; otherwise empty."""
+    """``waiting``, ``idle``, ``paused`` or ``finished`` if a live member is known not to train; otherwise empty."""
     connected: bool
     relay: str | None = None
     """The relay that carries the connection; None if it is direct."""
@@ -376,6 +391,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     measuring: bool = False
     """True while the phase is ``merging`` only because the final merge's loss is being measured."""
     waiting: WaitStatus | None = None
+    pause: PauseStatus | None = None
+    """None unless the node is paused. It stays paused if the run finishes in the meantime."""
     newcomers: list[JoiningPeer] = []
     problem: str
     """The most serious current problem and its fix; empty if there is none."""
@@ -528,7 +545,19 @@ def remaining_text(status: NodeStatus) -> str:
     return f"about {rough_duration(status.remaining_s)} left" if status.remaining_s else ""
 
 
+def pause_text(pause: PauseStatus) -> str:
+    if pause.stage == "pausing":
+        return "finishing the step and writing a checkpoint"
+    if pause.stage == "resuming":
+        return "loading the model"
+    if pause.resumes_in_s is None:
+        return "the device is free until you resume"
+    return f"the device is free for another {rough_duration(pause.resumes_in_s)}"
+
+
 def phase_text(status: NodeStatus) -> str:
+    if status.pause is not None and status.phase not in ("finished", "stopping"):
+        return status.pause.stage
     return "measuring the held-out loss" if status.measuring else status.phase
 
 

@@ -24,7 +24,20 @@ GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet
 """Commands that need a subcommand."""
 COMMANDS = (
     *("init", "run", "runs", "join", "swarms", "advertise", "status", "top", "dashboard", "peers", "invite"),
-    *("export", "eval", "chat", "sample", "start", "finish", "stop", "doctor", "version", "help"),
+    *(
+        "export",
+        "eval",
+        "chat",
+        "sample",
+        "start",
+        "pause",
+        "resume",
+        "finish",
+        "stop",
+        "doctor",
+        "version",
+        "help",
+    ),
 )
 WITHOUT_HOME = ("testnet", "sim", "version", "help", "train new")
 TESTNET_EQUIVALENTS = {

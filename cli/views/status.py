@@ -24,9 +24,11 @@ from gossamer.node.status import (
     MixReport,
     NodeStatus,
     PaceStatus,
+    PauseStatus,
     PeerStatus,
     WeightsDownload,
     number_text,
+    pause_text,
     phase_text,
     pluralize,
     remaining_text,
@@ -173,6 +175,7 @@ _STATE_STYLES = {
     "alive": "green",
     "waiting": "cyan",
     "idle": "cyan",
+    "paused": "cyan",
     "finished": "green",
     "suspect": "yellow",
     "gone": "red",
@@ -274,6 +277,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
             f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]  {remaining_text(status)}".rstrip(),
         ),
         *([("stop", f"early, because {escape(status.stop_reason)}")] if status.stop_reason else []),
+        *([("pause", f"{pause_text(status.pause)}{_resume_advice(status.pause)}")] if status.pause else []),
         *_waiting_lines(status),
         ("train", _training_text(status)),
         *([("logged", _logged_text(status.logged))] if status.logged else []),
@@ -285,6 +289,10 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ("disk", f"{stored} of shared weights  checkpoint at step {status.checkpoint_step:,}"),
         *([("charts", _tensorboard_command(status))] if status.tensorboard_dir else []),
     ]
+
+
+def _resume_advice(pause: PauseStatus) -> str:
+    return "    to continue now: gossamer resume" if pause.stage == "paused" else ""
 
 
 def _training_text(status: NodeStatus) -> str:

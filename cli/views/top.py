@@ -28,7 +28,7 @@ from gossamer.cli.views.status import (
     status_lines,
 )
 from gossamer.node.home.config import format_bytes
-from gossamer.node.status import NodeStatus, members_by_state
+from gossamer.node.status import NodeStatus, members_by_state, phase_text
 
 SAMPLES_MAX = 3600
 """One hour at one sample per second."""
@@ -122,8 +122,9 @@ def snapshot_line(snapshot: TopSnapshot) -> str:
         return f"{duration(status.uptime_s):>6}  {status.phase}: {one_line(status.doing)}{problem}"
     if status.waiting is not None:
         problem = f"  {len(status.waiting.ready)} of {status.waiting.wanted} members ready{problem}"
+    phase = phase_text(status) if status.pause else status.phase
     return (
-        f"{duration(status.uptime_s):>6}  {status.phase:<9} {progress_text(status)}"
+        f"{duration(status.uptime_s):>6}  {phase:<9} {progress_text(status)}"
         f"  {_speed_text(snapshot)}  {members_text(status)}{problem}"
     )
 

@@ -43,6 +43,7 @@ class SimLink:
 
     def __init__(self, learner: Learner, is_paused: Callable[[], bool]) -> None:
         self.is_closed = False
+        self.ended = trio.Event()
         self._is_paused = is_paused
         self._queued: tuple[Call, Add | Write] | None = None
         self._learner = learner
@@ -81,6 +82,7 @@ class SimLink:
         if self._queued is not None:
             self._queued[0].future.set_exception(TrainerGone())
         self.is_closed, self._queued = True, None
+        self.ended.set()
 
     def weights_once_served(self) -> Tensor:
         if self._queued is None:
@@ -154,23 +156,24 @@ class SimLauncher:
     def __init__(self, trainer: SimTrainer, initial: bytes) -> None:
         self._trainer = trainer
         self._initial = initial
-        self._ended = trio.Event()
-        self._restart_s = 0.0
+        self.restart_s = 0.0
         self.scope = trio.CancelScope()
         """Ends the supervision."""
 
     def kill(self, restart_s: float) -> None:
-        self._restart_s = restart_s
+        self.restart_s = restart_s
         self._trainer.kill()
-        self._ended.set()
+
+    def close(self) -> None:
+        self._trainer.process.close()
 
     async def wait_ended(self) -> GossamerError:
-        await self._ended.wait()
+        await self._trainer.process.ended.wait()
         return TrainerGone()
 
     async def relaunch(self) -> SimLink:
-        await trio.sleep(self._restart_s)
-        trainer, self._ended = self._trainer, trio.Event()
+        await trio.sleep(self.restart_s)
+        trainer = self._trainer
         trainer.learner.load(self._initial)
         trainer.process = SimLink(trainer.learner, lambda: trainer.is_paused)
         return trainer.process

@@ -57,7 +57,7 @@ class SimMachine:
     has_large_model: bool = False
     """If true, its nodes contribute without a snapshot, as they do for models above ``SNAPSHOT_VALUES_MAX``."""
     launcher: SimLauncher | None = None
-    """Set once a trainer of the running node has been killed."""
+    """Set once a trainer of the running node has been killed or paused."""
     corrupt: Callable[[Any], None] | None = None
     """Patches each node on this machine to be Byzantine (``netsim.world.attackers``)."""
     bootstrap: tuple[int, ...] = ()
@@ -215,13 +215,20 @@ class World:
 
     def kill_trainer(self, number: int, restart_s: float) -> None:
         """Kill the trainer of the machine's node, if there is one. The next one takes ``restart_s`` to start."""
-        machine = self.machines[number]
-        if (node := machine.weights_node) is None:
-            return
+        if (node := self.machines[number].weights_node) is not None:
+            self._launcher(self.machines[number], node).kill(restart_s)
+
+    def pause(self, number: int, seconds: float | None = None, *, restart_s: float = 0.0) -> None:
+        """Pause the machine's node, if there is one, as ``gossamer pause`` does."""
+        if (node := self.machines[number].weights_node) is not None:
+            self._launcher(self.machines[number], node).restart_s = restart_s
+            node.pause.request(seconds)
+
+    def _launcher(self, machine: SimMachine, node: WeightsNode) -> SimLauncher:
         if machine.launcher is None:
             machine.launcher = SimLauncher(trainer_of(node), cast(Learner, self._learners(machine)).save())
             self._nursery.start_soon(self._supervise_trainer, machine, node.mode, machine.launcher)
-        machine.launcher.kill(restart_s)
+        return machine.launcher
 
     async def _supervise_trainer(self, machine: SimMachine, mode: WeightsMode, launcher: SimLauncher) -> None:
         with launcher.scope, contextlib.suppress(TrainerGone):

@@ -18,7 +18,9 @@ from gossamer.node.daemon.control.socket import (
     Handler,
     HandOver,
     MergeNow,
+    Pause,
     PreviewMerge,
+    Resume,
     Rollback,
     VerifyLogs,
 )
@@ -32,6 +34,7 @@ from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport
 from gossamer.node.node import Node
+from gossamer.node.pause import check_pausable
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -39,6 +42,7 @@ from gossamer.node.status import (
     MergePreview,
     MergeReport,
     NodeStatus,
+    PauseStatus,
 )
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
@@ -72,6 +76,8 @@ class NodeHandlers(ContactHandlers):
     def handlers(self) -> dict[str, Handler]:
         return super().handlers() | {
             "start": self._lobby.start,
+            "pause": self.pause,
+            "resume": self.resume,
             "merge_now": self.merge_now,
             "block": self.block,
             "rollback": self.rollback,
@@ -97,6 +103,16 @@ class NodeHandlers(ContactHandlers):
         self._node.is_handing_over = True
         await super().hand_over(request)
         return {"settled": not waiting.cancelled_caught}
+
+    async def pause(self, request: Pause) -> PauseStatus | None:
+        check_pausable(self._node.spec)
+        self._node.pause.request(request.for_s)
+        return self._node.pause.status()
+
+    async def resume(self, _: Resume) -> dict[str, Any]:
+        was_paused = self._node.pause.status() is not None
+        self._node.pause.cancel()
+        return {"was_paused": was_paused}
 
     async def merge_now(self, _: MergeNow) -> MergeReport:
         return await self._mode.merge_now(MERGE_NOW_TIMEOUT_S)

@@ -19,6 +19,7 @@ from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
 from gossamer.node.model.results import write_result
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.link import TrainerGone, TrainerPaused
 from gossamer.node.trainer.protocol import UseModel
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.spec.run_spec import RunSpec, needs_program
@@ -41,7 +42,12 @@ class TrainersModel:
 
     async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
         flat = [memory_of(tensor.flatten()) for tensor in weights.values()]
-        return await in_thread(lambda: self._trainer.link().send(UseModel(request), flat).result(kind))
+        try:
+            return await in_thread(lambda: self._trainer.link().send(UseModel(request), flat).result(kind))
+        except TrainerGone:
+            if self._trainer.is_released:
+                raise TrainerPaused from None
+            raise
 
 
 class OwnModel:

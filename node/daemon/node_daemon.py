@@ -286,7 +286,7 @@ async def _finish(
     status = commands.snapshot()
     before = await node.mode.initial_loss()
     after = status.last_merge.loss_merged if status.last_merge else None
-    if after is None and "merged" in node.options.measures:
+    if after is None and "merged" in node.options.measures and not node.pause.is_active:
         try:
             after = (await commands.evaluate(Evaluate(which="anchor" if status.last_merge else "live")))[
                 "loss"

@@ -1,6 +1,7 @@
 """The node's handle on the built-in trainer, which runs in a process of its own (``node.trainer.builtin``).
 
 If that process dies, async methods wait for its replacement. The others raise TrainerGone, so that no worker waits.
+During a pause, all methods that need the process raise TrainerPaused.
 """
 
 from __future__ import annotations
@@ -16,7 +17,7 @@ from torch import Tensor
 from gossamer.common.background import in_thread
 from gossamer.common.buffers import Data
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.trainer.link import Call, Link, TrainerGone
+from gossamer.node.trainer.link import Call, Link, TrainerGone, TrainerPaused
 from gossamer.node.trainer.protocol import (
     BeginCheckpoint,
     Command,
@@ -65,13 +66,24 @@ class MirroredReader(SharedReader):
 
 class BuiltinHandle(TrainerHandle):
     def link(self) -> Link:
-        """Return the link to a trainer that has the live weights. Raises TrainerGone."""
+        """Return the link to a trainer that has the live weights. Raises TrainerGone or TrainerPaused."""
         if (link := self._link) is None or not self.has_weights:
-            raise TrainerGone
+            raise TrainerPaused if self.is_released else TrainerGone
         return link
 
+    def release(self) -> None:
+        """Take over the live weights from a trainer that takes no steps, and disconnect it, which makes it exit."""
+        with self._lock:
+            link = self.link()
+            self._fetch()
+            self._buffer.take_over()
+            self.is_released, self._link = True, None
+        link.close()
+
     async def _wait_for_trainer(self) -> None:
-        while self._link is None or not self.has_weights:  # noqa: ASYNC110 - other threads change both
+        while self._link is None or not self.has_weights:  # Other threads change both.
+            if self.is_released:
+                raise TrainerPaused
             await trio.sleep(REPLACEMENT_POLL_S)
 
     async def repeated(self, work: Callable[[], T], cost_s: float | None = None) -> T:
@@ -102,6 +114,8 @@ class BuiltinHandle(TrainerHandle):
             return link
 
     def peek(self, at: slice) -> Tensor:
+        if self.is_released:
+            return super().peek(at)
         link = self.link() if self.is_up_to_date else self._free_buffer()
         return torch.frombuffer(link.send(Peek(at.start, at.stop)).wait()[1], dtype=torch.float32)
 

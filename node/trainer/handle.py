@@ -44,6 +44,8 @@ class TrainerHandle(abc.ABC):
 
     costs = Costs()
     reader: SharedReader | None = None
+    is_released = False
+    """True from ``BuiltinHandle.release`` until the next trainer is attached. The node holds the weights meanwhile."""
 
     def __init__(self, spec: RunSpec, layout: ParameterLayout, compute: Compute, folder: Path) -> None:
         self.spec = spec
@@ -79,7 +81,7 @@ class TrainerHandle(abc.ABC):
             if keeps_its_weights:
                 self._buffer.free()
             self._buffer.move_to(values)
-            self._link, self._limit = link, 0
+            self._link, self._limit, self.is_released = link, 0, False
             self._post()
 
     def keep_trainers_weights(self) -> None:

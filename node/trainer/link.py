@@ -35,6 +35,20 @@ class TrainerGone(WeightsUnavailable):
         )
 
 
+class TrainerPaused(WeightsUnavailable):
+    """The trainer has been ended by ``gossamer pause``."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "the node is paused, so its model is not loaded",
+            why="a pause frees the device's memory",
+            fix=[
+                "load it again: gossamer resume",
+                "or stop the node, after which export and chat read the model from disk: gossamer stop",
+            ],
+        )
+
+
 class Call(NamedTuple):
     """A command that has been sent."""
 

@@ -123,7 +123,12 @@ class Checkpointer:
                     raise
 
     async def _write(self) -> bytes:
-        """Write a checkpoint and return the merge that it is based on."""
+        """Write a checkpoint and return the merge that it is based on.
+
+        A paused node keeps the checkpoint of its last step. After a restart, it adopts the last merge again.
+        """
+        if self._trainer.is_released:
+            return self._based_on()
         based_on, (step, state) = await self._trainer.between_steps(
             lambda: (self._based_on(), self._trainer.checkpoint())
         )

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.heartbeat_fields import Signals
+from gossamer.node.heartbeat_fields import Signals, is_paused
 from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.status import MergeReport, NodeStatus, duration
@@ -51,12 +51,15 @@ class BuiltinDriver:
         await self._mode.recorder.begin(
             lambda: self._mode.trainer.step == 0 and self._mode.merger.head_record is None
         )
-        await self._node.wait_for_release()
         slice_steps = 1
         # No step may follow the last checkpoint.
         while not self._node.is_stopping:
             is_over = self._mode.has_final_merge()
             match self._mode.schedule.plan():
+                case _ if self._node.pause.is_wanted:
+                    await self._pause()
+                case _ if self._node.is_held:
+                    await self._node.wait_for_release()
                 case Train() if not is_over and self._mode.merger.is_catching_up:
                     await self._wait_for_weights()
                 case Train(steps_max=steps_max) if not is_over:
@@ -75,6 +78,23 @@ class BuiltinDriver:
                     self._node.phase = "finished"
                     await self._trainer.pause()
                     await self._node.changed.wait()
+
+    async def _pause(self) -> None:
+        """End the trainer after a checkpoint, and wait until the supervisor has started the next one."""
+        node, mode, trainer = self._node, self._mode, self._trainer
+        await trainer.pause()
+        mode.schedule.step = trainer.step
+        node.pause.is_active = True
+        node.forget_speed()
+        node.publish_heartbeat()
+        await mode.checkpointer.take()
+        if node.pause.is_wanted and not node.is_stopping:
+            await trainer.repeated(trainer.release)
+        while trainer.is_released and not node.is_stopping:
+            node.phase = "finished" if isinstance(mode.schedule.plan(), Finished) else "paused"
+            await node.changed.wait()
+        node.pause.is_active = trainer.is_released
+        node.publish_heartbeat()
 
     async def _wait_for_weights(self) -> None:
         """Take no steps on weights that are about to be replaced. The data in them would be read, but never learned."""
@@ -96,10 +116,13 @@ class BuiltinDriver:
         return await self._mode.merges.merge_now(timeout_s)
 
     def annotate(self, status: NodeStatus) -> NodeStatus:
-        return replace(status, remaining_s=remaining_s(self._mode, status.held_out_bytes))
+        left_s = remaining_s(self._mode, status.held_out_bytes)
+        return replace(status, remaining_s=left_s, pause=self._node.pause.status())
 
     def phase_of(self, beat: Heartbeat) -> str | None:
-        return "finished" if self._node.phase == "finished" and beat.head == self._mode.merger.head else None
+        if self._node.phase == "finished" and beat.head == self._mode.merger.head:
+            return "finished"
+        return "paused" if is_paused(beat) else None
 
     def learning_problem(self) -> str:
         if (last := self._mode.merges.last) is not None:

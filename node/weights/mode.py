@@ -5,6 +5,7 @@ This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the `
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
@@ -43,6 +44,7 @@ from gossamer.node.status import (
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.data_sharing import DataSharing
@@ -284,9 +286,10 @@ class WeightsMode:
     async def initial_loss(self) -> float | None:
         loss = self.merges.loss_at_start
         if loss is None and self._initial_weights is not None and self.evaluator:
-            loss = await self.evaluator.loss(self._initial_weights)
-            if self.is_pretrained():
-                await self.merges.record_loss_at_start(loss)
+            with contextlib.suppress(TrainerPaused):
+                loss = await self.evaluator.loss(self._initial_weights)
+                if self.is_pretrained():
+                    await self.merges.record_loss_at_start(loss)
         return loss
 
     def is_pretrained(self) -> bool:
@@ -409,7 +412,8 @@ class WeightsMode:
         committed = self.merger.chain.get(host.head)
         if committed is not None and self.schedule.is_final(committed.record.point):
             await self.early_stopping.on_final_merge(self.merger)
-            await self.recorder.finish(merge)
+            with contextlib.suppress(TrainerPaused):
+                await self.recorder.finish(merge)
         else:
             self.recorder.offer(merge)
 

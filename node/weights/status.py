@@ -65,6 +65,7 @@ def list_problems(mode: WeightsMode) -> list[str]:
     return [
         *mode.node.contact.problems(),
         mode.trainer_problem,
+        mode.node.pause.problem,
         *mode.defense.problems(),
         mode.driver.learning_problem(),
         mode.node.stall_problem(),

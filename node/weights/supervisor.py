@@ -1,4 +1,4 @@
-"""Replaces the built-in trainer if it dies while the node runs."""
+"""Replaces the built-in trainer if it dies while the node runs, and at the end of a pause."""
 
 from __future__ import annotations
 
@@ -10,6 +10,7 @@ from typing import Protocol
 import structlog
 import trio
 
+from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.node.checkpoints import Checkpoints
@@ -38,12 +39,19 @@ class Launcher(Protocol):
     async def begin_afresh(self) -> None:
         """Make the run's initial weights the live weights of the attached trainer."""
 
+    def close(self) -> None:
+        """End the trainer, which may still be starting."""
+
 
 async def supervise(mode: WeightsMode, launcher: Launcher) -> None:
     """Restart the trainer whenever it dies. Raises its error if that does not help."""
     restarts, started_s = 0, trio.current_time()
     failure = await launcher.wait_ended()
     while True:
+        if mode.trainer.is_released:
+            await _resume_after_pause(mode, launcher)
+            failure = await launcher.wait_ended()
+            continue
         restarts = 1 if trio.current_time() - started_s > HEALTHY_S else restarts + 1
         if restarts > RESTARTS_MAX:
             raise failure
@@ -51,7 +59,7 @@ async def supervise(mode: WeightsMode, launcher: Launcher) -> None:
         log.warning("problem", text=mode.trainer_problem, why=failure.why, fix=failure.fix)
         started_s = trio.current_time()
         try:
-            await _restart(mode, launcher)
+            await _attach(mode, launcher, *await _load(mode, launcher))
         except GossamerError as error:
             failure = error
         else:
@@ -60,12 +68,50 @@ async def supervise(mode: WeightsMode, launcher: Launcher) -> None:
             failure = await launcher.wait_ended()
 
 
-async def _restart(mode: WeightsMode, launcher: Launcher) -> None:
-    """Restore the optimizer from the checkpoint, and the weights from the last merge if that is newer."""
-    trainer, host, link = mode.trainer, mode.merge_host, await launcher.relaunch()
+async def _resume_after_pause(mode: WeightsMode, launcher: Launcher) -> None:
+    """Return once the pause is over and a new trainer is attached."""
+    pause = mode.node.pause
+    while mode.trainer.is_released:
+        launcher.close()
+        pause.has_freed_device = True
+        log.info("paused", step=mode.trainer.step)
+        await pause.wait_over()
+        pause.has_freed_device = False
+        log.info("resuming")
+        try:
+            if loaded := await _load_unless_paused(mode, launcher):
+                await _attach(mode, launcher, *loaded)
+        except GossamerError as error:
+            pause.failed_to_resume(error)
+            log.warning("problem", text=pause.problem, fix=error.fix)
+    log.info("resumed", step=mode.trainer.step)
+    mode.node.changed.notify()
+
+
+async def _load_unless_paused(mode: WeightsMode, launcher: Launcher) -> tuple[Link, bytes | None] | None:
+    async def give_up() -> None:
+        await mode.node.pause.wait_wanted()
+        loading.cancel()
+
+    with trio.CancelScope() as loading:
+        async with open_service_nursery() as nursery:
+            nursery.start_soon(give_up)
+            return await _load(mode, launcher)
+    return None
+
+
+async def _load(mode: WeightsMode, launcher: Launcher) -> tuple[Link, bytes | None]:
+    """Start a trainer from the checkpoint. Return its link, and the merge that its weights are based on."""
+    link = await launcher.relaunch()
     based_on = await _restore_checkpoint(Checkpoints(mode.node.runtime.disk), launcher)
     # The node's counters are in heartbeats and merge weights, so they never go back.
-    await launcher.move(Skip(trainer.step, trainer.tokens))
+    await launcher.move(Skip(mode.trainer.step, mode.trainer.tokens))
+    return link, based_on
+
+
+async def _attach(mode: WeightsMode, launcher: Launcher, link: Link, based_on: bytes | None) -> None:
+    """Give the trainer the weights that the node holds, or else those of the last merge if they are newer."""
+    trainer, host = mode.trainer, mode.merge_host
     await trainer.between_steps(partial(trainer.attach, link))
     keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
     await host.replace_lost_weights(based_on, launcher.begin_afresh if based_on is None else keep_checkpoint)

@@ -75,6 +75,19 @@ class HandOver(Params, frozen=True):
     wait_s: Annotated[float, Meta(ge=0, le=600)]
 
 
+PAUSE_S_MAX = 365 * 86400
+
+
+class Pause(Params, frozen=True):
+    """``pause`` -> PauseStatus: begin to free the device, for ``for_s`` seconds or until ``resume``."""
+
+    for_s: Annotated[int, Meta(ge=1, le=PAUSE_S_MAX)] | None = None
+
+
+class Resume(Params, frozen=True):
+    """``resume`` -> {was_paused}: begin to load the model again. ``status`` shows the progress of both methods."""
+
+
 class MergeNow(Params, frozen=True):
     """``merge_now`` -> MergeReport, once the merge is committed."""
 
@@ -189,6 +202,8 @@ METHODS: Mapping[str, type[Params]] = {
     "start": Start,
     "stop": Stop,
     "hand_over": HandOver,
+    "pause": Pause,
+    "resume": Resume,
     "merge_now": MergeNow,
     "block": Block,
     "rollback": Rollback,

@@ -51,6 +51,16 @@ GAUGES: tuple[tuple[str, str, Read], ...] = (
     ("gossamer_tokens_per_second", "Smoothed training throughput.", lambda s: s.tokens_per_s),
     ("gossamer_loss", "Smoothed training loss per token, byte or example.", lambda s: s.loss),
     ("gossamer_problem", "1 while the node has a problem; its status says which.", lambda s: bool(s.problem)),
+    (
+        "gossamer_paused",
+        "1 while a pause keeps the device free.",
+        lambda s: bool(s.pause and s.pause.stage == "paused"),
+    ),
+    (
+        "gossamer_members_paused",
+        "Other members that are paused.",
+        lambda s: sum(peer.phase == "paused" for peer in s.peers),
+    ),
     ("gossamer_connections", "Connected members.", lambda s: sum(peer.connected for peer in s.peers)),
     (
         "gossamer_relayed_connections",

@@ -11,7 +11,15 @@ from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
-from gossamer.node.status import NodeStatus, number_text, phase_text, pluralize, remaining_text, steps_text
+from gossamer.node.status import (
+    NodeStatus,
+    number_text,
+    pause_text,
+    phase_text,
+    pluralize,
+    remaining_text,
+    steps_text,
+)
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
@@ -31,6 +39,8 @@ def progress_text(status: NodeStatus) -> str:
         return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
     steps = steps_text(status.step, status.steps_total)
     match status.phase:
+        case phase if status.pause is not None and phase != "stopping":
+            return f"{phase_text(status)}, {steps}: {pause_text(status.pause)}"
         case "idle":
             return f"idle, {steps}: holding the weights until a program attaches"
         case "starting" if status.is_custom:

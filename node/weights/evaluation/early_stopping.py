@@ -24,6 +24,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import FinishVotes, pluralize
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
+from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
 from gossamer.p2p.transport import PeerId
 
@@ -102,6 +103,8 @@ class EarlyStopping:
         if self._patience is not UNSET:
             spec = self._node.spec
             votes = self._votes(merger, self._wants_stop, lambda beat: Signals.read(spec, beat).votes_to_stop)
+            paused = paused_members(self._node)  # They measure no losses, so they abstain.
+            votes = {peer: vote for peer, vote in votes.items() if peer not in paused}
             self._has_majority = sum(votes.values()) >= quorum(votes)
         return self._has_majority or self._is_requested
 

@@ -6,6 +6,7 @@ evaluated in pieces of at most one batch, which take turns with inner steps and 
 
 from __future__ import annotations
 
+import contextlib
 import math
 import statistics
 from collections import deque
@@ -27,6 +28,7 @@ from gossamer.node.runtime import Runtime
 from gossamer.node.status import CurvePoint, MergeReport
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.trainer.protocol import SampleFacts
 from gossamer.training.outer.state import ModelOuterState
 
@@ -120,12 +122,14 @@ class CurveRecorder:
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
         is_due = merge.step >= (1 + GAP_SHARE) * self.curve.last_step and self.budget.allows_measurement()
+        is_due &= not self._trainer.is_released
         if self._evaluator and is_due and self._merges_in.statistics().tasks_waiting_receive:
             self._merges_in.send_nowait(merge)
 
     async def run(self) -> None:
         while True:
-            await self._add(await self._merges_out.receive(), is_final=False)
+            with contextlib.suppress(TrainerPaused):
+                await self._add(await self._merges_out.receive(), is_final=False)
 
     async def finish(self, merge: AdoptedMerge) -> None:
         """Measure the final merge. If an earlier one is better, also measure that on all of the held-out data."""

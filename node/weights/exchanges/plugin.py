@@ -13,6 +13,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.heartbeat_fields import is_paused
 from gossamer.node.node import rate_limiter_for
 from gossamer.node.status import MergePreview, NodeStatus
 from gossamer.node.weights.exchanges.exchange import Exchanger
@@ -83,6 +84,8 @@ class PeerExchanges:
             raise needs_program(self._mode.node.spec, "cannot be evaluated by the node")
         swarm, trainer, layout = self._contact.swarm, evaluator.trainer, evaluator.trainer.layout
 
+        trainer.link()  # Fail before the downloads if there is no model to evaluate them with.
+
         def measure() -> tuple[torch.Tensor, list[MeasuredValues]]:
             own = trainer.read()
             return own, [
@@ -150,6 +153,8 @@ class PeerExchanges:
         """Return whether ``peer`` is alive, not blocked, and not so far behind that mixing would undo progress."""
         member = self._contact.members.get(peer, trio.current_time())
         if member is None or member.state != "alive":
+            return False
+        if is_paused(member.heartbeat) or self._mode.node.pause.is_active:
             return False
         warmed_up = member.heartbeat.tokens >= WARMING_UP_TOKENS_SHARE * self._mode.trainer.tokens
         reputation = self._contact.reputation

@@ -74,6 +74,8 @@ class SnapshotServer:
             raise CallRefused("banned", "this node does not serve you for now")
         if want.fragment >= self._trainer.layout.fragments:
             raise CallRefused("no-fragment", f"this run has {self._trainer.layout.fragments} fragments")
+        if self._trainer.is_released:
+            raise CallRefused("busy", "this member is paused")
         async with self._answering:
             pinned = self._pinned.setdefault(want.fragment, deque())
             if not pinned or trio.current_time() >= pinned[-1].shared_until_s:

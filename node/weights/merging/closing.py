@@ -1,4 +1,4 @@
-"""Closing merges: the final merge of a run, and the last one of a member that leaves.
+"""Closing merges: the final merge of a run, and the last one of a member that leaves or pauses.
 
 Error feedback leaves a third of each 2-bit pseudo-gradient to later merges. When none will follow, a member sends fp32
 or, if that would take too long, 8 bits. The owners then send their sums as precisely, including their own residuals.
@@ -16,9 +16,10 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.outer_step import ADOPTED_WAIT_S
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.weights.merging.host import NodeMergeHost
+from gossamer.node.weights.merging.host import LEFT_OUT_MAX, NodeMergeHost
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.pace import Pace
+from gossamer.node.weights.pacing.pauses import are_all_voters_paused, paused_members
 from gossamer.p2p.transport import PeerId
 
 EXACT_SHARE, EXACT_S_MIN, EXACT_S_MAX = 0.02, 1.0, 30.0
@@ -43,7 +44,9 @@ class ClosingMerges:
         self._leaving: Merger | None = None
 
     def slow_members(self) -> frozenset[PeerId]:
-        return self._pace.slow_members()
+        """Paused members count too, unless no other member could propose."""
+        slow, paused = self._pace.slow_members(), paused_members(self._node)
+        return slow | paused if paused and not are_all_voters_paused(self._node) else slow
 
     def slowest_step_s(self) -> float:
         return self._pace.slowest_step_s()
@@ -51,18 +54,30 @@ class ClosingMerges:
     async def takes_part(self, point: int) -> bool:
         if (merger := self._leaving) is None:
             has_left = self._node.is_stopping and self._host.shape.closing
+            if self._node.pause.is_active:
+                return not has_left and self._takes_part_while_paused(point)
             return not has_left and await self._pace.takes_part(point)
         with trio.move_on_after(ADOPTED_WAIT_S):  # The last merge may have been the closing one.
             while merger.is_behind:  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
         return not merger.is_behind and not self._host.is_closed
 
+    def _takes_part_while_paused(self, point: int) -> bool:
+        """Contribute the last steps, but give up before so many merges have missed them that they are discarded."""
+        host = self._host
+        if paused_members(self._node) >= set(self._node.contact.swarm.alive()):
+            return True  # A merge needs at least one contribution.
+        if point >= host.shape.rules.points:
+            return host.has_unmerged_progress
+        return host.has_unmerged_steps and not host.pending and host.merges_missed < LEFT_OUT_MAX - 1
+
     def handover_interval_s(self) -> float:
         return self._pace.handover_interval_s()
 
     def precision(self, point: int) -> Precision:
         shape = self._host.shape
-        if not (shape.closing and (self._leaving is not None or point >= shape.rules.points)):
+        is_last = self._leaving is not None or self._node.pause.is_active or point >= shape.rules.points
+        if not (shape.closing and is_last):
             return Precision.USUAL
         precision = self._affordable()
         is_slow = self._transfer_s(Precision.FINE) > max(FINAL_S_MIN, self._limit_s())

@@ -156,7 +156,11 @@ class NodeMergeHost:
     def has_unmerged_progress(self) -> bool:
         """True if steps, or a compression error that a closing merge could deliver, are only in the live weights."""
         has_error = bool(self.shape.closing) and not self.is_closed
-        return has_error or self._trainer.tokens > self.tokens_at_last_merge
+        return has_error or self.has_unmerged_steps
+
+    @property
+    def has_unmerged_steps(self) -> bool:
+        return self._trainer.tokens > self.tokens_at_last_merge
 
     async def contribute(
         self, parent: bytes, moved: Sequence[int], precision: Precision

@@ -6,6 +6,7 @@ restarts. It assumes that adoptions arrive oldest first, each after the live wei
 
 from __future__ import annotations
 
+import contextlib
 import math
 from collections.abc import Awaitable, Callable
 from typing import Any
@@ -27,6 +28,7 @@ from gossamer.node.recipe import Recipe
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
@@ -282,8 +284,10 @@ class MergeTracker:
     ) -> float | None:
         if not self._evaluator or which not in self._evaluator.measures or not self._ends_training(adoption):
             return None
-        values = weights()
-        return None if values is None else await self._evaluator.loss(values)
+        if (values := weights()) is not None:
+            with contextlib.suppress(TrainerPaused):
+                return await self._evaluator.loss(values)
+        return None
 
     def _report_problem(self, text: str) -> None:
         self.problem = text

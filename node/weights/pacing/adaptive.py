@@ -38,6 +38,7 @@ from gossamer.node.weights.pacing.intervals import (
     own_interval,
 )
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
+from gossamer.node.weights.pacing.pauses import are_all_voters_paused, counted_heartbeats
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.p2p.transport import PeerId
@@ -90,7 +91,8 @@ class AdaptivePace:
 
     def swarm(self) -> SwarmPace:
         local = self._contact.local
-        newcomer = None if self._contact.members.is_established(local) else local
+        is_counted = self._contact.members.is_established(local) or are_all_voters_paused(self._node)
+        newcomer = None if is_counted else local
         limit = partial(
             self.shares.limit,
             readings=readings_of(self._contact, self._trainer.reader, self._node.steps_per_s),
@@ -103,7 +105,7 @@ class AdaptivePace:
     def _members(self) -> dict[PeerId, MemberPace]:
         total = self._schedule.steps_total
         members = {self._contact.local: self._own()}
-        for peer, beat, age_s in self._contact.members.latest_heartbeats(trio.current_time()):
+        for peer, beat, age_s in counted_heartbeats(self._node):
             if beat.pace is not UNSET:
                 step = beat.step + beat.pace.steps_skipped + beat.steps_per_s * age_s
                 members[peer] = MemberPace(

@@ -7,10 +7,12 @@ import trio
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.host import FullParticipation
 from gossamer.gossip.merge.merger import Merger
+from gossamer.node.heartbeat_fields import is_paused
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
+from gossamer.node.weights.pacing.pauses import counted_heartbeats, paused_members
 from gossamer.node.weights.pacing.schedule import MemberProgress, MergeWatch, NodeSchedule, has_stragglers
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.p2p.transport import PeerId
@@ -41,6 +43,7 @@ class FixedPace(FullParticipation):
             point = self._schedule.points_passed
             members = self._progress()
             others_known = len(self._node.contact.book) > 0 and not merger.others_have_left
+            others_known &= not paused_members(self._node)  # This node is evidently not cut off.
             if self._watch.due(point, members, trio.current_time(), others_known=others_known):
                 merger.due(self._watch.passed(point, members))
             elif merges.is_settled():
@@ -56,10 +59,18 @@ class FixedPace(FullParticipation):
         return self._schedule.is_near(point, self._progress(without=proposer))
 
     def _progress(self, without: PeerId | None = None) -> list[MemberProgress]:
-        """Return the progress of this node, followed by that of every other live member except ``without``."""
+        """Return the progress of this node, followed by that of every other live member except ``without``.
+
+        Paused members are left out. If that leaves none, ``without`` counts after all, or else this node.
+        """
         own = MemberProgress(self._trainer.step, self._schedule.steps_total, self._node.steps_per_s)
-        heartbeats = self._node.contact.members.latest_heartbeats(trio.current_time())
-        return [own, *(_progress_now(beat, age_s) for peer, beat, age_s in heartbeats if peer != without)]
+        others = {
+            peer: _progress_now(beat, age_s)
+            for peer, beat, age_s in counted_heartbeats(self._node)
+            if not is_paused(beat)
+        }
+        rest = [progress for peer, progress in others.items() if peer != without]
+        return (rest or [*others.values()] or [own]) if self._node.pause.is_active else [own, *rest]
 
     def slowest_step_s(self) -> float:
         """Return the step time of the slowest training member, or 0 if none is known."""

@@ -12,12 +12,13 @@ import msgspec
 import pytest
 import trio
 import trio.testing
+from msgspec.structs import replace
 from prometheus_client import Metric
 from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
 from gossamer.node.daemon.monitoring.metrics import CONTRIBUTORS_MAX, LAG_PROBE_S, PAGE_S_MAX, MetricsPage
-from gossamer.node.status import MEMBER_STATES, PHASES, NodeStatus
+from gossamer.node.status import MEMBER_STATES, PHASES, NodeStatus, PauseStatus
 from tests.cli.fake_node import MERGE, PEERS, RECORDS, custom_status, status_of
 from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE
 
@@ -39,6 +40,8 @@ GOSSIP = status_of(
 UNSEEN = {
     "gossamer_uptime_seconds",
     "gossamer_tokens",
+    "gossamer_paused",
+    "gossamer_members_paused",
     "gossamer_sent_today_bytes",
     "gossamer_received_today_bytes",
     "gossamer_merge_contributed",
@@ -138,6 +141,15 @@ async def test_metrics_match_the_status() -> None:
     assert {phase for phase, on in values(page["gossamer_phase"]).items() if on} == {"training"}
     (node,) = page["gossamer_node_info"].samples
     assert (node.labels["peer"], node.labels["run"], node.labels["unit"]) == (PEERS[0], "demo", "byte")
+
+
+async def test_metrics_show_pauses() -> None:
+    peers = [replace(GOSSIP.peers[0], phase="paused"), *GOSSIP.peers[1:]]
+    for stage, is_free in (("pausing", 0), ("paused", 1), ("resuming", 0)):
+        page = await page_of(replace(GOSSIP, phase="paused", pause=PauseStatus(stage=stage), peers=peers))
+        assert values(page["gossamer_paused"]) == {"": is_free}
+        assert values(page["gossamer_members_paused"]) == {"": 1}
+        assert values(page["gossamer_phase"])["paused"] == 1
 
 
 async def test_one_byte_mode_has_probe_metrics_instead_of_merge_metrics() -> None:
@@ -259,7 +271,7 @@ def test_grafana_distinguishes_a_down_node_from_every_phase() -> None:
     query = panels["phase"]["targets"][0]["expr"]
     (names,) = panels["phase"]["fieldConfig"]["defaults"]["mappings"]
     numbers = {int(number): name["text"] for number, name in names["options"].items()}
-    phases = {int(number): phase for phase, number in re.findall(r'phase="(\w+)"} \* (\d)', query)}
+    phases = {int(number): phase for phase, number in re.findall(r'phase="(\w+)"} \* (\d+)', query)}
     assert set(phases.values()) == set(PHASES)
     assert numbers == {0: "down"} | phases
     assert 'up{instance=~"$node"} * 0' in query

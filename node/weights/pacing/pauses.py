@@ -1,0 +1,39 @@
+"""How paused members affect the pace: they vote and adopt, but nobody waits for their steps."""
+
+from __future__ import annotations
+
+import trio
+
+from gossamer.node.heartbeat_fields import is_paused
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.time_remaining import Heartbeats
+from gossamer.p2p.transport import PeerId
+
+
+def paused_members(node: Node[Mode]) -> frozenset[PeerId]:
+    """Return the live members that are paused, which may include this node."""
+    members = node.contact.members.members(trio.current_time())
+    paused = {member.peer for member in members if member.state == "alive" and is_paused(member.heartbeat)}
+    return frozenset(paused | {node.contact.local} if node.pause.is_active else paused)
+
+
+def are_all_voters_paused(node: Node[Mode]) -> bool:
+    """Return whether only newcomers can be training. Their progress then counts, or they could never earn a vote."""
+    members = node.contact.members
+    paused = [is_paused(beat) for _, beat, _ in members.latest_heartbeats(trio.current_time())]
+    if members.is_established(node.contact.local):
+        paused.append(node.pause.is_active)
+    return bool(paused) and all(paused)
+
+
+def counted_heartbeats(node: Node[Mode]) -> Heartbeats:
+    """Return the other live members whose progress counts, with their latest heartbeats and the ages of those."""
+    members, now_s = node.contact.members, trio.current_time()
+    if not are_all_voters_paused(node):
+        return members.latest_heartbeats(now_s)
+    return [
+        (each.peer, each.heartbeat, each.unheard_s)
+        for each in members.members(now_s)
+        if each.state == "alive"
+    ]

@@ -1,0 +1,245 @@
+"""Whole swarms around ``gossamer pause``, in virtual time."""
+
+import msgspec
+import pytest
+import torch
+import trio
+
+from gossamer.common.errors import GossamerError
+from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.daemon.control.describe import describe
+from gossamer.node.model.requests import ModelFacts
+from gossamer.node.pause import check_pausable
+from gossamer.node.trainer.link import TrainerPaused
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.netsim.checked_world import EXCHANGING, SPEC, merging_every, simulate, with_merge
+
+STEP_S = 0.5
+
+
+def short(spec, steps=240):
+    """Return ``spec`` for a run of two minutes."""
+    spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
+    return merging_every(4, spec, step_s=STEP_S)
+
+
+FRIENDS, FIXED = short(SPEC), short(EXCHANGING)
+STRANGERS = with_merge(FRIENDS, robust=True, newcomers="earned")
+RUN_S = 240 * STEP_S
+
+
+def run(script, spec=FRIENDS, machines=2):
+    assert simulate(script, machines=machines, spec=spec, step_s=STEP_S) == []
+
+
+def status_of(node):
+    return describe(node, ModelFacts(device="cpu", parameters=1, unit="example"), "")
+
+
+def problems_of(node):
+    """Leave out the warning about the loss, whose threshold is meant for language models."""
+    return [problem for problem in node.problems() if problem != node.mode.driver.learning_problem()]
+
+
+async def until(condition, seconds=30):
+    with trio.fail_after(seconds):
+        while not condition():
+            await trio.sleep(0.1)
+
+
+async def pause(world, number, seconds=None):
+    world.pause(number, seconds, restart_s=3)
+    await until(lambda: world.machines[number].node.pause.has_freed_device)
+
+
+async def finish(*nodes):
+    await until(lambda: all(node.phase == "finished" for node in nodes), 2 * RUN_S)
+    assert len({node.mode.merges.last.weights_hash for node in nodes}) == 1
+
+
+def watch_merged_tokens(node):
+    """Return a list that collects the weight of each contribution of ``node`` that is merged."""
+    weights, host, adopted = [], node.mode.merge_host, node.mode.merge_host.adopted
+
+    def record(adoption):
+        weights.extend(entry.weight for entry in adoption.record.contributors if entry.peer == host.local)
+        adopted(adoption)
+
+    host.adopted = record
+    return weights
+
+
+@pytest.mark.parametrize(
+    ("spec", "machines"),
+    [(FRIENDS, 2), (STRANGERS, 2), (STRANGERS, 3), (FIXED, 2), (FIXED, 3)],
+    ids=["two friends", "two strangers", "three strangers", "two, fixed", "three, fixed"],
+)
+def test_the_others_finish_on_time_while_the_founder_is_paused(spec, machines):
+    async def script(world):
+        founder, *others = await world.start_all()
+        await trio.sleep(30)
+        await pause(world, 0)
+        step, height = founder.step, founder.mode.merger.head_height
+        await trio.sleep(15)
+        status = status_of(founder)
+        assert (status.phase, status.pause.stage, problems_of(founder)) == ("paused", "paused", [])
+        assert trainer_of(founder).process.is_closed
+        assert [peer.phase for peer in status_of(others[0]).peers if peer.peer == status.peer] == ["paused"]
+        assert problems_of(others[0]) == []
+
+        await finish(founder, *others)
+        assert trio.current_time() < 1.1 * RUN_S
+        assert founder.mode.merger.head_height - height >= (7 if spec is FIXED else 18)
+        assert founder.step == step == founder.checkpoints.step
+        assert not founder.mode.merge_host.has_unmerged_steps
+        assert founder.pause.has_freed_device, "the end of the run does not take the device back"
+
+    run(script, spec, machines)
+
+
+def test_newcomers_merge_while_the_only_voter_is_paused():
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: founder.mode.merger.head_height >= 2)
+        await pause(world, 0)
+        newcomers = [await world.start(number, bootstrap=0) for number in (1, 2)]
+        await trio.sleep(5)
+        assert founder.mode.merger.chain.current_round.members == {founder.contact.local}
+        height = founder.mode.merger.head_height
+        await trio.sleep(40)
+        assert founder.mode.merger.head_height - height >= 8
+        assert set(founder.mode.merges.last.contributors) == {node.contact.local for node in newcomers}
+        await finish(founder, *newcomers)
+
+    run(script, STRANGERS, machines=3)
+
+
+@pytest.mark.parametrize("spec", [FRIENDS, STRANGERS, FIXED], ids=["friends", "strangers", "fixed"])
+def test_every_step_is_merged_exactly_once_across_a_pause(spec):
+    async def script(world):
+        first, second = await world.start_all()
+        merged = watch_merged_tokens(second)
+        await trio.sleep(31)
+        await pause(world, 1, 40)
+        assert second.mode.merge_host.has_unmerged_steps
+        tokens = second.tokens
+        await trio.sleep(30)
+        assert sum(merged) == tokens == second.tokens
+        assert status_of(second).pause.resumes_in_s == pytest.approx(10, abs=2)
+
+        await until(lambda: second.tokens > tokens, 20)
+        assert status_of(second).pause is None
+        await trio.sleep(30)
+        assert tokens < sum(merged) == second.mode.merge_host.tokens_at_last_merge
+        assert not +second.mode.merge_host.discarded
+        assert [peer.phase for peer in status_of(first).peers] == [""]
+        await finish(first, second)
+
+    run(script, spec)
+
+
+def test_a_member_alone_resumes_with_exactly_the_state_that_it_had():
+    async def script(world):
+        node = await world.start(0)
+        await trio.sleep(16)
+        await pause(world, 0)
+        trainer, height = trainer_of(node), node.mode.merger.head_height
+        state, weights = trainer.learner.save(), trainer.learner.read()
+        await trio.sleep(600)
+        assert node.mode.merger.head_height == height
+        assert node.problems() == []
+        assert torch.equal(trainer.copy(), weights)
+        with pytest.raises(TrainerPaused):
+            await node.mode.evaluator.loss()
+
+        node.hold_training()
+        node.pause.cancel()
+        await until(lambda: node.phase == "waiting")
+        assert trainer.learner.save() == state
+        node.release_training()
+        await until(lambda: node.mode.merger.head_height > height, 120)
+
+    run(script, merging_every(60, step_s=STEP_S), machines=1)
+
+
+def test_a_swarm_in_which_all_are_paused_can_be_finished_on_request():
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(21)
+        for number in (0, 1):
+            await pause(world, number)
+        await trio.sleep(20)
+        height = nodes[0].mode.merger.head_height
+        await trio.sleep(60)
+        assert [(node.mode.merger.head_height, node.problems()) for node in nodes] == [(height, [])] * 2
+        nodes[0].mode.request_finish(cancel=False)
+        await finish(*nodes)
+
+    run(script)
+
+
+@pytest.mark.parametrize("end", ["stop", "kill"])
+def test_a_node_that_ends_while_paused_trains_again_after_a_restart(end):
+    async def script(world):
+        first, second = await world.start_all()
+        await trio.sleep(21)
+        await pause(world, 1)
+        await trio.sleep(30)
+        step = second.step
+        getattr(world, end)(1)
+        await world.machines[1].ended.wait()
+        second = await world.start(1)
+        await until(lambda: second.phase == "training")
+        assert step <= second.step <= step + 2
+        await finish(first, second)
+
+    run(script)
+
+
+def test_a_node_that_cannot_load_its_model_again_stays_paused_and_says_why():
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(10)
+        await pause(world, 1, 5)
+        launcher = world.machines[1].launcher
+
+        async def out_of_memory():
+            raise GossamerError("the GPU is full", why="a game is running")
+
+        launcher.relaunch = out_of_memory
+        await trio.sleep(30)
+        status = status_of(nodes[1])
+        assert (status.pause.stage, status.pause.resumes_in_s) == ("paused", None)
+        assert "the GPU is full (a game is running)" in status.problem
+
+        del launcher.relaunch
+        nodes[1].pause.cancel()
+        await until(lambda: nodes[1].phase == "training")
+        assert nodes[1].problems() == []
+
+    run(script)
+
+
+def test_a_pause_interrupts_the_loading_of_the_model_and_the_wait_for_members():
+    async def script(world):
+        node = await world.start(0)
+        node.hold_training()
+        await until(lambda: node.phase == "waiting")
+        await pause(world, 0)
+        world.machines[0].launcher.restart_s = 1000
+        node.pause.cancel()
+        await trio.sleep(5)
+        assert status_of(node).pause.stage == "resuming"
+        await pause(world, 0, 5)
+        await until(lambda: node.phase == "waiting")
+        node.release_training()
+        await until(lambda: node.step > 10)
+
+    run(script, machines=1)
+
+
+def test_one_byte_mode_says_what_to_do_instead():
+    check_pausable(SPEC)
+    with pytest.raises(GossamerError, match="one-byte") as refusal:
+        check_pausable(parse_run_spec('name = "probes"\ninit = "shared"\n[one_byte]'))
+    assert "gossamer stop" in refusal.value.fix
