@@ -10,6 +10,7 @@ import msgspec
 import typer
 
 from gossamer.common.errors import GossamerError
+from gossamer.training.data.columns import Columns
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.recipe import Table
@@ -20,6 +21,7 @@ from gossamer.training.spec.run_spec import (
     parse_run_spec,
     spec_from_fields,
 )
+from gossamer.training.spec.sections import StdlibDataSpec
 
 NewFile = Annotated[
     Path, typer.Argument(metavar="FILE.toml", help="Path of the new run spec. Must not exist yet.")
@@ -61,6 +63,11 @@ ABOUT_TUNING = {
     "optimizer": "The inner optimizer. Set learning_rate as for one machine and a large model: the node scales it.",
     "train": "The number of local steps that each member takes. A step reads `batch` sequences of `context` tokens.",
 }
+ABOUT_SHARED_DATA = {
+    "data": "Every member trains on the data below.",
+    "data.shared": "Anyone who can join the run can download this data. To keep it private, remove this section.\n"
+    "# People see the description before they join. The run ends early once all members have read `epochs`.",
+}
 ABOUT_MLP = "A multi-layer perceptron. Every member holds the full model."
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
 ABOUT_KEYS = {
@@ -97,6 +104,14 @@ def write_run(file: Path, spec: RunSpec, *, public: bool = False) -> None:
         ) from error
 
 
+def data_flags(spec: RunSpec, data: Path | None, columns: Columns | None) -> list[str]:
+    """Return the options with which the founder of ``spec`` passes the data."""
+    if shared := spec.shared_data:
+        return [] if shared.name or data is None else ["--data", str(data)]
+    flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
+    return flags + (["--columns", str(columns)] if columns else [])
+
+
 def _fields_to_write(spec: RunSpec) -> Table:
     """Return the fields of ``spec`` without those that make no difference when they are parsed."""
     fields: Table = msgspec.to_builtins(spec)
@@ -129,6 +144,8 @@ def _describes(fields: Table, spec: RunSpec) -> bool:
 
 def _section_comments(spec: RunSpec) -> dict[str, str]:
     about = ABOUT | {"data": ABOUT_OWN_DATA.get(str(spec.data.__struct_config__.tag), ABOUT["data"])}
+    if spec.shared_data:
+        about |= ABOUT_SHARED_DATA
     if isinstance(spec.model, MlpSpec):
         about["model"] = ABOUT_MLP
     if isinstance(spec.model, HuggingFaceSpec):

@@ -2,7 +2,8 @@
 
 The datasets library downloads and converts a data set into its own cache. It runs no code from the repository.
 This module then links the splits into a folder, which is read like any other. That folder is reused without
-contacting the hub, so a node that restarts continues on the same records.
+contacting the hub, so a node that restarts continues on the same records. For a run that shares its data, the
+repository's files are downloaded and linked without conversion.
 """
 
 from __future__ import annotations
@@ -13,7 +14,7 @@ import re
 import shutil
 import sys
 import tempfile
-from collections.abc import Collection, Mapping, Sequence
+from collections.abc import Collection, Iterator, Mapping, Sequence
 from functools import partial
 from pathlib import Path
 from typing import Any, NamedTuple
@@ -70,15 +71,70 @@ def local_data(path: Path) -> Path:
     """Return ``path``, or the folder of the data set that it names, downloading it once. Raises HubDataError."""
     if (name := HubName.of(path)) is None:
         return path
-    try:
+    with _explaining(name):
         folder = _folder_of(name)
         if not _is_complete(folder):
             _link(_download(name), folder)
+    return folder
+
+
+class RepositoryFiles(NamedTuple):
+    commit: str
+    paths: dict[str, list[str]]
+    """The files of the splits ``train`` and, if there is one, ``validation``."""
+    size: int
+
+
+def find_files(name: HubName) -> RepositoryFiles:
+    """Look up the files that a run would read, without downloading them. Raises HubDataError."""
+    with _explaining(name):
+        commit = _commit_of(name)
+        builder = _library().load_dataset_builder(name.repository, name.config, revision=commit)
+        files = {str(split): list(urls) for split, urls in builder.config.data_files.items()}
+        used = {use: files[split] for use, split in _choose_splits(name, files).items() if use != "test"}
+        size = _total_size(name, commit, [url for urls in used.values() for url in urls])
+    paths = {use: [url.partition(f"@{commit}/")[2] for url in urls] for use, urls in used.items()}
+    return RepositoryFiles(commit, paths, size)
+
+
+def download_files(name: HubName, paths: Sequence[str], size: int) -> list[Path]:
+    """Return the cached copies of ``paths``, which have ``size`` bytes, downloading them once. Raises HubDataError."""
+    with _explaining(name):
+        import huggingface_hub
+
+        options: dict[str, Any] = {"revision": name.revision, "repo_type": "dataset"}
+        if not all(
+            huggingface_hub.try_to_load_from_cache(name.repository, path, **options) for path in paths
+        ):
+            _check_disk_space(name, _cache_of(name), size, 0)
+            log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
+        with without_partial_files(_cache_of(name)):
+            return [Path(huggingface_hub.hf_hub_download(name.repository, path, **options)) for path in paths]
+
+
+def link_files(name: HubName, files: Mapping[str, Path]) -> Path:
+    """Return a folder with links to the unconverted ``files``, each named ``SPLIT/FILE``. Raises HubDataError."""
+    with _explaining(name):
+        converted = _folder_of(name)
+        folder = converted.with_name("files") / converted.name
+        _link(files, folder)
+    return folder
+
+
+@contextlib.contextmanager
+def _explaining(name: HubName) -> Iterator[None]:
+    try:
+        yield
     except GossamerError:
         raise
     except Exception as error:  # From either library, their HTTP client or the OS.
         raise _explained(name, error) from error
-    return folder
+
+
+def _cache_of(name: HubName) -> Path:
+    from huggingface_hub import constants
+
+    return Path(constants.HF_HUB_CACHE, f"datasets--{name.repository.replace('/', '--')}")
 
 
 def _folder_of(name: HubName) -> Path:
@@ -95,14 +151,19 @@ def _is_complete(folder: Path) -> bool:
     return bool(links) and all(link.exists() for link in links)
 
 
-def _download(name: HubName) -> dict[str, list[Path]]:
-    """Return the Arrow files of the chosen splits, by the name of the folder they belong in."""
+def _commit_of(name: HubName) -> str:
     import huggingface_hub
 
     log.info("looking for the data set on the Hugging Face hub", activity=True, name=name.repository)
     # Unlike the datasets library, this fails at once and with a precise error.
     info = huggingface_hub.HfApi().dataset_info(name.repository, revision=name.revision, timeout=TIMEOUT_S)
-    builder_of = partial(_library().load_dataset_builder, name.repository, name.config, revision=info.sha)
+    return str(info.sha)
+
+
+def _download(name: HubName) -> dict[str, Path]:
+    """Return the Arrow files of the chosen splits, by the names of their links."""
+    commit = _commit_of(name)
+    builder_of = partial(_library().load_dataset_builder, name.repository, name.config, revision=commit)
     builder = builder_of()
     files = {str(split): list(urls) for split, urls in builder.config.data_files.items()}
     chosen = _choose_splits(name, files)
@@ -111,16 +172,16 @@ def _download(name: HubName) -> dict[str, list[Path]]:
     if len(chosen) < len(files) and not Path(builder.cache_dir).exists():
         files = {split: files[split] for split in chosen.values()}
         builder = builder_of(data_files=files, features=builder.info.features)
-    cache = Path(huggingface_hub.constants.HF_HUB_CACHE, f"datasets--{name.repository.replace('/', '--')}")
-    with without_partial_files(cache):
+    with without_partial_files(_cache_of(name)):
         if not Path(builder.cache_dir).exists():
-            size = _total_size(name, info.sha, [url for urls in files.values() for url in urls])
+            size = _total_size(name, commit, [url for urls in files.values() for url in urls])
             _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
         builder.download_and_prepare()
     return {
-        folder: [Path(file["filename"]) for file in builder.as_dataset(split).cache_files]
+        f"{folder}/{number:05}.arrow": Path(file["filename"])
         for folder, split in chosen.items()
+        for number, file in enumerate(builder.as_dataset(split).cache_files)
     }
 
 
@@ -142,7 +203,8 @@ def _check_disk_space(name: HubName, folder: Path, size: int, converted: int) ->
         raise HubDataError(
             f"not enough disk space for the data set {name.repository}:"
             f" {format_bytes(size + converted)} needed, {format_bytes(free)} free",
-            why=f"its files have {format_bytes(size)}, and a converted copy is written to {existing}",
+            why=f"its files have {format_bytes(size)}, and {'a converted copy is' if converted else 'they are'}"
+            f" written to {existing}",
             fix=[
                 f"name a smaller config or split: --data {name.repository}:CONFIG:SPLIT",
                 "or set HF_HOME to a folder on another disk",
@@ -185,14 +247,13 @@ def _choose_splits(name: HubName, splits: Collection[str]) -> dict[str, str]:
     return chosen
 
 
-def _link(splits: Mapping[str, list[Path]], folder: Path) -> None:
+def _link(files: Mapping[str, Path], folder: Path) -> None:
     folder.parent.mkdir(parents=True, exist_ok=True)
     with tempfile.TemporaryDirectory(dir=folder.parent, prefix=".") as scratch:
         unfinished = Path(scratch, folder.name)
-        for split, files in splits.items():
-            (unfinished / split).mkdir(parents=True)
-            for number, file in enumerate(files):
-                (unfinished / split / f"{number:05}.arrow").symlink_to(file.absolute())
+        for link, file in files.items():
+            (unfinished / link).parent.mkdir(parents=True, exist_ok=True)
+            (unfinished / link).symlink_to(file.absolute())
         if not _is_complete(folder):
             shutil.rmtree(folder, ignore_errors=True)
             with contextlib.suppress(OSError):  # Another process has just created it.

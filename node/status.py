@@ -349,6 +349,8 @@ class DataReading(msgspec.Struct, frozen=True, kw_only=True):
     """Members that hold this data, including this one."""
     step_share: float
     """The share of its steps that this node trains on. Below 1 if it has far less data than the others."""
+    epochs_max: float | None = None
+    """The epochs after which a run with shared data ends, even if steps are left."""
 
 
 class MergePreview(msgspec.Struct, frozen=True, kw_only=True):

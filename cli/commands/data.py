@@ -13,6 +13,7 @@ import typer
 from gossamer.cli.commands.train import new_run_for
 from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
+from gossamer.cli.inputs.shared_data import stored_location
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config_file import load_config
 from gossamer.training.data.columns import Columns
@@ -33,7 +34,10 @@ def show(
     data: Annotated[
         Path | None,
         path_option(
-            "--data", "PATH", help="File, folder or Hub data set to show. Defaults to the data_path setting."
+            "--data",
+            "PATH",
+            help="File, folder or Hub data set to show. Defaults to the run's shared data,"
+            " or else to the data_path setting.",
         ),
     ] = None,
     run: Annotated[
@@ -74,7 +78,7 @@ def show(
         raise typer.BadParameter("--base needs --run; to show the data for a model directory, use --model")
     common.show_log()
     config = load_config(common.home.config_file, os.environ).config
-    data, columns = data or config.data_path, columns or Columns.parse(config.columns)
+    given, data, columns = data, data or config.data_path, columns or Columns.parse(config.columns)
     with common.activity("inspecting the model and the data"):
         pretrained: Pretrained | None
         if model is not None:
@@ -84,11 +88,12 @@ def show(
             pretrained = _model_of(common, spec, base or config.base_path)
         else:
             spec, pretrained = _last_run(common)
-        location = locate_data(
-            None if isinstance(spec.data, StdlibDataSpec) else _required(data),
-            columns,
-            common.home.config_file,
-        )
+        location = _shared_location(common, spec) if given is None else None
+        if location is None:
+            own = None if isinstance(spec.data, StdlibDataSpec) else _required(data, spec)
+            location = replace(
+                locate_data(own, columns, common.home.config_file), exclude=common.home.data_folder
+            )
     _show(common, spec, pretrained, location, first=first, count=count)
 
 
@@ -122,7 +127,7 @@ def _show(
             fix="see how the arrays are read: gossamer train new run.toml --data FILE.npz",
         )
     source, context, out = source_of(spec.data), spec.model.context, common.out()
-    location = with_run_rules(replace(location, exclude=common.home.data_folder), spec)
+    location = with_run_rules(location, spec)
     with contextlib.ExitStack() as stack:
         encoder = (
             None
@@ -150,11 +155,30 @@ def _show(
         out.print("\n".join(count_lines(counts, context)), markup=False, soft_wrap=True)
 
 
-def _required(data: Path | None) -> Path:
+def _shared_location(common: CommandContext, spec: RunSpec) -> DataLocation | None:
+    """Return the shared data of ``spec``, from any run of this home that has it, or else from the hub."""
+    from gossamer.node.model.past_runs import past_runs
+    from gossamer.training.spec.run_spec import run_id
+
+    if (shared := spec.shared_data) is None:
+        return None
+    # A spec file does not give the run id yet, because the model's hashes are filled in at the start.
+    runs = [
+        run.id
+        for run in past_runs(common.home)
+        if (has := run.spec.shared_data) and has.listing == shared.listing
+    ]
+    found = (stored_location(spec, common.home.run_folder(run)) for run in [*runs, run_id(spec)])
+    return next(filter(None, found), None)
+
+
+def _required(data: Path | None, spec: RunSpec | None = None) -> Path:
     if data is None:
         raise GossamerError(
             "there is no data to show",
-            why="neither --data nor the data_path setting names any",
+            why="no node in this home has downloaded the files that the run shares"
+            if spec and spec.shared_data
+            else "neither --data nor the data_path setting names any",
             fix="add the file or folder to this command: --data PATH",
         )
     return data

@@ -52,6 +52,8 @@ def invite(
     from gossamer.gossip.address_ranges import widest_scope
     from gossamer.node.daemon.control.invites import NetworkFacts
     from gossamer.node.daemon.control.socket import MakeInvite
+    from gossamer.node.data_text import shared_text
+    from gossamer.node.model.past_runs import past_run
     from gossamer.p2p.identity.invite import utc_text
 
     expires_s = None if expires == "never" else parse_duration_s(expires)
@@ -65,6 +67,12 @@ def invite(
     is_custom = custom_spec(common.home) is not None
     for line in advice(answer["audience"], network, answer.get("pending", []), is_custom=is_custom):
         common.hint(line)
+    if (past := past_run(common.home, common.home.remembered_run())) and (shared := past.spec.shared_data):
+        common.err().print(
+            f"data     anyone who joins downloads this run's data: {shared_text(shared)}",
+            markup=False,
+            soft_wrap=True,
+        )
     if answer["secret"]:
         common.hint(
             "secret   it contains the swarm key: anyone who reads it can connect, even after it expires"

@@ -25,10 +25,12 @@ from gossamer.cli.inputs.data_files import (
     locate_data,
 )
 from gossamer.cli.inputs.data_options import DataOptions
+from gossamer.cli.inputs.shared_data import DataToShare, ShareDataOption, sharing_lines
 from gossamer.cli.length.options import STEPS_MAX, LengthOptions
-from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
+from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
+from gossamer.node.hub_data import HubName
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import MlpSpec
 
@@ -56,7 +58,13 @@ def new(
     asked: LengthOptions,
     usage: DataOptions,
     name: Annotated[
-        str | None, typer.Option("--name", metavar="NAME", help="Name of the run. Defaults to the file name.")
+        str | None,
+        typer.Option(
+            "--name",
+            metavar="NAME",
+            help="Name of the run, which lists of runs and swarms show. Defaults to the file name;"
+            " for run.toml with --share-data, to the names of the model and the data.",
+        ),
     ] = None,
     model: Annotated[
         str | None,
@@ -82,6 +90,7 @@ def new(
         ),
     ] = None,
     columns: ColumnsOption = None,
+    share_data: ShareDataOption = False,
     public: Annotated[
         bool,
         typer.Option(
@@ -108,9 +117,9 @@ def new(
     if sized_for and model is None:
         raise typer.BadParameter("--sized-for needs a pretrained model: name one with --model")
     check_not_exists(file)
-    run_name = name or re.sub(r"[^a-z0-9._-]+", "-", file.stem.lower()).strip("-._")
+    run_name = name or _default_name(file, model, data if share_data else None)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
-        if data is not None and model is None and is_labelled_file(data):
+        if data is not None and model is None and is_labelled_file(data) and not share_data:
             result, lines = _write_labelled(file, run_name, data, asked, usage, public=public)
         else:
             result, lines = _write_new(
@@ -125,11 +134,27 @@ def new(
                 lora=lora,
                 public=public,
                 sized_for=sized_for,
+                share_data=share_data,
             )
+    if name is None and (public or share_data):
+        lines.insert(0, f"name     {run_name}, which others see before they join; set it with --name")
     common.print(result, escape(common.target.adapt("\n".join(lines))))
 
 
 command(train_app, "continue")(continue_last)
+
+
+def _default_name(file: Path, model: str | None, shared_data: Path | None) -> str:
+    """Return the file's name, unless that says nothing and the data's name is no secret."""
+
+    def plain(text: str) -> str:
+        return re.sub(r"[^a-z0-9._-]+", "-", text.lower()).strip("-._")
+
+    if shared_data is None or plain(file.stem) != "run":
+        return plain(file.stem)
+    on_hub = HubName.of(shared_data)
+    data = Path(on_hub.repository).name if on_hub else shared_data.absolute().name.partition(".")[0]
+    return plain(f"{plain(Path(model or 'gpt').name)[:28]}-{plain(data)}"[:48]) or "run"
 
 
 def _write_new(
@@ -145,6 +170,7 @@ def _write_new(
     lora: bool,
     public: bool,
     sized_for: Literal["cpu", "gpu"] | None,
+    share_data: bool = False,
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
@@ -153,6 +179,8 @@ def _write_new(
     from gossamer.training.tokens.special_tokens import check_embedded
 
     common.show_log()
+    to_share = DataToShare.of(data) if share_data else None
+    data = to_share.path if to_share else data
     data_info = None if data is None else inspect_data(data, columns, common.home.config_file)
     model_info = None if model is None else _inspect_model(common, model, data_info)
     if model_info is None:
@@ -191,21 +219,29 @@ def _write_new(
     follows_data = model is not None and data is not None and not asked.is_given
     is_one_epoch = follows_data and sizing is not None and sizing.for_gpus
     location = locate_data(data, columns, common.home.config_file)
+    if to_share is not None and data_info is not None:
+        spec = to_share.pinned_in(spec, location, data_info)
     length = plan_length(spec, asked, location, find_local_model(spec, directory), read_all=is_one_epoch)
     if follows_data:
         length = _one_epoch(length, steps_max=STEPS_MAX if is_one_epoch else spec.train.steps)
+    if asked.epochs is None:
+        length = length.with_usual_epochs_max()
     write_run(file, length.spec, public=public)
     result |= length.facts()
     lines += length.lines()
+    if shared := length.spec.shared_data:
+        result["shared_data"] = msgspec.to_builtins(shared)
+        lines += sharing_lines(shared)
     flags = (
         [] if model_info is None or directory is None else ["--base", str(model_info.adapter_folder or model)]
     )
     if model_info is not None or data_info is not None:
-        flags += ["--data", "PATH" if data is None else str(data)]
-        flags += ["--columns", str(columns)] if columns else []
-    written, *steps = next_step_lines(file, flags, alone=model_info is not None)
+        flags += data_flags(length.spec, data, columns)
+    written, *steps = next_step_lines(file, flags, alone=model_info is not None, public=public)
     check = (
-        [f"check it {shlex.join(['gossamer', 'data', 'show', '--run', str(file), *flags])}"] if flags else []
+        [f"check it {shlex.join(['gossamer', 'data', 'show', '--run', str(file), *flags])}"]
+        if flags or shared
+        else []
     )
     lines += [written, *check, *steps]
     return result, lines
@@ -224,18 +260,19 @@ def _write_labelled(
     lines = [
         f'data     {description}: source = "npz"',
         *length.lines(),
-        *next_step_lines(file, ["--data", str(data)], alone=False),
+        *next_step_lines(file, ["--data", str(data)], alone=False, public=public),
     ]
     return {"file": str(file), "name": name, "source": "npz", **length.facts()}, lines
 
 
-def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool) -> list[str]:
+def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool, public: bool) -> list[str]:
     run = ["--run", str(file), *flags]
     compared = ["--alone", "1"] if alone else []
+    listed = ["--public"] if public else []
     return [
         f"written  {file}",
         f"try it   {shlex.join(['gossamer', 'testnet', 'up', *run, *compared])}",
-        f"start it {shlex.join(['gossamer', 'run', *run])}",
+        f"start it {shlex.join(['gossamer', 'run', *run, *listed])}",
     ]
 
 

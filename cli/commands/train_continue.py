@@ -10,6 +10,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
 
 import typer
+from msgspec import to_builtins
 from msgspec.structs import asdict, replace
 from rich.markup import escape
 
@@ -17,14 +18,21 @@ from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.data_files import (
     ColumnsOption,
     detect_source,
-    inspect_data,
+    inspect_location,
     locate_data,
     resolve_data_path,
 )
 from gossamer.cli.inputs.data_options import DataOptions, with_context
 from gossamer.cli.inputs.run_ids import find_run
+from gossamer.cli.inputs.shared_data import (
+    DataToShare,
+    ShareDataOption,
+    sharing_lines,
+    stored_location,
+    with_shared_data,
+)
 from gossamer.cli.length.options import LengthOptions
-from gossamer.cli.spec_file import NewFile, check_not_exists, write_run
+from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.training.data.columns import Columns
@@ -52,10 +60,11 @@ def continue_last(
             "--data",
             "PATH",
             help="Data that the new run will train on, which may be of another kind than before. Defaults"
-            " to the setting data_path.",
+            " to the earlier run's shared data, or else to the setting data_path.",
         ),
     ] = None,
     columns: ColumnsOption = None,
+    share_data: ShareDataOption = False,
     learning_rate: Annotated[
         float | None,
         typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
@@ -108,7 +117,7 @@ def continue_last(
             fix="stop it: gossamer stop",
         )
     with common.activity("measuring the data"):
-        length, context = _continued_length(common, past, asked, usage, data, columns)
+        length, context = _continued_length(common, past, asked, usage, data, columns, share_data=share_data)
     with home.lock(), home.translate_errors():
         spec = trio.run(
             partial(continue_run, home, past, length.spec, learning_rate=learning_rate, which=which)
@@ -116,8 +125,7 @@ def continue_last(
     write_run(file, spec)
     taken = min(past.step, past.spec.train.steps)
     before = f"{past.spec.name} ({past.id.hex()[:16]}), {taken:,} of {past.spec.train.steps:,} steps"
-    flags = [] if isinstance(spec.data, StdlibDataSpec) else ["--data", str(data or "PATH")]
-    flags += ["--columns", str(columns)] if columns else []
+    flags = data_flags(spec, data, columns)
     result = {
         "file": str(file),
         "name": spec.name,
@@ -125,16 +133,28 @@ def continue_last(
         "continues": past.id.hex(),
         **(context.facts() if context else {}),
         **length.facts(),
+        **({"shared_data": to_builtins(spec.shared_data)} if spec.shared_data else {}),
     }
     lines = [
         f"from     {_ORIGINS[which]}{before}",
         *(context.lines() if context else ()),
         *length.lines(),
+        *_sharing_lines(past.spec, spec),
         f"written  {file}: {spec.train.steps:,} more steps",
         f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
         "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
     common.print(result, escape(common.target.adapt("\n".join(lines))))
+
+
+def _sharing_lines(earlier: RunSpec, spec: RunSpec) -> list[str]:
+    if spec.shared_data:
+        return sharing_lines(spec.shared_data)
+    if earlier.shared_data:
+        return [
+            "shared   nothing, unlike before: each member needs its own data, unless you add --share-data"
+        ]
+    return []
 
 
 def _continued_length(
@@ -144,31 +164,63 @@ def _continued_length(
     usage: DataOptions,
     data: Path | None,
     columns: Columns | None,
+    *,
+    share_data: bool,
 ) -> tuple[Length, ContextPlan | None]:
     from gossamer.cli.length.context import plan_context
     from gossamer.cli.length.plan import find_local_model, plan_length
-    from gossamer.node.home.config_file import load_config
     from gossamer.node.model.files import FOLDER
     from gossamer.training.spec.defaults import for_new_run
 
     if usage.context and not isinstance(past.spec.model, HuggingFaceSpec):
         raise typer.BadParameter("--context cannot change for a built-in model, whose weights depend on it")
     common.show_log()
-    if data is not None:
-        resolve_data_path(past.spec, data, {})
-    with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
-        config = load_config(common.home.config_file, os.environ).config
-        data, columns = data or config.data_path, columns or Columns.parse(config.columns)
-    model = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER)
-    location = locate_data(data, columns, common.home.config_file)
-    spec, context = for_new_run(_with_source_of(location, past.spec)), None
+    keeps_data = past.spec.shared_data is not None and data is None
+    if keeps_data:
+        spec, location = for_new_run(past.spec), _earlier_data(common, past, columns)
+    else:
+        spec, location = _with_new_data(common, past.spec, data, columns, share_data=share_data)
+    model, context = find_local_model(past.spec, common.home.run_folder(past.id) / FOLDER), None
     if model is not None:
         has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
-        summary = inspect_data(data, columns, common.home.config_file) if data and has_data else None
+        summary = inspect_location(location) if has_data else None
         context = plan_context(spec, model.pretrained, summary, asked=usage.context)
         context.check()
         spec = with_context(spec, context.context)
-    return plan_length(usage.apply(spec), asked, location, model), context
+    length = plan_length(usage.apply(spec), asked, location, model)
+    has_epochs_max = asked.epochs is not None or (keeps_data and not asked.is_given)
+    return length if has_epochs_max else length.with_usual_epochs_max(), context
+
+
+def _earlier_data(common: CommandContext, past: PastRun, columns: Columns | None) -> DataLocation:
+    if columns:
+        raise typer.BadParameter("--columns needs --data, because shared data keeps its column mapping")
+    if (location := stored_location(past.spec, common.home.run_folder(past.id))) is None:
+        raise GossamerError(
+            f"the shared data of {past.spec.name} is no longer in this home",
+            why="the new run would train on it again",
+            fix="add the files to this command: --data PATH --share-data",
+        )
+    return location
+
+
+def _with_new_data(
+    common: CommandContext, earlier: RunSpec, data: Path | None, columns: Columns | None, *, share_data: bool
+) -> tuple[RunSpec, DataLocation]:
+    """Return the spec of a new run that suits the data, and where that is. Only --data is ever shared."""
+    from gossamer.node.home.config_file import load_config
+    from gossamer.training.spec.defaults import for_new_run
+
+    earlier = with_shared_data(earlier, None)
+    to_share = DataToShare.of(data) if share_data else None
+    if (data := to_share.path if to_share else data) is not None:
+        resolve_data_path(earlier, data, {})
+    with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
+        config = load_config(common.home.config_file, os.environ).config
+        data, columns = data or config.data_path, columns or Columns.parse(config.columns)
+    location = locate_data(data, columns, common.home.config_file)
+    spec = for_new_run(_with_source_of(location, earlier))
+    return to_share.pinned_in(spec, location, inspect_location(location)) if to_share else spec, location
 
 
 def _with_source_of(location: DataLocation, spec: RunSpec) -> RunSpec:

@@ -49,6 +49,8 @@ class DataSummary:
     lengths: LengthSample
     """Drawn from all documents that were counted."""
     plain_completions: bool
+    amount: str = ""
+    """The part of ``description`` that names no file, such as ``980 conversations``."""
 
 
 def parse_columns(text: str | Columns) -> Columns:
@@ -86,19 +88,26 @@ def has_plain_completions(config_file: Path) -> bool:
 
 def inspect_data(path: Path, columns: Columns | None = None, config_file: Path | None = None) -> DataSummary:
     """Detect whether ``path`` holds text or records, and count them as a new run would. Raises GossamerError."""
+    return inspect_location(locate_data(path, columns, config_file), path)
+
+
+def inspect_location(location: DataLocation, name: Path | None = None) -> DataSummary:
+    """Like ``inspect_data``, for data that is on this machine. ``name`` is what the user called it."""
     from gossamer.cli.inputs.length_sample import LengthSample
     from gossamer.training.data.corpus import UserData
     from gossamer.training.data.documents import DataError
     from gossamer.training.data.read_report import ReadReport, printable_name
     from gossamer.training.data.record_formats import CURRENT_READER
 
+    path = name or location.path
+    assert path is not None
     if is_labelled_file(path):
         raise DataError(
             f"{printable_name(path)} holds labelled examples, which a language model cannot train on",
             why="an .npz file is for an MLP",
             fix=["leave out --model", "or name text, JSON Lines, CSV or Parquet files"],
         )
-    location = replace(locate_data(path, columns, config_file), reader=CURRENT_READER)
+    location = replace(location, reader=CURRENT_READER)
     source = detect_source(location)
     report = ReadReport()
     documents = UserData(source, location, report).documents(report)
@@ -109,10 +118,11 @@ def inspect_data(path: Path, columns: Columns | None = None, config_file: Path |
     count = lengths.count
     singular, plural = _singular_and_plural(sample[0])
     number = f"more than {COUNTED_MAX:,}" if count > COUNTED_MAX else f"{count:,}"
-    parts = [f"{number} {singular if count == 1 else plural} in {printable_name(path)}", *report.remarks()]
+    amount = f"{number} {singular if count == 1 else plural}"
+    parts = [f"{amount} in {printable_name(path)}", *report.remarks()]
     if count > COUNTED_MAX and len(parts) > 1:
         parts.append("the rest was not counted")
-    return DataSummary(source, "; ".join(parts), sample, lengths, location.plain_completions)
+    return DataSummary(source, "; ".join(parts), sample, lengths, location.plain_completions, amount)
 
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
@@ -184,6 +194,10 @@ def resolve_data_path(spec: RunSpec, given: Path | None, environ: Mapping[str, s
             fix='set source = "text" or "jsonl" in its [data] section',
         )
     named = given or environ.get("GOSSAMER_DATA_PATH") or None
+    if (shared := spec.shared_data) and shared.name:
+        from gossamer.node.shared_data.from_hub import HubCopy
+
+        return HubCopy.of(shared).folder
     if named is None:
         raise GossamerError(
             f"the run {spec.name} trains on your own data, but no path was given",

@@ -16,6 +16,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from gossamer.training.data.columns import NO_COLUMNS
 from gossamer.training.data.corpus import DataLocation, UserData, standard_library
 from gossamer.training.data.documents import Document, Text, document_bytes
 from gossamer.training.data.held_out import HeldOutSize
@@ -85,7 +86,7 @@ def measure_epoch(
 
 def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
     location = with_run_rules(DataLocation(folder / "sample.jsonl", cache=folder / "tokens"), spec)
-    return replace(location, reader=CURRENT_READER, held_out=HeldOutSize(share=0))
+    return replace(location, reader=CURRENT_READER, held_out=HeldOutSize(share=0), columns=NO_COLUMNS)
 
 
 def save_sample(documents: Iterable[Document], folder: Path, spec: RunSpec) -> DataLocation:

@@ -10,11 +10,13 @@ from pathlib import Path
 import msgspec
 from msgspec import UNSET
 
+from gossamer.cli.inputs.shared_data import with_shared_data
 from gossamer.cli.length.epoch import Epoch, measure_epoch
 from gossamer.cli.length.options import STEPS_MAX, LengthOptions
 from gossamer.cli.length.step_time import BRIEF, CAREFUL, LocalModel, StepTime, step_time
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from gossamer.node.home.config import SMALL_DATA_EPOCHS
 from gossamer.node.model import hub
 from gossamer.node.status import pluralize, rough_duration
 from gossamer.node.time_remaining import evaluation_steps, sequences_per_step
@@ -49,7 +51,18 @@ class Length:
         """The passes over the data that all members make together."""
         if not isinstance(self.epoch, Epoch):
             return None
-        return self.members * self.spec.train.steps * sequences_per_step(self.spec) / self.epoch.sequences
+        return self.members * self._steps_taken * sequences_per_step(self.spec) / self.epoch.sequences
+
+    @property
+    def _epochs_max(self) -> float | None:
+        return (shared.epochs or None) if (shared := self.spec.shared_data) else None
+
+    @property
+    def _steps_taken(self) -> int:
+        """The steps of each member, which a limit on the epochs may reduce."""
+        if self._epochs_max is None or not isinstance(self.epoch, Epoch) or self.epoch.is_partial:
+            return self.spec.train.steps
+        return min(self.spec.train.steps, self.steps_for_epochs(self._epochs_max))
 
     @property
     def held_out_bytes(self) -> int | None:
@@ -62,7 +75,7 @@ class Length:
     def duration_s(self) -> float | None:
         if not isinstance(self.step, StepTime):
             return None
-        return (self.spec.train.steps + self._evaluation_steps()) * self.step.seconds
+        return (self._steps_taken + self._evaluation_steps()) * self.step.seconds
 
     def steps_for_epochs(self, epochs: float) -> int:
         """Return the steps in which all members together cover ``epochs``. Raises GossamerError if unknown."""
@@ -99,6 +112,22 @@ class Length:
             )
         return replace(self, spec=spec)
 
+    def with_epochs(self, epochs: float) -> Length:
+        """Return this length changed to ``epochs``. With shared data, that holds for any number of members."""
+        if self.spec.shared_data is None:
+            return self.with_steps(self.steps_for_epochs(epochs))
+        return self.with_steps(replace(self, members=1).steps_for_epochs(epochs))._with_epochs_max(epochs)
+
+    def with_usual_epochs_max(self) -> Length:
+        """Limit the epochs of shared data, so that far more members than planned do not memorize it."""
+        planned = self._with_epochs_max(None).epochs
+        return self._with_epochs_max(planned and float(max(SMALL_DATA_EPOCHS, math.ceil(planned))))
+
+    def _with_epochs_max(self, epochs: float | None) -> Length:
+        shared = self.spec.shared_data
+        limited = shared and msgspec.structs.replace(shared, epochs=epochs or UNSET)
+        return replace(self, spec=with_shared_data(self.spec, limited))
+
     def facts(self) -> dict[str, object]:
         """Return the keys that ``--json`` prints."""
         step = self.step if isinstance(self.step, StepTime) else None
@@ -114,9 +143,17 @@ class Length:
 
     def lines(self) -> list[str]:
         steps = f"{pluralize(self.spec.train.steps, 'step')} of {_step_size(self.spec)} per member"
-        lines = [f"length   {steps}; set it with --epochs, --for or --steps"]
+        lines = [
+            f"length   {'up to ' if self._epochs_max else ''}{steps}; set it with --epochs, --for or --steps"
+        ]
         if not isinstance(self.epoch, Epoch):
             lines.append(f"covers   unknown: {self.epoch.what}")
+        elif self._epochs_max:
+            lines.append(f"covers   {self.coverage()} with {pluralize(self.members, 'member')}")
+            lines.append(
+                "         however many members divide it, the run ends once they have read"
+                f" {self._epochs_max:,g} {'epoch' if self._epochs_max == 1 else 'epochs'} together"
+            )
         elif self.members == 1:
             lines.append(f"covers   {self.coverage()} per member")
             lines.append(
@@ -198,7 +235,7 @@ def plan_length(
                 ],
             )
         if options.epochs is not None:
-            length = length.with_steps(length.steps_for_epochs(options.epochs))
+            length = length.with_epochs(options.epochs)
         elif options.steps is not None:
             length = length.with_steps(options.steps)
         if timed:

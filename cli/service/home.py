@@ -53,7 +53,7 @@ def _check_data(home: Home, unit: Unit) -> None:
     from gossamer.node.model.past_runs import past_run
 
     past = past_run(home, home.remembered_run())
-    if past is None or isinstance(past.spec.data, StdlibDataSpec):
+    if past is None or isinstance(past.spec.data, StdlibDataSpec) or past.spec.shared_data:
         return
     data_path = load_config(home.config_file, {}, {}).config.data_path
     if data_path is None:

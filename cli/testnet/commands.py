@@ -181,7 +181,9 @@ def up(
         kill_demo,
         fresh,
         base and base.resolve(),
-        data_path,
+        None
+        if spec.shared_data and spec.shared_data.name
+        else data_path,  # Nodes find it in the hub's cache.
         device,
         columns,
     )

@@ -321,6 +321,8 @@ def _reading_text(reading: DataReading, unit: str) -> str:
     text = f"{reading.epochs:,.2f} epochs of {pluralize(reading.tokens, unit)}"
     if reading.members > 1:
         text += f", divided among {reading.members:,} members"
+    if reading.epochs_max:
+        text += f"; the run ends by {reading.epochs_max:,g}"
     if reading.step_share < 1:
         percent = min(100 * reading.step_share, 99)
         text += f"  trains on {percent:.2g}% of its steps, so as not to memorize so little data"

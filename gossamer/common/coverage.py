@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable, Sequence
 
 NAMES_MAX = 8
+WHOLE_RUN = "this run"
+"""The label of shared data, which belongs to no single member."""
 
 
 def epochs_text(epochs: float) -> str:

@@ -71,14 +71,17 @@ class OverviewServer:
     def _overview(self, config: str, model_bytes: int) -> Overview:
         node, status = self._node, self._snapshot()
         steps = [status.step, *(peer.step for peer in status.peers if peer.state == "alive")]
-        merge_bytes = None
+        merge_bytes, step = None, sorted(steps)[len(steps) // 2]
         if isinstance(node.mode, WeightsMode):
+            step = max(
+                step, node.mode.schedule.merged_step
+            )  # Members skip steps, for example if many share the data.
             merge_bytes = sum(MergeTraffic.of(node.mode.shape, members=len(steps) + 1))
         step_s = node.spec.exchange.every_steps / node.steps_per_s if node.steps_per_s else None
         return Overview(
             state={"finished": FINISHED, "waiting": WAITING}.get(status.phase, TRAINING),
             members=len(steps),
-            step=sorted(steps)[len(steps) // 2],
+            step=step,
             remaining_s=_count(status.remaining_s),
             trained=status.parameters_trained or status.parameters,
             model_bytes=min(model_bytes, COUNT_MAX),

@@ -1,4 +1,4 @@
-"""Obtains a node's base model and sets up its trainer. The node does not exist yet, so progress goes to the log."""
+"""Obtains a node's base model and shared data, and sets up its trainer. The node does not exist yet."""
 
 from __future__ import annotations
 
@@ -36,6 +36,7 @@ from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import rate_limiter_for
+from gossamer.node.shared_data.source import DataSource
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
 from gossamer.node.trainer.link import Link
@@ -144,6 +145,7 @@ async def _load_model(context: DaemonContext, source: BaseSource, process: Train
     setup = Prepare(
         canonical_bytes(spec), context.config, home.data_folder, home.run_folder(run_id(spec)), peer
     )
+    download_data = await _find_shared_data(context, source)
     await process.ask(setup, NoneType)
     if (files := files_ref(spec)) is None:
         await process.ask(Plan(), NoneType)
@@ -154,7 +156,25 @@ async def _load_model(context: DaemonContext, source: BaseSource, process: Train
             partial(process.ask, Plan(), NoneType, [pretrained.to_bytes()]),
             partial(_model_folder, context, source, pretrained),
         )
+    if download_data is not None:
+        await download_data()
     return await process.ask(Build(folder), Built)
+
+
+async def _find_shared_data(context: DaemonContext, base: BaseSource) -> Callable[[], Awaitable[None]] | None:
+    """Obtain the listing of the run's shared data, if it has any, and return the call that downloads the files."""
+    if (shared := context.spec.shared_data) is None:
+        return None
+    source = DataSource(
+        spec=context.spec,
+        shared=shared,
+        path=context.config.data_path,
+        run_folder=context.home.run_folder(run_id(context.spec)),
+        store=base.store,
+        providers=base.providers,
+        downloading=base.downloading,
+    )
+    return partial(source.download, await source.listing())
 
 
 async def _initial_weights(

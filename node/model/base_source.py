@@ -25,7 +25,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_adapter, pack_model, pack_start
-from gossamer.node.model.fetch import HubSource, ModelFetch
+from gossamer.node.model.fetch import HubSource, SegmentFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
 from gossamer.node.model.providers import BaseProviders
 from gossamer.training.codecs.codec import check_finite, tensor_in
@@ -102,7 +102,7 @@ class BaseSource:
             pretrained, own=self.path and model_folder(self.path), elsewhere=elsewhere
         )
         with self.downloading():
-            await ModelFetch(folder, self.providers, _hub_source(spec)).run()
+            await SegmentFetch(folder, self.providers, _hub_source(spec)).run()
         with contextlib.suppress(PretrainedError):  # Loading the model reports damaged files.
             await trio.to_thread.run_sync(write_index, pretrained.weights_in(folder.path))
         return folder.path

@@ -1,4 +1,4 @@
-"""Downloads the missing segments of a model from the Hugging Face hub, falling back to other members.
+"""Downloads the missing segments of a model or of shared data from the Hugging Face hub, falling back to other members.
 
 The hub comes first, to spare the members' bandwidth. If it is silent for a few seconds, members are asked
 instead, also for the segments that the hub has not delivered. Several segments are in flight at once, and
@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
+from collections.abc import Mapping
 from dataclasses import dataclass
 
 import structlog
@@ -18,8 +19,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model import hub
-from gossamer.node.model.files import ModelFolder, Segment
-from gossamer.node.model.providers import ATTEMPTS, RETRY_S, BaseProviders, base_unavailable
+from gossamer.node.model.files import Segment, SegmentFolder
+from gossamer.node.model.providers import ATTEMPTS, RETRY_S, BaseProviders
 
 HUB_REQUESTS_MAX, MEMBER_REQUESTS_MAX = 2, 3
 HUB_FALLBACK_S = 5.0
@@ -38,11 +39,14 @@ log = structlog.get_logger()
 class HubSource:
     name: str
     revision: str
+    dataset_paths: Mapping[str, str] | None = None
+    """For a data set, the path in its repository of each local file."""
 
 
-class ModelFetch:
-    def __init__(self, folder: ModelFolder, providers: BaseProviders, source: HubSource | None) -> None:
+class SegmentFetch:
+    def __init__(self, folder: SegmentFolder, providers: BaseProviders, source: HubSource | None) -> None:
         self._folder = folder
+        self._doing = f"fetching the {folder.subject.noun}"
         self._providers = providers
         self._source = source
         self._wanted = deque(folder.missing)
@@ -62,12 +66,10 @@ class ModelFetch:
         return self._size_stored + in_flight
 
     async def run(self) -> None:
-        """Download all missing segments. Raises BaseError after two minutes without progress."""
+        """Download all missing segments. Raises GossamerError after two minutes without progress."""
         if not self._wanted:
             return
-        log.info(
-            "fetching the model", activity=True, size=format_bytes(self._size), segments=len(self._wanted)
-        )
+        log.info(self._doing, activity=True, size=format_bytes(self._size), segments=len(self._wanted))
         async with trio.open_nursery() as nursery:
             if self._source is not None:
                 self._hub_heard_s = trio.current_time()
@@ -80,7 +82,7 @@ class ModelFetch:
                 await self._changed.wait()
             nursery.cancel_scope.cancel()
         if self._size_stored < self._size:
-            raise base_unavailable(self._last_error)
+            raise self._folder.subject.unavailable(self._last_error)
 
     async def _log_progress_until_stalled(self, scope: trio.CancelScope) -> None:
         received_max, progressed_s = 0, trio.current_time()
@@ -88,7 +90,7 @@ class ModelFetch:
             await trio.sleep(LOG_EVERY_S)
             received = self.received
             log.info(
-                "fetching the model",
+                self._doing,
                 activity=True,
                 received=format_bytes(received),
                 of=format_bytes(self._size),
@@ -103,7 +105,7 @@ class ModelFetch:
             try:
                 if not await self._store(segment, await self._from_hub(source, segment)):
                     raise hub.HubError(
-                        "the hub has a different model", why=f"the hash of {segment.file} does not match"
+                        "the hub has a different file", why=f"the hash of {segment.file} does not match"
                     )
             except hub.HubError as error:
                 if self._hub_heard_s > -math.inf:
@@ -120,9 +122,11 @@ class ModelFetch:
             self._hub_heard_s = trio.current_time()
             stall.deadline = self._hub_heard_s + HUB_STALL_S
 
+        paths = source.dataset_paths
+        file, kind = (segment.file, "model") if paths is None else (paths[segment.file], "dataset")
         with trio.move_on_after(HUB_STALL_S) as stall:
             return await hub.read_part(
-                source.name, source.revision, segment.file, segment.start, segment.ref.size, on_progress
+                source.name, source.revision, file, segment.start, segment.ref.size, on_progress, kind=kind
             )
         raise hub.HubSilent(
             "the hub has stopped sending", why=f"no data for {segment.file} in {HUB_STALL_S:g} s"
@@ -159,7 +163,7 @@ class ModelFetch:
 
     def _requeue(self, segment: Segment, error: GossamerError) -> None:
         self._last_error = error.why or error.what
-        log.debug("model segment not received", file=segment.file, start=segment.start, why=self._last_error)
+        log.debug("segment not received", file=segment.file, start=segment.start, why=self._last_error)
         del self._in_flight[segment]
         self._wanted.appendleft(segment)
         self._changed.notify()

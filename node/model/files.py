@@ -1,9 +1,9 @@
-"""A Hugging Face model's weight files: their division into hashed segments, and the folder that holds them.
+"""Large files that every member needs: their division into hashed segments, and the folders that hold them.
 
-``runs/<run>/base/`` contains the config, the tokenizer and the weights. Each weight file is either a link to
-an existing local copy or is assembled from segments (``node.model.fetch``). Segments are written in place in
-a ``.part`` file, so a restart fetches only the missing ones. Every file is fully verified before use, and
-other members are served directly from it as file-backed blobs.
+``runs/<run>/base/`` contains the config, the tokenizer and the weights, and ``data/`` any shared data. Each
+large file is either a link to an existing local copy or is assembled from segments (``node.model.fetch``). Segments
+are written in place in a ``.part`` file, so a restart fetches only the missing ones. Every file is fully verified
+before use, and other members are served directly from it as file-backed blobs.
 
 Reading, hashing and writing run in threads, one segment at a time.
 """
@@ -16,6 +16,7 @@ import shutil
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
+from typing import NamedTuple, TypeAlias
 
 import structlog
 import trio
@@ -27,6 +28,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model.disk_space import warn_if_export_would_not_fit
+from gossamer.node.model.subjects import MODEL, Subject
 from gossamer.training.models.base_weights import BaseError
 from gossamer.training.models.pretrained import SEGMENT_BYTES, Pretrained, WeightsFile
 from gossamer.training.models.weight_files import RESTORE_BASE
@@ -37,16 +39,26 @@ PART_SUFFIX = ".part"
 log = structlog.get_logger()
 
 
+class SegmentedFile(NamedTuple):
+    name: str
+    size: int
+    segments: tuple[str, ...]
+    """The segments' root hashes in hex, in order."""
+
+
+HashedFile: TypeAlias = SegmentedFile | WeightsFile
+
+
 @dataclass(frozen=True, slots=True)
 class Segment:
-    """A byte range of a weight file that is transferred as one blob."""
+    """A byte range of a file that is transferred as one blob."""
 
     file: str
     start: int
     ref: BlobRef
 
 
-def segments_of(file: WeightsFile) -> list[Segment]:
+def segments_of(file: HashedFile) -> list[Segment]:
     return [
         Segment(
             file.name, start, BlobRef(root=bytes.fromhex(root), size=min(SEGMENT_BYTES, file.size - start))
@@ -55,13 +67,28 @@ def segments_of(file: WeightsFile) -> list[Segment]:
     ]
 
 
+def check_segment_count(name: str, size: int, segments: Sequence[str]) -> None:
+    """Raise ValueError unless a file of ``size`` bytes has this many segments."""
+    if len(segments) != -(-size // SEGMENT_BYTES):
+        raise ValueError(f"{name} has {size:,} bytes in {len(segments):,} segments")
+
+
+def segment_hashes(file: Path, size: int) -> tuple[str, ...]:
+    """Return the hashes of the segments in the first ``size`` bytes of ``file``. Raises OSError."""
+    return tuple(_segment_hash(file, start, size) for start in range(0, size, SEGMENT_BYTES))
+
+
+def _segment_hash(file: Path, start: int, size: int) -> str:
+    return ref_of(_read_manifest(file, start, min(SEGMENT_BYTES, size - start))).root.hex()
+
+
 async def describe_files(files: Iterable[Path]) -> tuple[WeightsFile, ...]:
     """Return the name, size and segment hashes of each weight file. Raises OSError."""
     described = []
     for file in files:
         size = file.stat().st_size
         roots = [
-            ref_of(await trio.to_thread.run_sync(_read_manifest, file, start, SEGMENT_BYTES)).root.hex()
+            await trio.to_thread.run_sync(_segment_hash, file, start, size)
             for start in range(0, size, SEGMENT_BYTES)
         ]
         described.append(WeightsFile(name=file.name, size=size, segments=tuple(roots)))
@@ -88,13 +115,14 @@ def check_weight_files(folder: Path, pretrained: Pretrained) -> None:
             )
 
 
-class ModelFolder:
-    """A run's model folder. ``run_folder`` must be the root of the disk that ``store`` uses."""
+class SegmentFolder:
+    """A folder of hashed files in ``run_folder``, which must be the root of the disk that ``store`` uses."""
 
-    def __init__(self, run_folder: Path, store: BlobStore) -> None:
-        self.path = run_folder / FOLDER
+    def __init__(self, run_folder: Path, name: str, store: BlobStore, subject: Subject) -> None:
+        self.path = run_folder / name
+        self.subject = subject
         self._store = store
-        self._files: dict[str, WeightsFile] = {}
+        self._files: dict[str, HashedFile] = {}
         self._missing: dict[str, set[Segment]] = {}
 
     @property
@@ -106,27 +134,43 @@ class ModelFolder:
             if segment in missing
         ]
 
-    async def fill_from_local(
-        self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]
-    ) -> None:
-        """Fill the folder from local copies of the model, and list the remaining segments in ``missing``.
+    def begin(self, size: int) -> None:
+        """Create the folder, for files of ``size`` bytes in all."""
+        self.path.mkdir(mode=0o700, parents=True, exist_ok=True)
+        doing = f"checking the {self.subject.noun}'s files"
+        log.info(doing, activity=True, folder=str(self.path), size=format_bytes(size))
 
-        ``own`` is a directory that must contain exactly this model, and ``elsewhere`` lists directories that
-        might. Raises BaseError if ``own`` differs, or if the missing segments would not fit on the disk.
-        """
-        await trio.to_thread.run_sync(_write_texts, self.path, pretrained.files())
-        size = sum(file.size for file in pretrained.weights)
-        log.info("checking the model's files", activity=True, folder=str(self.path), size=format_bytes(size))
-        for file in pretrained.weights:
-            self._files[file.name] = file
-            if not await self._link_if_local(file, own, elsewhere):
-                part = self._part(file)
-                valid = await _valid_segments(part, segments_of(file), require_all=False)
-                self._serve_from(valid, part)
-                self._missing[file.name] = set(segments_of(file)) - valid.keys()
-                if not self._missing[file.name]:
-                    self._finish(file)
-        self._check_free_space()
+    async def link(self, file: HashedFile, copies: Sequence[Path]) -> bool:
+        """Return whether the complete file is in the folder, after linking it to one of ``copies`` if necessary."""
+        target = self.path / file.name
+        for copy in [target, *copies]:
+            if valid := await _valid_segments(copy, segments_of(file), require_all=True):
+                if copy != target:
+                    await trio.to_thread.run_sync(_link, copy, target)
+                self._serve_from(valid, target)
+                return True
+        return False
+
+    async def resume(self, file: HashedFile, *, copy_of: Path | None = None) -> None:
+        """Keep the intact segments of an earlier download, or of the file ``copy_of``. Add the rest to ``missing``."""
+        self._files[file.name] = file
+        target, part = self.path / file.name, self._part(file)
+        if copy_of is not None:
+            self._check_free_space(file.size)
+            await trio.to_thread.run_sync(shutil.copyfile, copy_of, part)
+        elif target.is_file() and not target.is_symlink():
+            target.replace(part)  # Most of a damaged file is still good.
+        if (_size_of(part) or 0) > file.size:
+            os.truncate(part, file.size)
+        valid = await _valid_segments(part, segments_of(file), require_all=False)
+        self._serve_from(valid, part)
+        self._missing[file.name] = set(segments_of(file)) - valid.keys()
+        if not self._missing[file.name]:
+            self._finish(file)
+
+    def check_free_space(self) -> int:
+        """Return the free bytes after the download. Raises GossamerError if the missing segments would not fit."""
+        return self._check_free_space(sum(segment.ref.size for segment in self.missing))
 
     async def write_segment(self, segment: Segment, data: bytes) -> bool:
         """Write a segment and return True, or return False if ``data`` does not match its hash. Raises OSError."""
@@ -142,48 +186,62 @@ class ModelFolder:
             self._finish(file)
         return True
 
-    async def _link_if_local(self, file: WeightsFile, own: Path | None, elsewhere: Sequence[Path]) -> bool:
-        """Return whether the complete file is in the folder, after linking it there from a local copy if possible."""
-        target = self.path / file.name
-        for folder in [self.path, *([own] if own is not None else elsewhere)]:
-            valid = await _valid_segments(folder / file.name, segments_of(file), require_all=True)
-            if valid:
-                if folder != self.path:
-                    await trio.to_thread.run_sync(_link, folder / file.name, target)
-                self._serve_from(valid, target)
-                return True
-            if folder == own:
+    def _finish(self, file: HashedFile) -> None:
+        del self._missing[file.name]
+        self._part(file).replace(self.path / file.name)
+        self._store.rename_file(f"{self.path.name}/{self._part(file).name}", f"{self.path.name}/{file.name}")
+
+    def _serve_from(self, manifests: Mapping[Segment, Manifest], path: Path) -> None:
+        for segment, manifest in manifests.items():
+            self._store.add_file_backed(manifest, f"{self.path.name}/{path.name}", segment.start)
+
+    def _part(self, file: HashedFile) -> Path:
+        return self.path / (file.name + PART_SUFFIX)
+
+    def _check_free_space(self, needed: int) -> int:
+        free = shutil.disk_usage(self.path).free
+        if needed > free:
+            raise self.subject.error(
+                f"not enough disk space for the {self.subject.noun}:"
+                f" {format_bytes(needed)} needed, {format_bytes(free)} free",
+                why=f"every member stores a copy, in {self.path}",
+                fix=["free some space", "or choose another folder: --home PATH"],
+            )
+        return free - needed
+
+
+class ModelFolder(SegmentFolder):
+    """A run's model folder."""
+
+    def __init__(self, run_folder: Path, store: BlobStore) -> None:
+        super().__init__(run_folder, FOLDER, store, MODEL)
+
+    async def fill_from_local(
+        self, pretrained: Pretrained, *, own: Path | None, elsewhere: Sequence[Path]
+    ) -> None:
+        """Fill the folder from local copies of the model, and list the remaining segments in ``missing``.
+
+        ``own`` is a directory that must contain exactly this model, and ``elsewhere`` lists directories that
+        might. Raises BaseError if ``own`` differs, or if the missing segments would not fit on the disk.
+        """
+        size = sum(file.size for file in pretrained.weights)
+        self.begin(size)
+        await trio.to_thread.run_sync(_write_texts, self.path, pretrained.files())
+        for file in pretrained.weights:
+            if await self.link(
+                file, [folder / file.name for folder in (elsewhere if own is None else [own])]
+            ):
+                continue
+            if own is not None:
                 raise BaseError(
                     f"{own / file.name} does not match the base model of this run",
                     why="all members start from the same files, which the run spec identifies by hash",
                     fix="remove --base, and base_path in config.toml, so that the model is downloaded",
                 )
-        if target.is_file() and not target.is_symlink():
-            target.replace(self._part(file))  # Most of a damaged file is still good.
-        return False
-
-    def _finish(self, file: WeightsFile) -> None:
-        del self._missing[file.name]
-        self._part(file).replace(self.path / file.name)
-        self._store.rename_file(f"{FOLDER}/{self._part(file).name}", f"{FOLDER}/{file.name}")
-
-    def _serve_from(self, manifests: Mapping[Segment, Manifest], path: Path) -> None:
-        for segment, manifest in manifests.items():
-            self._store.add_file_backed(manifest, f"{FOLDER}/{path.name}", segment.start)
-
-    def _part(self, file: WeightsFile) -> Path:
-        return self.path / (file.name + PART_SUFFIX)
-
-    def _check_free_space(self) -> None:
-        needed, free = sum(segment.ref.size for segment in self.missing), shutil.disk_usage(self.path).free
-        if needed > free:
-            raise BaseError(
-                f"not enough disk space for the model: {format_bytes(needed)} needed, {format_bytes(free)} free",
-                why=f"every member stores a copy, in {self.path}",
-                fix=["free some space", "or choose another folder: --home PATH"],
-            )
-        if needed:
-            warn_if_export_would_not_fit(sum(file.size for file in self._files.values()), free - needed)
+            await self.resume(file)
+        free_after = self.check_free_space()
+        if self.missing:
+            warn_if_export_would_not_fit(size, free_after)
 
 
 async def _valid_segments(
@@ -224,7 +282,6 @@ def _read_manifest(path: Path, start: int, size: int) -> Manifest:
 
 
 def _write_texts(folder: Path, texts: Mapping[str, bytes]) -> None:
-    folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     for name, data in texts.items():
         (folder / name).write_bytes(data)
 

@@ -102,11 +102,28 @@ def downloaded(name: str, revision: str | None) -> Path | None:
     return None
 
 
+def downloaded_data(name: str, revision: str, file: str) -> list[Path]:
+    """Return the cached copy of a data set's file, or nothing."""
+    with contextlib.suppress(ImportError, ValueError, OSError):
+        import huggingface_hub
+
+        cached = huggingface_hub.try_to_load_from_cache(name, file, revision=revision, repo_type="dataset")
+        return [Path(cached)] if isinstance(cached, str) else []
+    return []
+
+
 async def read_part(
-    name: str, revision: str, file: str, start: int, size: int, on_progress: Callable[[int], None]
+    name: str,
+    revision: str,
+    file: str,
+    start: int,
+    size: int,
+    on_progress: Callable[[int], None],
+    *,
+    kind: str = "model",
 ) -> bytes:
     """Download ``size`` bytes from offset ``start``, passing each chunk's size to ``on_progress``. Raises HubError."""
-    return await _call_hub(name, partial(_read_part, name, revision, file, start, size, on_progress))
+    return await _call_hub(name, partial(_read_part, kind, name, revision, file, start, size, on_progress))
 
 
 def _check_disk_space(name: str, folder: Path, size: int) -> None:
@@ -147,15 +164,18 @@ def _size(model: HubModel, file: str) -> int:
 
 
 def _read_part(
-    name: str, revision: str, file: str, start: int, size: int, on_progress: Callable[[int], None]
+    kind: str, name: str, revision: str, file: str, start: int, size: int, on_progress: Callable[[int], None]
 ) -> bytes:
     hub = _library()
-    url = hub.hf_hub_url(name, file, revision=revision)
-    headers = hub.utils.build_hf_headers() | {"Range": f"bytes={start}-{start + size - 1}"}
+    url = hub.hf_hub_url(name, file, revision=revision, repo_type=kind)
+    headers = hub.utils.build_hf_headers()
+    headers |= {"Range": f"bytes={start}-{start + size - 1}", "Accept-Encoding": "identity"}
     data = bytearray()
     with hub.get_session().stream("GET", url, headers=headers, timeout=_timeouts()) as response:
         hub.utils.hf_raise_for_status(response)
-        if response.status_code != 206:
+        # A server may answer a request for all of a small file as if it had no range.
+        is_whole_file = not start and response.headers.get("Content-Length") == str(size)
+        if response.status_code != 206 and not is_whole_file:
             raise _unavailable(name, "it does not support range requests")
         for chunk in response.iter_raw(READ_BYTES):
             data += chunk

@@ -98,6 +98,8 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
     disk = LocalDisk(home.run_folder(run.id))
     history = await read_history(disk)
     history.count_merges(await _load_chain(disk, run), run.spec)
+    if shared := run.spec.shared_data:
+        plain_completions = shared.plain_completions
     may_have_completions = (
         isinstance(run.spec.data, JsonlDataSpec) and model is not None and not model.has_plain_template
     )

@@ -1,4 +1,4 @@
-"""Fetches a run's base model from members, on behalf of a node that is not a member yet.
+"""Fetches a run's base model and shared data from members, on behalf of a node that is not a member yet.
 
 Every blob is verified by its hash (``gossip.blobs.fetcher``), so no peer has to be trusted.
 """
@@ -24,8 +24,8 @@ from gossamer.gossip.discovery.join_queries import members_known_to, send_hello
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.home.config import format_bytes
+from gossamer.node.model.subjects import MODEL, Subject
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
-from gossamer.training.models.base_weights import BaseError
 
 FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
@@ -125,10 +125,10 @@ class BaseProviders:
             ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter
         )
 
-    async def fetch(self, ref: BlobRef) -> Data:
-        """Fetch a blob with retries, because a member that is still starting serves nothing yet. Raises BaseError."""
+    async def fetch(self, ref: BlobRef, subject: Subject = MODEL) -> Data:
+        """Fetch a blob with retries, because a starting member serves nothing yet. Raises ``subject.error``."""
         why = "no member is known"
-        log.info("fetching the base model", activity=True, bytes=ref.size)
+        log.info(f"fetching the {subject.full_name}", activity=True, bytes=ref.size)
         failures = received = 0
         while self.has_peers and failures < ATTEMPTS:
             try:
@@ -142,7 +142,7 @@ class BaseProviders:
             before, received = received, self.received(ref)
             failures = 0 if received > before else failures + 1
             await trio.sleep(RETRY_S)
-        raise base_unavailable(why)
+        raise subject.unavailable(why)
 
     async def _log_progress(self, ref: BlobRef) -> None:
         while True:
@@ -155,14 +155,6 @@ class BaseProviders:
                 of=format_bytes(ref.size),
                 holders=len(senders),
             )
-
-
-def base_unavailable(why: str) -> BaseError:
-    return BaseError(
-        "the base model of this run could not be fetched",
-        why=why,
-        fix="join with an invite from a running member, or pass your own copy: --base PATH",
-    )
 
 
 async def _no_dial(peer: PeerId) -> None:

@@ -12,7 +12,9 @@ import torch
 from msgspec import UNSET, to_builtins
 from torch import Tensor
 
+from gossamer.common.coverage import WHOLE_RUN
 from gossamer.common.errors import GossamerError
+from gossamer.node.data_text import shared_text
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import check_weight_files
@@ -58,6 +60,7 @@ def write_result(
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
+    shared = spec.shared_data
     _check_base(model, request)
     try:
         if request.is_gguf:
@@ -68,7 +71,8 @@ def write_result(
             card = ModelCard(
                 run=spec.name,
                 run_id=run,
-                data=data,
+                data=shared_text(shared) if shared else data,
+                shared=shared,
                 tokens=provenance.tokens,
                 loss_before=provenance.loss_at_start,
                 loss_after=None if merge is None else merge.loss_merged,
@@ -103,10 +107,16 @@ def write_result(
         "merge": None if merge is None else merge.height,
         "behind": provenance.behind,
         "better": to_builtins(provenance.curve.better_merge()) if request.which == "anchor" else None,
-        "epochs_read": {m.label: m.epochs for m in record.members if m.epochs is not None},
+        "epochs_read": _epochs_read(spec, record),
         "finished_without": list(record.finished_without),
         **details,
     }
+
+
+def _epochs_read(spec: RunSpec, record: TrainingRecord) -> dict[str, float]:
+    if spec.shared_data and record.epochs is not None:
+        return {WHOLE_RUN: record.epochs}
+    return {member.label: member.epochs for member in record.members if member.epochs is not None}
 
 
 def _check_base(model: Task | TunedModel | None, request: Export) -> None:

@@ -14,9 +14,11 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.folder import Home
 from gossamer.node.hub_data import local_data
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.trained_precision import remember_precision
+from gossamer.node.shared_data.location import shared_location
 from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
@@ -124,12 +126,13 @@ def build_trainer(
     """Load the model, whose weights are in ``folder`` if it has any, and the data. Raises GossamerError."""
     spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
     run, device = run_id(spec), resolve_device(config.device)
+    part = None if spec.shared_data else config.part  # Members divide shared data by themselves.
     with explain_out_of_memory("loading the model", remedy=smaller_weights_remedy(device.type, plan)):
         data = load_data(spec, data_location(setup.data_folder, config, spec))
         task = build_task(
             spec,
             data,
-            part=config.part,
+            part=part,
             seed=run + peer.encode(),
             generator=init_generator(spec, peer),
             device=device,
@@ -148,9 +151,7 @@ def build_trainer(
         set_activity("loading the model")
         if config.threads:
             torch.set_num_threads(config.threads)
-        return kind(
-            spec, data, run=run, peer=peer, part=config.part, device=config.device, task=task, plan=plan
-        )
+        return kind(spec, data, run=run, peer=peer, part=part, device=config.device, task=task, plan=plan)
 
 
 def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] = str) -> None:
@@ -162,7 +163,7 @@ def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] 
 def check_data(data_folder: Path, config: NodeConfig, spec: RunSpec) -> None:
     """Raise DataError if a Hugging Face run has no usable data, before minutes are spent on loading the model."""
     source = source_of(spec.data)
-    if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib":
+    if isinstance(spec.model, HuggingFaceSpec) and source != "stdlib" and not spec.shared_data:
         next(UserData(source, data_location(data_folder, config, spec), ReadReport()).documents(ReadReport()))
 
 
@@ -170,6 +171,8 @@ def data_location(data_folder: Path, config: NodeConfig, spec: RunSpec) -> DataL
     """Return where this node's data is. ``data_folder`` is the home's."""
     if isinstance(spec.data, StdlibDataSpec):
         return DataLocation(config.data_path, cache=data_folder / "tokens")
+    if spec.shared_data:
+        return shared_location(Home.at(data_folder).run_folder(run_id(spec)), spec)
     return with_run_rules(
         DataLocation(
             config.data_path and local_data(config.data_path),

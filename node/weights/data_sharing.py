@@ -19,7 +19,7 @@ from gossamer.node.contact import Contact
 from gossamer.node.status import DataReading
 from gossamer.node.weights.pacing.shares import Reading, sequences_read
 from gossamer.training.data.sharing import Holder, SharedReader, step_share_of
-from gossamer.training.spec.sections import TrainSpec
+from gossamer.training.spec.run_spec import RunSpec
 
 TRANSIT_S = 0.5
 """The typical age of a heartbeat when it arrives."""
@@ -53,9 +53,9 @@ def readings_of(contact: Contact, reader: SharedReader | None, steps_per_s: floa
 
 
 class DataSharing:
-    def __init__(
-        self, contact: Contact, reader: SharedReader, train: TrainSpec, epochs_allowed: float
-    ) -> None:
+    def __init__(self, contact: Contact, reader: SharedReader, spec: RunSpec, epochs_allowed: float) -> None:
+        train, shared = spec.train, spec.shared_data
+        self._epochs_max = (shared.epochs or None) if shared else None
         self._epochs_allowed = epochs_allowed
         self._contact = contact
         self._reader = reader
@@ -132,6 +132,7 @@ class DataSharing:
             members=1
             + sum(self._same_data(member.heartbeat) is not None for member in _present(self._contact)),
             step_share=self.step_share,
+            epochs_max=self._epochs_max,
         )
 
     def _same_data(self, beat: Heartbeat) -> DataClaim | None:

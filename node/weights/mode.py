@@ -136,7 +136,7 @@ class WeightsMode:
         )
         self.recorder = CurveRecorder(trainer, self.evaluator, runtime)
         self.sharing = (
-            DataSharing(self._contact, trainer.reader, spec.train, node.options.small_data_epochs)
+            DataSharing(self._contact, trainer.reader, spec, node.options.small_data_epochs)
             if trainer.reader
             else None
         )

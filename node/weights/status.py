@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from gossamer.gossip.membership.members import Member
 from gossamer.node.status import NodeStatus, PeerStatus
 from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
+from gossamer.node.weights.pacing.adaptive import AdaptivePace
 
 if TYPE_CHECKING:
     from gossamer.node.weights.mode import WeightsMode
@@ -105,10 +106,12 @@ def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
         return left_s if left_s > 0 else None
     if _is_at_last_point(mode):
         return closing_s or None
-    if mode.recipe.adaptive:
+    if isinstance(mode.pace, AdaptivePace):
         own, *others = members
         own = own._replace(step=own.step + steps_skipped(node.heartbeat_of(node.contact.local)))
-        steps_s = max(until_half_reach([own, *others], spec.train.steps), mode.pace.shares.seconds_left)
+        speed_min = mode.pace.reading_steps_per_s
+        members = [each._replace(steps_per_s=max(each.steps_per_s, speed_min)) for each in (own, *others)]
+        steps_s = max(until_half_reach(members, spec.train.steps), mode.pace.shares.seconds_left)
         return (steps_s + closing_s) or None
     points_left = schedule.merge_points[schedule.points_passed :]
     unmerged_s = math.inf if merges.last_s is None else trio.current_time() - merges.last_s

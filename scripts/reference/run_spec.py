@@ -53,6 +53,7 @@ TRAIN_NEW_NOTES = f"""
 * `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
 * `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
   `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.
+* `--share-data` writes [`[data.shared]`](#datashared).
 * `--public` sets `merge.replicas = 2`, `merge.newcomers = "earned"` and, with `nf2`, `outer.rate = 1.13`.
 """
 HEADER = ["Key", "Type", "Default", "Description"]
@@ -119,6 +120,7 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
         # A key that several kinds share needs a docstring in only the first of them.
         docs: dict[str, str] = {}
         seen: dict[str, str] = {}
+        shown: list[list[str]] = []
         for kind in kinds:
             docs |= attribute_docs(kind.cls)
             heading = f'{path}.{kind.tag_field} = "{kind.tag}"'
@@ -126,7 +128,12 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
                 yield f"{'#' * (level + 1)} {heading}"
             yield prose(inspect.getdoc(kind.cls))
             yield table(HEADER, without_repeats(_rows(kind, f"{path}.", docs), heading, seen))
-            yield from _sections(kind, f"{path}.", level + 1)
+            inner = list(_sections(kind, f"{path}.", level + 1))
+            if inner and inner in shown:
+                yield f"It takes the same `[{path}.*]` tables as the kind above."
+            else:
+                yield from inner
+            shown.append(inner)
 
 
 def _recipe_table() -> str:

@@ -2,111 +2,23 @@
 
 from __future__ import annotations
 
-import json
 import shutil
-import threading
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from pathlib import Path
 from types import SimpleNamespace
-from urllib.parse import unquote, urlsplit
 
 import pytest
-from blake3 import blake3
 
 from gossamer.cli.inputs.data_files import inspect_data
 from gossamer.node.home.config import format_bytes
 from gossamer.node.hub_data import HubDataError, HubName, local_data
 from gossamer.training.data.corpus import Corpus
-
-COMMIT = "cd" * 20
-CARD = """---
-configs:
-- {config_name: north, data_files: [{split: train, path: north.jsonl}]}
-- {config_name: south, data_files: [{split: a, path: north.jsonl}, {split: b, path: south.jsonl}]}
----
-"""
-
-
-def records(word):
-    rows = ({"question": f"{word} {number}?", "answer": "Yes.", "id": number} for number in range(20))
-    return "".join(json.dumps(row) + "\n" for row in rows)
-
-
-REPOSITORIES = {
-    "acme/chats": {f"{split}.jsonl": records(split) for split in ("train", "validation", "test")},
-    "acme/regions": {"README.md": CARD, "north.jsonl": records("north"), "south.jsonl": records("south")},
-    "acme/script": {"script.py": "open('ran', 'w')"},
-}
-
-
-class Handler(BaseHTTPRequestHandler):
-    def log_message(self, *_):
-        """Suppress request logging."""
-
-    def do_GET(self):
-        self.server.requests.append(self.path)
-        _, owner, name, *rest = unquote(urlsplit(self.path).path).removeprefix("/api").strip("/").split("/")
-        files = REPOSITORIES.get(f"{owner}/{name}")
-        if files is None:
-            return self.answer(
-                *{"gated": (403, "GatedRepo"), "down": (503, "")}.get(name, (401, "RepoNotFound"))
-            )
-        listing = [{"type": "file", "path": path, "size": len(files[path]), "oid": COMMIT} for path in files]
-        if not rest or rest[0] == "revision":
-            return self.answer(200, body=json.dumps({"id": f"{owner}/{name}", "sha": COMMIT}))
-        if rest[0] == "paths-info":
-            asked = unquote(self.rfile.read(int(self.headers["Content-Length"])).decode())
-            return self.answer(200, body=json.dumps([file for file in listing if file["path"] in asked]))
-        if rest[0] == "tree" and len(rest) == 2:
-            return self.answer(200, body=json.dumps(listing))
-        if rest[0] == "resolve" and rest[-1] in files:
-            return self.answer(200, body=files[rest[-1]])
-        return self.answer(404, "EntryNotFound")
-
-    do_HEAD = do_POST = do_GET
-
-    def answer(self, status, code="", body=""):
-        self.send_response(status)
-        headers = {"X-Error-Code": code, "X-Repo-Commit": COMMIT, "Content-Length": len(body)}
-        for key, value in (headers | {"ETag": blake3(body.encode()).hexdigest()[:40]}).items():
-            self.send_header(key, str(value))
-        self.end_headers()
-        if self.command != "HEAD":
-            self.wfile.write(body.encode())
+from tests.node.dataset_hub import COMMIT, open_dataset_hub, records
 
 
 @pytest.fixture
 def hub(tmp_path, monkeypatch):
-    import datasets
-    from huggingface_hub import constants
-
-    server = ThreadingHTTPServer(("127.0.0.1", 0), Handler)
-    server.requests = []
-    endpoint, home = f"http://127.0.0.1:{server.server_address[1]}", tmp_path / "hf"
-    for module, values in {
-        constants: {
-            "ENDPOINT": endpoint,
-            "HUGGINGFACE_CO_URL_TEMPLATE": endpoint + "/{repo_id}/resolve/{revision}/{filename}",
-            "HF_HOME": str(home),
-            "HF_HUB_CACHE": str(home / "hub"),
-            "HF_HUB_DISABLE_IMPLICIT_TOKEN": True,
-            "HF_HUB_DISABLE_TELEMETRY": True,
-        },
-        datasets.config: {
-            "HF_ENDPOINT": endpoint,
-            "HF_DATASETS_CACHE": home / "datasets",
-            "DOWNLOADED_DATASETS_PATH": home / "downloads",
-        },
-    }.items():
-        for name, value in (values | {"HF_HUB_OFFLINE": False}).items():
-            monkeypatch.setattr(module, name, value)
-    monkeypatch.chdir(tmp_path)
-    thread = threading.Thread(target=server.serve_forever, kwargs={"poll_interval": 0.02})
-    thread.start()
-    yield server
-    server.shutdown()
-    thread.join()
-    server.server_close()
+    with open_dataset_hub(tmp_path, monkeypatch) as server:
+        yield server
 
 
 def learned(name):

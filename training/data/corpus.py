@@ -24,6 +24,7 @@ from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.data.documents import Conversation, Document, document_bytes
 from gossamer.training.data.documents import DataError as DataError
 from gossamer.training.data.held_out import A_TENTH, HeldOutSize, Passage, Split
+from gossamer.training.data.kinds import WANTED
 from gossamer.training.data.read_report import (
     LATER_CORRECTIONS,
     Correction,
@@ -33,7 +34,7 @@ from gossamer.training.data.read_report import (
     log,
     printable_name,
 )
-from gossamer.training.data.reading_plan import ReadingPlan, plan_reading
+from gossamer.training.data.reading_plan import Reader, ReadingPlan, plan_reading
 from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER
 from gossamer.training.data.structured_files import StructuredFiles, format_of
 from gossamer.training.data.text_files import DataFile, find_files
@@ -68,6 +69,8 @@ class DataLocation:
     held_out: HeldOutSize = A_TENTH
     context: int | None = None
     """The tokens that records are fitted into. None in runs without a recipe, which cut them like plain text."""
+    text_bytes_max: int | None = None
+    """Limit on the text in files that a stranger may have compressed."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -91,7 +94,9 @@ class Corpus:
         report = ReadReport()
         location = path if isinstance(path, DataLocation) else DataLocation(path)
         data = UserData(source, location, report)
-        split = data.split(report, lambda documents: _bounded(documents, data.root))
+        split = data.split(
+            report, lambda documents: _bounded(documents, TEXT_BYTES_MAX, _too_large(data.root))
+        )
         end = b"\n" if data.has_records else b""
         passages = sorted(
             (passage.key, number, _learned_bytes(passage, report) + end)
@@ -141,9 +146,12 @@ class UserData:
     def __init__(self, source: Literal["text", "jsonl"], location: DataLocation, report: ReadReport) -> None:
         if location.path is None:
             raise DataError(
-                "this run learns from your own text, and no path to it is set",
-                why=f"its spec says data.source = {source}; each node brings its own files",
-                fix="set data_path in config.toml, or pass --data PATH",
+                "this run learns from each member's own data, and no path to yours is set",
+                why=f"it does not share its data, and wants {WANTED[source]} (data.source = {source})",
+                fix=[
+                    "repeat the command with such data: --data PATH, or --data OWNER/NAME for a data set on the hub",
+                    "or set data_path in config.toml",
+                ],
             )
         self.root = location.path
         self.files = find_files(location.path, location.exclude, report)
@@ -166,16 +174,21 @@ class UserData:
 
     def documents(self, report: ReadReport) -> Iterator[Document]:
         """Yield the training documents, and then those of any validation files. Raises DataError."""
-        yield from self._train(report)
-        yield from self._validation(report)
+        yield from self._limited(self._train(report))
+        yield from self._limited(self._validation(report))
+
+    def readers(self) -> Iterator[tuple[Literal["train", "validation"], Reader]]:
+        """Yield the readers of each split, in reading order."""
+        yield from (("train", reader) for reader in self._plan.train)
+        yield from (("validation", reader) for reader in self._plan.validation)
 
     def split(
         self, report: ReadReport, watch: Callable[[Iterator[Document]], Iterator[Document]] = iter
     ) -> Split:
         """Read all documents through ``watch``, and decide which are held out. Raises DataError."""
         split = Split.of(
-            _with_progress(watch(self._train(report))),
-            _with_progress(watch(self._validation(report))),
+            _with_progress(watch(self._limited(self._train(report)))),
+            _with_progress(watch(self._limited(self._validation(report)))),
             keep_repeats=self.has_records and self.location.reader > FIRST_READER,
             size=self.location.held_out,
         )
@@ -192,6 +205,10 @@ class UserData:
                 "corrected result: earlier releases read this data wrongly, so the run now learns differently",
                 changes="; ".join(changes),
             )
+
+    def _limited(self, documents: Iterator[Document]) -> Iterator[Document]:
+        bytes_max = self.location.text_bytes_max
+        return documents if bytes_max is None else _bounded(documents, bytes_max, _expands_too_far(bytes_max))
 
     def _train(self, report: ReadReport) -> Iterator[Document]:
         plan = self._plan
@@ -337,14 +354,26 @@ def _with_progress(documents: Iterator[Document]) -> Iterator[Document]:
         yield document
 
 
-def _bounded(documents: Iterator[Document], root: Path) -> Iterator[Document]:
+def _bounded(documents: Iterator[Document], bytes_max: int, error: DataError) -> Iterator[Document]:
     total = 0
     for document in documents:
         total += len(document_bytes(document))
-        if total > TEXT_BYTES_MAX:
-            raise DataError(
-                f"there is too much text in {printable_name(root)}",
-                why=f"a byte-level model keeps it in memory, up to {TEXT_BYTES_MAX:,} bytes",
-                fix="pass a folder with less text",
-            )
+        if total > bytes_max:
+            raise error
         yield document
+
+
+def _too_large(root: Path) -> DataError:
+    return DataError(
+        f"there is too much text in {printable_name(root)}",
+        why=f"a byte-level model keeps it in memory, up to {TEXT_BYTES_MAX:,} bytes",
+        fix="pass a folder with less text",
+    )
+
+
+def _expands_too_far(bytes_max: int) -> DataError:
+    return DataError(
+        "the run's shared data holds far more text than the size of its files suggests",
+        why=f"it expands to more than {bytes_max:,} bytes, which could fill the disk",
+        fix="the founder has to start a new run that shares it uncompressed, as .jsonl or .txt files",
+    )

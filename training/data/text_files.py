@@ -2,8 +2,10 @@
 
 from __future__ import annotations
 
+import copy
 import os
 import stat
+from abc import ABC, abstractmethod
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -182,7 +184,7 @@ class TextFile:
                 yield Text(buffered)
 
 
-class FileSource:
+class FileSource(ABC):
     """Files as a re-readable source of documents. Each file's encoding is detected only once."""
 
     def __init__(self, root: Path, files: list[DataFile], reader: int = CURRENT_READER) -> None:
@@ -190,6 +192,17 @@ class FileSource:
         self._root = root
         self._files = files
         self._opened: dict[Path, TextFile | None] = {}
+
+    @abstractmethod
+    def documents(self, report: ReadReport, *, required: bool = True) -> Iterator[Document]: ...
+
+    def used_files(self) -> Iterator[DataFile]:
+        """Yield the files that have a document. Raises DataError."""
+        for file in self._files:
+            alone = copy.copy(self)
+            alone._files = [file]
+            if any(True for _ in alone.documents(ReadReport(), required=False)):
+                yield file
 
     def _detect(self, file: DataFile, report: ReadReport) -> TextFile | None:
         if file.path not in self._opened:

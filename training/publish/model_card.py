@@ -15,6 +15,7 @@ from msgspec import UNSET
 
 from gossamer.common.coverage import apart_text, epochs_text
 from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.shared_data import SharedDataSpec
 
 TAG = "gossamer"
 CHART = "loss_curves.png"
@@ -88,6 +89,8 @@ class ModelCard:
     record: TrainingRecord = TrainingRecord()
     plain_completions: bool = False
     """True if prompts and completions were trained without the model's chat template."""
+    shared: SharedDataSpec | None = None
+    """Set if all members trained on the same data, which ``data`` then describes."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -110,10 +113,15 @@ def write_card(
     notes = [_PLAIN_COMPLETIONS] if is_plain else []
     if missing := card.record.finished_without:
         notes.append(f"The exporting member {_escaped(apart_text(missing))}.")
-    front = "\n".join(_front_matter(model, base, adapter=adapter))
+    front = "\n".join(_front_matter(model, base, card.shared, adapter=adapter))
     rows = "\n".join(f"| {name} | {value} |" for name, value in _facts(card, model, base))
     sections = "".join(
-        f"\n{part}\n" for part in (*notes, *_loss_section(card.record), *_members_section(card.record))
+        f"\n{part}\n"
+        for part in (
+            *notes,
+            *_loss_section(card.record),
+            *_members_section(card.record, has_own_data=card.shared is None),
+        )
     )
     return f"""---
 {front}
@@ -162,12 +170,16 @@ def _peft_example(model: HuggingFaceSpec, base: BaseModel) -> str:
     return _PEFT_EXAMPLE.format(auto=auto, base=json.dumps(source, ensure_ascii=False) + revision)
 
 
-def _front_matter(model: HuggingFaceSpec, base: BaseModel, *, adapter: bool) -> Iterator[str]:
+def _front_matter(
+    model: HuggingFaceSpec, base: BaseModel, shared: SharedDataSpec | None, *, adapter: bool
+) -> Iterator[str]:
     for key, value in base.license.items():
         yield f"{key}: {json.dumps(value)}"
     if model.name is not UNSET:
         yield f"base_model: {json.dumps(_printable(model.name), ensure_ascii=False)}"  # YAML accepts JSON.
         yield f"base_model_relation: {'adapter' if adapter else 'finetune'}"
+    if shared and shared.name:
+        yield f"datasets: [{json.dumps(shared.name)}]"
     yield f"library_name: {'peft' if adapter else 'transformers'}"
     yield "pipeline_tag: text-generation"
     yield "tags:"
@@ -183,7 +195,9 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
     if model.lora is not UNSET:
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
-    yield "Data of the exporting member", _escaped(card.data)
+    yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(card.data)
+    if card.shared and card.shared.revision:
+        yield "Revision of that data", card.shared.revision
     if (epochs := card.record.epochs) is not None:
         yield "Amount of that data read", epochs_text(epochs)
     yield "Training tokens of all members", f"{_tokens_of(card):,}"
@@ -230,7 +244,7 @@ def _points_to_list(record: TrainingRecord) -> list[HeldOutPoint]:
     return sorted(points if record.best is None else {*points, record.best}, key=lambda point: point.merge)
 
 
-def _members_section(record: TrainingRecord) -> Iterator[str]:
+def _members_section(record: TrainingRecord, *, has_own_data: bool) -> Iterator[str]:
     if not record.members:
         return
     yield "## Contributions"
@@ -245,7 +259,8 @@ def _members_section(record: TrainingRecord) -> Iterator[str]:
         for m in record.members
     ]
     rows += [(f"{record.members_left_out:,} more", "", "", "", "")] if record.members_left_out else []
-    yield _table(("Member", "Tokens trained", "Merges", "Share", "Data read"), rows)
+    titles = ("Member", "Tokens trained", "Merges", "Share", *(["Data read"] if has_own_data else []))
+    yield _table(titles, [row[: len(titles)] for row in rows])
     scope = "the whole run"
     if record.merges_counted < record.merges:
         scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"

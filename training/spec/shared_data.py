@@ -36,6 +36,10 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     """The data set's config, if one was named."""
     split: _Word | UnsetType = UNSET
     """The split to train on, if one was named."""
+    epochs: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
+    """The run ends before `train.steps` once its members together have read the data this many times, and the
+    learning rate decays accordingly. If omitted, each additional member adds epochs.
+    """
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
     """The size of the files. A member downloads exactly this much."""
     listing: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]

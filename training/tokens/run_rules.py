@@ -6,12 +6,18 @@ from dataclasses import replace
 
 from msgspec import UNSET
 
+from gossamer.training.data.columns import Columns
 from gossamer.training.data.corpus import DataLocation
+from gossamer.training.data.documents import DataError
 from gossamer.training.data.held_out import A_TENTH, HeldOutSize
 from gossamer.training.data.record_formats import CURRENT_READER, FIRST_READER
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from gossamer.training.spec.shared_data import SharedDataSpec
+
+EXPANSION_MAX, EXPANDED_BYTES_FREE = 100, 64 << 20
+"""Shared files may hold this many times their size in text, or this many bytes if that is more."""
 
 
 def with_run_rules(location: DataLocation, spec: RunSpec) -> DataLocation:
@@ -19,6 +25,8 @@ def with_run_rules(location: DataLocation, spec: RunSpec) -> DataLocation:
     data = spec.data
     if not isinstance(data, TextDataSpec | JsonlDataSpec):
         return location
+    if data.shared:
+        location = _with_shared_rules(location, data.shared)
     share = A_TENTH.share if data.held_out_share is UNSET else data.held_out_share
     if spec.recipe is UNSET:
         return replace(
@@ -29,4 +37,20 @@ def with_run_rules(location: DataLocation, spec: RunSpec) -> DataLocation:
         reader=CURRENT_READER,
         held_out=HeldOutSize(share, data.held_out_bytes),
         context=spec.model.context if isinstance(spec.model, HuggingFaceSpec) else None,
+    )
+
+
+def _with_shared_rules(location: DataLocation, shared: SharedDataSpec) -> DataLocation:
+    """All members must get the same sequences from the files, so their own settings do not apply."""
+    try:
+        columns = Columns.parse(shared.columns)
+    except ValueError as error:
+        raise DataError(
+            "data.shared.columns in the run spec is invalid",
+            why=str(error),
+            fix="write the spec again: gossamer train new run.toml --data PATH --columns FIELD=COLUMN --share-data",
+        ) from error
+    text_bytes_max = max(EXPANDED_BYTES_FREE, EXPANSION_MAX * shared.size_bytes)
+    return replace(
+        location, columns=columns, plain_completions=shared.plain_completions, text_bytes_max=text_bytes_max
     )

@@ -7,7 +7,7 @@ from collections.abc import Callable
 
 import structlog
 
-from gossamer.common.coverage import apart_text, coverage_text
+from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
@@ -107,6 +107,8 @@ class RunSummary:
         more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
         rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
         epochs, missing = _epochs_read(status), status.contributions and status.contributions.finished_without
+        if self._spec.shared_data and status.reading:
+            epochs = {WHOLE_RUN: status.reading.epochs}
         rows += [("read", coverage_text(epochs.items()))] if epochs else []
         rows += [("warn", f"this node {apart_text(missing)}")] if missing else []
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
@@ -171,6 +173,8 @@ class RunSummary:
         return self._adapt_commands(shlex.join(["gossamer", "export", *flags]))
 
     def _data_flags(self) -> list[str]:
+        if self._spec.shared_data:
+            return []
         flags = [] if self._config.data_path is None else ["--data", str(self._config.data_path)]
         return flags + (["--columns", ",".join(self._config.columns)] if self._config.columns else [])
 

@@ -11,6 +11,7 @@ between two steps to adopt the merges that it missed and, when it is due to cont
 from __future__ import annotations
 
 import bisect
+import dataclasses
 import math
 from collections.abc import Callable
 from functools import partial
@@ -28,6 +29,7 @@ from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.data_sharing import readings_of
+from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
     STEPS_PER_MERGE,
@@ -69,6 +71,7 @@ class AdaptivePace:
         self._shape = shape
         self._every_steps = node.spec.exchange.every_steps
         self.shares = SharePace(node.spec)
+        self.epoch_limit = trainer.reader and EpochLimit.of(node.spec, trainer.reader.count)
         self._paced_s = -math.inf
         """When the last step began, if this node is pausing for slower members."""
         self._skipped = 0
@@ -100,14 +103,26 @@ class AdaptivePace:
             own_step=self._trainer.step,
             now_s=trio.current_time(),
         )
-        return SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer, limit=limit)
+        swarm = SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer, limit=limit)
+        if not 0 < swarm.progress.steps_per_s < self.reading_steps_per_s:
+            return swarm
+        # Merge points now pass faster than members take steps, but merges must not.
+        interval_s = max(swarm.interval_s, self._every_steps / swarm.progress.steps_per_s)
+        progress = swarm.progress._replace(steps_per_s=self.reading_steps_per_s)
+        return dataclasses.replace(swarm, progress=progress, interval_s=interval_s)
+
+    @property
+    def reading_steps_per_s(self) -> float:
+        """The speed at which the members' reading advances a run with a limit on its epochs; otherwise 0."""
+        return self.epoch_limit.steps_per_s if self.epoch_limit else 0.0
 
     def _members(self) -> dict[PeerId, MemberPace]:
         total = self._schedule.steps_total
         members = {self._contact.local: self._own()}
         for peer, beat, age_s in counted_heartbeats(self._node):
             if beat.pace is not UNSET:
-                step = beat.step + beat.pace.steps_skipped + beat.steps_per_s * age_s
+                speed = beat.steps_per_s and max(beat.steps_per_s, self.reading_steps_per_s)
+                step = beat.step + beat.pace.steps_skipped + speed * age_s
                 members[peer] = MemberPace(
                     MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s
                 )
@@ -193,8 +208,12 @@ class AdaptivePace:
         if point > self._last_point:
             self._interval_steps = self._step_at(point) - self._step_at(self._last_point)
             self._last_point = point
-        behind = self._step_at(point) - self._slack_steps(swarm) - self._trainer.step
-        self._skipped = max(self._skipped, int(behind))
+        step = self._step_at(point) - self._slack_steps(swarm)
+        if self.epoch_limit:
+            readings = readings_of(self._contact, self._trainer.reader, self._node.steps_per_s)
+            self.epoch_limit.update(readings, reached_step=step, now_s=trio.current_time())
+            step = self.epoch_limit.step
+        self._skipped = max(self._skipped, int(step - self._trainer.step))
 
     def _wait_s(self, swarm: SwarmPace, merger: Merger, merges: AdoptedMerges) -> float:
         """Return the time until the next merge is due, as far as is known now."""

@@ -87,6 +87,11 @@ class NodeSchedule:
         first, last = self._progress_at(self.points_passed), self._progress_at(self.points_passed + 2)
         return int(first * self.steps_total), math.ceil(last * self.steps_total)
 
+    @property
+    def merged_step(self) -> int:
+        """The step of the last merge point that has passed."""
+        return round(self._progress_at(self.points_passed) * self.steps_total)
+
     def trained(self, step: int) -> Exchange | None:
         """Advance to ``step``, and return the exchange that is now due, if any."""
         self.step = step

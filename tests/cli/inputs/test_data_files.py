@@ -50,7 +50,7 @@ def test_compressed_jsonl_is_detected(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(
     ("file", "expected"),
-    [(None, "no path to it is set"), ("bad.jsonl", "the keys question"), ("home", "own home")],
+    [(None, "no path to yours is set"), ("bad.jsonl", "the keys question"), ("home", "own home")],
 )
 def test_data_is_checked_before_the_model_is_downloaded(
     tmp_path: Path, file: str | None, expected: str

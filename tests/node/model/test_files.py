@@ -25,7 +25,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.model import files as model_files
 from gossamer.node.model import hub
 from gossamer.node.model.base import pack_model
-from gossamer.node.model.fetch import HubSource, ModelFetch
+from gossamer.node.model.fetch import HubSource, SegmentFetch
 from gossamer.node.model.files import ModelFolder, segments_of
 from gossamer.node.model.providers import BaseProviders
 from gossamer.p2p.transport import PeerId, PeerInfo
@@ -182,7 +182,7 @@ async def test_model_is_fetched_from_several_members_and_stored(
     async with network() as (sim, holders), serving(sim, ONE, one), serving(sim, OTHER, other):
         await newcomer.folder.fill_from_local(pretrained, own=None, elsewhere=[])
         both = holders(ONE, OTHER)
-        await ModelFetch(newcomer.folder, both, None).run()
+        await SegmentFetch(newcomer.folder, both, None).run()
         assert newcomer.is_complete(directory)
         assert set(both._fetcher.bytes_fetched) == {ONE, OTHER}
         # The node now serves the model, and needs no peer after a restart.
@@ -236,7 +236,7 @@ async def test_fetch_fails_without_a_reachable_source(
     await newcomer.folder.fill_from_local(model[1], own=None, elsewhere=[])
     async with network() as (_, holders):
         with trio.fail_after(200), pytest.raises(BaseError, match="could not be fetched") as given_up:
-            await ModelFetch(newcomer.folder, holders(ONE), None).run()
+            await SegmentFetch(newcomer.folder, holders(ONE), None).run()
     assert given_up.value.why
 
 
@@ -295,7 +295,7 @@ async def test_members_supply_what_the_hub_does_not(
 ) -> None:
     directory, pretrained = model
 
-    async def read_part(_name: str, _revision: str, *args: object) -> object:
+    async def read_part(_name: str, _revision: str, *args: object, kind: str) -> object:
         return await read(directory, *args)  # type: ignore[misc]
 
     monkeypatch.setattr(hub, "read_part", read_part)
@@ -305,6 +305,6 @@ async def test_members_supply_what_the_hub_does_not(
     async with network() as (sim, holders), serving(sim, ONE, one):
         known = holders(ONE)
         with trio.fail_after(30):
-            await ModelFetch(newcomer.folder, known, SOURCE).run()
+            await SegmentFetch(newcomer.folder, known, SOURCE).run()
         assert newcomer.is_complete(directory)
         assert bool(known._fetcher.bytes_fetched) is members_needed

@@ -50,7 +50,7 @@ async def test_a_hub_that_ignores_or_truncates_range_requests(
 ) -> None:
     @contextlib.contextmanager
     def stream(*_: object, **__: object) -> Any:
-        yield SimpleNamespace(status_code=status, iter_raw=lambda _: [sent])
+        yield SimpleNamespace(status_code=status, headers={}, iter_raw=lambda _: [sent])
 
     real = hub._library()
     monkeypatch.setattr(real, "get_session", lambda: SimpleNamespace(stream=stream))

@@ -1,0 +1,29 @@
+"""What a starting node downloads, as its progress lines and errors name it."""
+
+from __future__ import annotations
+
+from dataclasses import dataclass
+
+from gossamer.common.errors import GossamerError
+from gossamer.training.data.documents import DataError
+from gossamer.training.models.base_weights import BaseError
+
+
+@dataclass(frozen=True, slots=True)
+class Subject:
+    noun: str
+    full_name: str
+    option: str
+    """The option that passes a local copy."""
+    error: type[GossamerError]
+
+    def unavailable(self, why: str) -> GossamerError:
+        return self.error(
+            f"the {self.full_name} of this run could not be fetched",
+            why=why,
+            fix=f"join with an invite from a running member, or pass your own copy: {self.option} PATH",
+        )
+
+
+MODEL = Subject("model", "base model", "--base", BaseError)
+DATA = Subject("data", "shared data", "--data", DataError)

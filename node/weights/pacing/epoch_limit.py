@@ -1,0 +1,61 @@
+"""Ends a run with shared data once its members together have read ``data.shared.epochs``. No I/O.
+
+Nobody knows in advance how many members such a run will have. Each member therefore converts what all of them read
+into steps of the schedule, and skips ahead if that is further than its own steps. The run's progress remains the median
+of the members' reports, and the learning rate follows it.
+
+Only members with a vote are counted, and none for more than a multiple of the median speed. Otherwise one false
+report could end the run.
+"""
+
+from __future__ import annotations
+
+import statistics
+from collections.abc import Iterable
+
+from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.weights.pacing.shares import Reading
+from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import RunSpec
+
+LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 100, 4
+"""A member counts with at most this many times the median speed."""
+
+
+class EpochLimit:
+    """One member's count of the reading. ``sequences`` is the size of an epoch."""
+
+    def __init__(self, spec: RunSpec, *, epochs: float, sequences: int) -> None:
+        self._batch = sequences_per_step(spec)
+        self._steps_per_sequence = spec.train.steps / (epochs * sequences)
+        self._lead_max = LEAD_AMONG_STRANGERS if spec.merge.newcomers else LEAD_AMONG_FRIENDS
+        self._total = spec.train.steps
+        self._counted: dict[PeerId, float] = {}
+        """For each member, the sequences that it had read when first seen, plus those counted since."""
+        self._updated_s = 0.0
+        self.step = 0.0
+        """The step of the schedule that the reading amounts to."""
+        self.steps_per_s = 0.0
+
+    @classmethod
+    def of(cls, spec: RunSpec, sequences: int) -> EpochLimit | None:
+        shared = spec.shared_data
+        return cls(spec, epochs=shared.epochs, sequences=sequences) if shared and shared.epochs else None
+
+    def update(self, readings: Iterable[Reading], *, reached_step: float, now_s: float) -> None:
+        """Count what has been read since the last call. The run is known to be at ``reached_step`` or later."""
+        readings = list(readings)
+        speeds = [each.steps_per_s for each in readings if each.steps_per_s > STEPS_PER_S_MIN]
+        speed_max = self._lead_max * statistics.median_low(speeds or [0.0])
+        allowed = speed_max * self._batch * (now_s - self._updated_s)
+        counted, added = {}, 0.0
+        for peer, claim, steps_per_s, age_s in readings:
+            read = claim.read + min(steps_per_s, speed_max) * self._batch * age_s
+            before = self._counted.get(peer, read)
+            counted[peer] = min(max(before, read), before + allowed)
+            added += counted[peer] - before
+        self._counted, self._updated_s = counted, now_s
+        self.step = min(self._total, max(self.step + added * self._steps_per_sequence, reached_step))
+        self.steps_per_s = (
+            sum(min(speed, speed_max) for speed in speeds) * self._batch * self._steps_per_sequence
+        )

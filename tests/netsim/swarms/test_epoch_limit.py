@@ -1,0 +1,145 @@
+"""A run with shared data ends once its epochs are read, however many members it has and whenever they come."""
+
+import random
+from functools import partial
+
+import pytest
+import trio
+
+from gossamer.gossip.membership.messages import DataClaim
+from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.network import HOME_LINK, open_sim_network
+from gossamer.netsim.world.world import World
+from gossamer.node.costs import Costs
+from gossamer.node.weights.pacing.epoch_limit import LEAD_AMONG_STRANGERS, EpochLimit
+from gossamer.node.weights.pacing.shares import Reading
+from gossamer.node.weights.status import remaining_s
+from gossamer.training.data.sharing import SharedReader
+from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.run_spec import parse_run_spec, run_id
+from tests.conftest import deterministic_run
+
+STEPS, BATCH, STEP_S = 600, 4, 0.5
+SEQUENCES = STEPS * BATCH
+
+
+def spec_with(epochs):
+    return parse_run_spec(f"""
+name = "shared"
+recipe = 2
+train = {{ steps = {STEPS}, batch = {BATCH} }}
+exchange.every_steps = 10
+merge.wait_s_max = 10
+data.source = "text"
+data.shared = {{ epochs = {epochs}, size_bytes = 1, listing = "{"0" * 64}", listing_bytes = 1 }}
+""")
+
+
+class Numbered:
+    """Implements ``Sequences``."""
+
+    tokens = SEQUENCES
+
+    def __len__(self):
+        return SEQUENCES
+
+    def digest(self):
+        return b"data"
+
+
+class ReadingLearner(Quadratic):
+    """Adds the numbers of the sequences that its steps would read to ``seen``."""
+
+    def __init__(self, spec, seen, machine):
+        super().__init__(spec, QuadraticProblem(), run=run_id(spec), peer=machine.peer, part=None)
+        self.reader, self._seen = SharedReader(Numbered(), run=run_id(spec), peer=machine.peer), seen
+
+    def run_slice(self, steps):
+        self._seen += self.reader.take(steps * BATCH).tolist()
+        return super().run_slice(steps)
+
+
+def read_in(spec, speeds, script=World.start_all):
+    """Return the sequences that the members read until the run ends, once they all have the final merge."""
+    seen = []
+
+    async def main():
+        async with (
+            open_sim_network(random.Random(1), link=HOME_LINK) as network,
+            trio.open_nursery() as nursery,
+        ):
+            world = World(network, nursery, spec=spec, seed=1, learners=partial(ReadingLearner, spec, seen))
+            for speed in speeds:
+                world.add_machine(costs=Costs(step_s=STEP_S / speed))
+            with trio.fail_after(2 * STEPS * STEP_S):
+                nodes = await script(world)
+                for node in nodes:
+                    await node.mode.wait_finished()
+            assert len({node.mode.merger.head for node in nodes}) == 1
+            assert all(node.mode.trainer.stage[1] >= 0.9 * STEPS for node in nodes)  # The rate has decayed.
+            assert [node.contact.refusals() for node in nodes] == [{}] * len(nodes)
+            nursery.cancel_scope.cancel()
+
+    with deterministic_run(1):
+        trio.run(main, clock=SimClock())
+    return seen
+
+
+def coverage(seen):
+    return len({number % SEQUENCES for number in seen}) / SEQUENCES
+
+
+@pytest.mark.parametrize("speeds", [[1], [1, 1], [1, 1, 1, 1, 1, 1], [3, 1, 0.3]], ids=str)
+def test_one_epoch_is_read_once_by_any_number_of_members(speeds):
+    seen = read_in(spec_with(1), speeds)
+    assert 0.98 <= len(seen) / SEQUENCES <= 1.1
+    assert coverage(seen) >= 0.96
+
+
+def test_members_come_and_go_and_the_founder_leaves():
+    async def script(world):
+        await world.start(0)
+        await trio.sleep(30)
+        await world.start(1, bootstrap=0)
+        await world.start(2, bootstrap=0)
+        await trio.sleep(30)
+        await world.leave(0)
+        last = await world.start(3, bootstrap=1)
+        await trio.sleep(20)
+        await world.leave(1)
+        await world.leave(2)
+        return [last]
+
+    seen = read_in(spec_with(1), [1] * 4, script)
+    assert 0.98 <= len(seen) / SEQUENCES <= 1.2  # A newcomer counts from slightly before the last merge.
+    assert coverage(seen) >= 0.96
+
+
+def test_the_steps_end_a_run_whose_members_are_too_few_to_reach_the_limit():
+    assert len(read_in(spec_with(4), [1, 1])) / SEQUENCES == pytest.approx(2, rel=0.02)
+
+
+def test_the_time_remaining_counts_all_members():
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(25)
+        assert remaining_s(nodes[0].mode, 0) == pytest.approx(STEPS * STEP_S / 4 - 25, rel=0.25)
+        return nodes
+
+    read_in(spec_with(1), [1] * 4, script)
+
+
+def test_a_false_report_counts_for_a_bounded_speed():
+    limit = EpochLimit.of(for_strangers(spec_with(1)), SEQUENCES)
+
+    def reading(peer, read, steps_per_s):
+        return Reading(
+            peer, DataClaim(digest=bytes(32), sequences=1, read=read, positions=[]), steps_per_s, 1.0
+        )
+
+    for second in range(11):
+        honest = [reading(peer, second * BATCH, 1.0) for peer in "ab"]
+        limit.update([*honest, reading("liar", second * 10**9, 1e9)], reached_step=0, now_s=second)
+    assert limit.step == pytest.approx(10 * (2 + LEAD_AMONG_STRANGERS))
+    assert limit.steps_per_s == pytest.approx(2 + LEAD_AMONG_STRANGERS)

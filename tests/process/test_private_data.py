@@ -1,0 +1,53 @@
+"""Without ``--share-data``, a node's data never leaves it."""
+
+from __future__ import annotations
+
+from pathlib import Path
+
+import pytest
+import trio
+
+from gossamer.cli.testnet.node_process import free_ports
+from gossamer.common.errors import GossamerError
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.node.contact import parse_bootstrap
+from gossamer.node.model.providers import BaseProviders
+from gossamer.node.shared_data.pinning import pin_files, select_files
+from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.libp2p.transport import open_libp2p
+from gossamer.training.data.corpus import DataLocation
+from tests.process.single_node import SingleNode
+from tests.process.swarm import SPEC, gossamer, until
+
+SECRET = "the launch code is"
+
+
+@pytest.mark.system
+async def test_own_data_is_not_served_and_a_volunteer_is_told_what_to_bring(tmp_path: Path) -> None:
+    data, spec_file = tmp_path / "diary.txt", tmp_path / "run.toml"
+    data.write_text("".join(f"On day {day}, {SECRET} {day**2}.\n" for day in range(3000)))
+    spec_file.write_text(SPEC + 'data.source = "text"\n')
+    listing = pin_files(select_files("text", DataLocation(data))).listing
+    founder, listen = SingleNode(tmp_path, "founder"), f"/ip4/127.0.0.1/tcp/{free_ports(1)[0]}"
+    address, volunteer = f"{listen}/p2p/{founder.peer}", tmp_path / "volunteer"
+    with founder.running("--run", str(spec_file), "--data", str(data), "--listen", listen):
+        await until([founder], lambda statuses: statuses[0].last_merge is not None)
+        run = founder.home.last_run()
+        options = ("--home", volunteer, "--bootstrap", address, "--listen", "/ip4/127.0.0.1/tcp/0")
+        refused = await trio.to_thread.run_sync(gossamer, "join", run.hex(), *options)
+        identity = Identity.create(tmp_path / "visitor.key")
+        async with open_libp2p(identity, listen=(), limits=DEFAULT_LIMITS) as transport:
+            seeds = parse_bootstrap([address], DEFAULT_LIMITS)
+            asked = BaseProviders(
+                transport=transport, seeds=seeds, run=run, agent="test", limits=DEFAULT_LIMITS
+            )
+            for content in (data.read_bytes(), listing.to_bytes()):
+                with pytest.raises(GossamerError):
+                    await asked.fetch_now(Blob.of(content).ref)
+            assert founder.peer in transport.peers()
+    assert refused.returncode != 0
+    assert all(text in " ".join(refused.stderr.split()) for text in ("wants plain text files", "--data PATH"))
+    # Members are served only from the run's folder.
+    stored = [file for folder in (founder.home.run_folder(run), volunteer) for file in folder.rglob("*")]
+    assert not any(SECRET.encode() in file.read_bytes() for file in stored if file.is_file())
