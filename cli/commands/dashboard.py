@@ -17,15 +17,18 @@ from gossamer.cli.common import CommandContext
 def dashboard(common: CommandContext) -> None:
     """Open the node's dashboard in a browser.
 
-    The dashboard shows the swarm, the loss curves, each member's contribution and samples from the model.
+    The dashboard shows the swarm, the loss curves, each member's contribution and samples from the model. It can pause
+    the node and create an invite, so do not share its address.
     """
     answer: dict[str, Any] = common.request("dashboard")
-    show_page(common, answer["url"])
+    show_page(common, answer["url"], answer.get("control_url"))
 
 
-def show_page(common: CommandContext, url: str) -> None:
-    """Print ``url``, and open it in a browser if the session is interactive and has a display."""
-    common.print({"url": url}, escape(url))
+def show_page(common: CommandContext, url: str, control_url: str | None = None) -> None:
+    """Print the page's address, and open it in a browser if the session is interactive and has a display."""
+    answer = {"url": url} if control_url is None else {"url": url, "control_url": control_url}
+    url = control_url or url
+    common.print(answer, escape(url))
     if common.json or not common.out().is_terminal:
         return
     if has_browser(os.environ, sys.platform):

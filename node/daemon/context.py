@@ -159,9 +159,11 @@ async def open_daemon_context(
             if config.dashboard_port:
                 # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)
+                source = LocalNodeSource(startup, home.adapt_commands)
                 page = partial(
                     serve_dashboard,
-                    LocalNodeSource(startup, home.adapt_commands),
+                    source,
+                    actions=source.actions,
                     port=config.dashboard_port,
                     key=key,
                 )

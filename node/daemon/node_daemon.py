@@ -7,7 +7,7 @@ import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import replace
 from functools import partial
-from typing import Literal
+from typing import Literal, cast
 
 import structlog
 import torch
@@ -22,7 +22,7 @@ from gossamer.node.compute import ThreadCompute
 from gossamer.node.contact import parse_bootstrap
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.control.socket import Evaluate
+from gossamer.node.daemon.control.socket import Evaluate, GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
@@ -30,6 +30,7 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.overview import OverviewServer
+from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
 from gossamer.node.daemon.program_gateway import ProgramGateway
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
@@ -45,6 +46,7 @@ from gossamer.node.model.trained_data import DataRecorder, TrainedData
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.status import NodeStatus, phase_text
 from gossamer.node.weights.drivers import ProgramDriver
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.storage_needs import initial_quota, size_storage
@@ -115,11 +117,17 @@ async def serve_node(
     lobby = await _open_lobby(context)
     async with open_service_nursery() as services:
         services.start_soon(lobby.run)
+        services.start_soon(keep_awake, system_lock(), partial(_current_status, context))
         gateway = ProgramGateway(
             context.spec, context.identity.peer, services, owns_node=started_by == "program"
         )
         context.startup.handlers["attach"] = gateway.attach
         return await _load_and_run(context, lobby, gateway, trainer, linger=linger)
+
+
+async def _current_status(context: DaemonContext) -> NodeStatus:
+    """Return the status as the control socket would, which also works before the node is built."""
+    return cast(NodeStatus, await context.startup.handlers["status"](GetStatus()))
 
 
 async def _open_lobby(context: DaemonContext) -> Lobby:
@@ -305,7 +313,10 @@ async def _show_activity(commands: NodeHandlers, summary: RunSummary) -> None:
     while ACTIVITY.is_shown:
         status = commands.snapshot()
         if status.phase != "finished":
-            ACTIVITY.set(status.phase, progress_text(status))
+            is_idle = status.pause is not None and status.pause.stage == "paused"
+            ACTIVITY.set(
+                phase_text(status) if status.pause else status.phase, progress_text(status), idle=is_idle
+            )
         elif summary.announced:
             ACTIVITY.set(status.phase, "finished; Ctrl-C stops the node", idle=True)
         else:

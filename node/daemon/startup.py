@@ -134,7 +134,7 @@ class Startup:
                 why="dashboard_port is 0, or no port was free when the node started",
                 fix=["set dashboard_port = 4180 in config.toml and restart the node", "or use: gossamer top"],
             )
-        return {"url": self.page_url}
+        return {"url": self.page_url.partition("#")[0], "control_url": self.page_url}
 
     async def show_spec(self, _: GetSpec) -> dict[str, Any]:
         """Return the run spec. Raises NoDaemon while it is being fetched."""

@@ -16,13 +16,17 @@ POLL_S = 0.05
 
 
 def watch(node: NodeProcess, victim: NodeProcess) -> None:
-    """Check that the dashboard of ``node`` shows a merge, and then the death of ``victim``.
+    """Check that the dashboard of ``node`` shows an invite, a merge, and then the death of ``victim``.
 
     The merge is recognized by the count in the chart's title. Whether the chart also marks merges depends on how
     many there have been, and on whether a poll has missed one.
     """
-    url = call(node.home.control_socket, "dashboard")["url"]
+    url = call(node.home.control_socket, "dashboard")["control_url"]
     with browser() as chromium, window(chromium, url) as page:
+        page.get_by_role("button", name="Invite").click()
+        page.wait_for_selector("#invite code:has-text('gossamer:join/')")
+        page.keyboard.press("Escape")
+
         before = merges_of(node)
         while (merges := merges_of(node)) == before:
             threading.Event().wait(POLL_S)

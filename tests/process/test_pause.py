@@ -41,7 +41,7 @@ async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_p
         assert len(ranks()) == 2
         (resumed,) = await until([node], lambda statuses: statuses[0].step > paused.step)
         assert (resumed.phase, resumed.pause, resumed.problems) == ("training", None, [])
-        assert resumed.tokens * paused.step == paused.tokens * resumed.step
+        assert resumed.reading.epochs / resumed.step == pytest.approx(paused.reading.epochs / paused.step)
 
         assert "until you resume" in (await command("pause")).stdout
         merge = json.loads((await command("merge", "now", "--json")).stdout)

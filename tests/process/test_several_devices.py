@@ -172,7 +172,7 @@ async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):
 
     def ranks():
         found = psutil.Process(node.process.pid).children(recursive=True)
-        return [each for each in found if "gossamer.node.trainer.main" in each.cmdline()]
+        return [each for each in found if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()]
 
     with node.running("--run", str(spec), "--device", "cpu,cpu", "--listen", "/ip4/127.0.0.1/tcp/0"):
         (before,) = await until([node], lambda statuses: statuses[0].last_merge is not None)

@@ -5,12 +5,16 @@ import pytest
 import trio
 
 from tests.process.swarm import small_swarm, until
+from tests.process.test_several_devices import is_alive
 
 pytestmark = pytest.mark.system
 
 
 def trainer_of(status):
-    (trainer,) = psutil.Process(status.pid).children()
+    children = psutil.Process(status.pid).children()
+    (trainer,) = (
+        each for each in children if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()
+    )
     return trainer
 
 

@@ -165,7 +165,7 @@ class GetAdverts(Params, frozen=True):
 
 
 class GetDashboard(Params, frozen=True):
-    """``dashboard`` -> {url}: the dashboard's URL, for a browser on this machine."""
+    """``dashboard`` -> {url, control_url}: the dashboard's URL on this machine, without and with its controls."""
 
 
 class GetSpec(Params, frozen=True):

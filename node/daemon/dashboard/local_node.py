@@ -3,15 +3,35 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from functools import partial
 from typing import Any
 
 from msgspec.structs import replace
 
-from gossamer.node.daemon.control.socket import GetStatus
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import GetStatus, MakeInvite, Pause, Resume
 from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, sample_request, shown_text
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.daemon.dashboard.server import Actions
 from gossamer.node.daemon.startup import Startup
-from gossamer.node.status import WAIT_ADVICE, phase_text
+from gossamer.node.params import Params
+from gossamer.node.status import WAIT_ADVICE, NodeStatus, phase_text
+
+REQUESTS: dict[str, tuple[str, Params]] = {
+    "pause": ("pause", Pause()),
+    "pause-for-an-hour": ("pause", Pause(for_s=3600)),
+    "resume": ("resume", Resume()),
+    "invite": ("invite", MakeInvite(expires_s=7 * 86400)),
+}
+"""The control socket's method and parameters for each of the page's buttons."""
+
+
+def actions_offered(status: NodeStatus) -> list[str]:
+    if status.pause is not None and status.pause.stage != "resuming":
+        return ["resume", "invite"]
+    has_trainer = not (status.doing or status.is_custom or status.records)
+    can_pause = has_trainer and status.phase not in ("rendezvous", "stopping")
+    return ["pause", "pause-for-an-hour", "invite"] if can_pause else ["invite"]
 
 
 class LocalNodeSource:
@@ -20,6 +40,16 @@ class LocalNodeSource:
     def __init__(self, startup: Startup, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup
         self._adapt_commands = adapt_commands
+
+    @property
+    def actions(self) -> Actions:
+        return {name: partial(self._request, *request) for name, request in REQUESTS.items()}
+
+    async def _request(self, method: str, params: Params) -> object:
+        try:
+            return await self._startup.handlers[method](params)
+        except GossamerError as error:
+            raise GossamerError(error.what, why=error.why, fix=self._adapt_commands(error.fix)) from error
 
     async def poll(self) -> Sequence[MonitoredNode]:
         status: Any = await self._startup.handlers["status"](GetStatus())
@@ -30,7 +60,10 @@ class LocalNodeSource:
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
         history = self._startup.history
         name, curves = status.display_name or status.name, None if history is None else history.curves
-        return [MonitoredNode(name, phase_text(status), status, advice=advice, curves=curves)]
+        actions = actions_offered(status)
+        return [
+            MonitoredNode(name, phase_text(status), status, advice=advice, curves=curves, actions=actions)
+        ]
 
     async def generate_sample(self, count: int) -> GeneratedSample | None:
         spec = self._startup.spec

@@ -13,7 +13,15 @@ from msgspec.structs import replace
 
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.history.loss_curves import LossCurve
-from gossamer.node.status import HeldOutCurve, JoiningPeer, NodeStatus, PeerStatus, remaining_text, steps_text
+from gossamer.node.status import (
+    HeldOutCurve,
+    JoiningPeer,
+    NodeStatus,
+    PeerStatus,
+    pause_text,
+    remaining_text,
+    steps_text,
+)
 
 NODES_MAX = 200
 """The most nodes drawn. In a larger swarm, those that are up and furthest ahead are drawn and the rest are counted."""
@@ -32,6 +40,8 @@ class MonitoredNode:
     """While the node waits for members: how many are ready, and the command to run."""
     curves: Mapping[str, LossCurve] | None = None
     """The members' loss curves, if the node records them. They reach back across restarts."""
+    actions: Sequence[str] = ()
+    """The buttons to show."""
 
     @property
     def key(self) -> str:
@@ -95,6 +105,7 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     stop_reason: str = ""
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
+    actions: Sequence[str] = ()
     private: bool = False
     steps_total: int = 0
     unit: str = "byte"
@@ -138,7 +149,8 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         remaining="" if slowest is None else remaining_text(slowest),
         stop_reason=first.stop_reason,
         run=first.run_name,
-        doing="no program is training here" if first.phase == "idle" else first.doing,
+        doing=_doing(first),
+        actions=nodes[0].actions,
         logged=first.logged,
         progress=steps_text(step, first.steps_total)
         if (step := max(status.step for status in statuses))
@@ -155,6 +167,12 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         sent_today=sum(status.bytes_sent_today for status in statuses),
         received_today=sum(status.bytes_received_today for status in statuses),
     )
+
+
+def _doing(status: NodeStatus) -> str:
+    if status.pause is not None:
+        return pause_text(status.pause)
+    return "no program is training here" if status.phase == "idle" else status.doing
 
 
 def _merge_count(status: NodeStatus) -> int:

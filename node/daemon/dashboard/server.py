@@ -3,25 +3,31 @@
 It listens on loopback only. Every path starts with a secret key that is available only through the control
 socket, which keeps out other local users and other web sites. As a second defence against web sites, it
 checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
+
+The key outlives the process and is part of every link to the page, so the controls need more: a POST with a token
+that is new at every start, over a connection of the node's own user.
 """
 
 from __future__ import annotations
 
 import secrets
+from collections.abc import Awaitable, Callable, Mapping
 from functools import partial
 from importlib.resources import files
+from types import MappingProxyType
 from typing import Any
 
 import h11
+import msgspec
 import structlog
 import trio
 
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.dashboard.access import has_token, is_from_own_user, is_same_origin
 from gossamer.node.daemon.dashboard.live import Dashboard, DashboardSource
-from gossamer.node.daemon.monitoring.http_server import BACKLOG, HttpReply, serve_http
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, serve_http
 
 HOST = "127.0.0.1"
-NAMES = (b"127.0.0.1", b"localhost", b"[::1]")
-"""Accepted host names. Any port is accepted, because SSH may forward the dashboard to a different one."""
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 HEADERS = (
     (
@@ -29,6 +35,7 @@ HEADERS = (
         "default-src 'none'; script-src 'self'; style-src 'self'; img-src 'self'; connect-src 'self'; "
         "base-uri 'none'; form-action 'none'; frame-ancestors 'none'; require-trusted-types-for 'script'",
     ),
+    ("X-Frame-Options", "DENY"),
     ("X-Content-Type-Options", "nosniff"),
     ("Referrer-Policy", "no-referrer"),
     ("Cross-Origin-Resource-Policy", "same-origin"),
@@ -37,14 +44,23 @@ HEADERS = (
 )
 FILES = {file.name: file for file in files("gossamer.node.daemon.dashboard").joinpath("static").iterdir()}
 
+Actions = Mapping[str, Callable[[], Awaitable[object]]]
+"""What the page's buttons do, by name. Each returns an answer for JSON, or raises GossamerError."""
+
 log = structlog.get_logger()
 
 
 async def serve_dashboard(
-    source: DashboardSource, *, port: int, key: str, task_status: Any = trio.TASK_STATUS_IGNORED
+    source: DashboardSource,
+    *,
+    port: int,
+    key: str,
+    actions: Actions = MappingProxyType({}),
+    task_status: Any = trio.TASK_STATUS_IGNORED,
 ) -> None:
     """Serve the dashboard until cancelled, and pass its URL to ``task_status.started``.
 
+    With ``actions``, the URL's fragment holds the token for them.
     If ``port`` is in use, a free port is chosen. If listening fails, the URL is empty and the node keeps running.
     """
     listener = await _listen(port)
@@ -54,8 +70,10 @@ async def serve_dashboard(
     async with listener, trio.open_nursery() as nursery:
         dashboard = Dashboard(source)
         nursery.start_soon(dashboard.run)
-        nursery.start_soon(partial(serve_http, listener, Site(key, dashboard).answer, served="dashboard"))
-        task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/")
+        site = Site(key, dashboard, actions)
+        nursery.start_soon(partial(serve_http, listener, site.answer, served="dashboard"))
+        fragment = f"#token={site.token}" if actions else ""
+        task_status.started(f"http://{HOST}:{listener.socket.getsockname()[1]}/{key}/{fragment}")
 
 
 async def _listen(port: int) -> trio.SocketListener | None:
@@ -70,18 +88,24 @@ async def _listen(port: int) -> trio.SocketListener | None:
 
 
 class Site:
-    def __init__(self, key: str, dashboard: Dashboard) -> None:
+    def __init__(self, key: str, dashboard: Dashboard, actions: Actions) -> None:
+        self.token = secrets.token_hex(16)
+        self._actions = {name.encode(): action for name, action in actions.items()}
         self._key = key.encode()
         self._dashboard = dashboard
 
-    async def answer(self, request: h11.Request) -> HttpReply:
-        if request.method != b"GET":
+    async def answer(self, request: h11.Request, endpoints: Endpoints) -> HttpReply:
+        if request.method not in (b"GET", b"POST"):
             return _refusal(405, "")
-        if not _is_same_origin(request):
+        if not is_same_origin(request):
             return _refusal(403, "the dashboard is available only on this machine: gossamer dashboard")
         key, _, name = request.target.removeprefix(b"/").partition(b"/")
         if not secrets.compare_digest(key, self._key):
             return _refusal(404, "wrong dashboard URL; to get the right one, run: gossamer dashboard")
+        if (request.method == b"POST") != (name in self._actions):
+            return _refusal(405, "")
+        if name in self._actions:
+            return await self._act(name, request, endpoints)
         if name == b"events":
             return self._events()
         file = FILES.get(name.decode(errors="replace") or "index.html")
@@ -89,19 +113,23 @@ class Site:
             return _refusal(404, "not found")
         return _reply(200, TYPES[file.name.partition(".")[2]], file.read_bytes())
 
+    async def _act(self, name: bytes, request: h11.Request, endpoints: Endpoints) -> HttpReply:
+        if not has_token(request, self.token):
+            return _refusal(403, "This page's permission has expired. To renew it, run: gossamer dashboard")
+        if not await trio.to_thread.run_sync(is_from_own_user, endpoints):
+            command = f"gossamer {name.decode().partition('-')[0]}"
+            return _refusal(403, f"This browser does not run as the node's user. Instead, run: {command}")
+        try:
+            answer = await self._actions[name]()
+        except GossamerError as error:
+            return _refusal(409, "; ".join(filter(None, (error.what, error.why, error.fix))))
+        return _reply(200, "application/json", msgspec.json.encode(answer or {}))
+
     def _events(self) -> HttpReply:
         events = self._dashboard.open_window()
         if events is None:
             return _refusal(503, "the dashboard is open in too many windows")
         return HttpReply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
-
-
-def _is_same_origin(request: h11.Request) -> bool:
-    """Return whether ``Host`` is a loopback name and ``Origin``, if present, matches it."""
-    headers = dict(request.headers)
-    host = headers.get(b"host", b"")
-    name = host if host.endswith(b"]") else host.rpartition(b":")[0] or host
-    return name in NAMES and headers.get(b"origin", b"http://" + host) == b"http://" + host
 
 
 def _refusal(status: int, text: str) -> HttpReply:

@@ -11,6 +11,7 @@ import contextlib
 from collections import deque
 from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import NamedTuple
 
 import h11
 import structlog
@@ -37,7 +38,14 @@ class HttpReply:
     """If set, these events are streamed instead of the body until the channel or the connection closes."""
 
 
-RequestHandler = Callable[[h11.Request], Awaitable[HttpReply]]
+class Endpoints(NamedTuple):
+    """The hosts and ports of a connection."""
+
+    client: tuple[str, int]
+    server: tuple[str, int]
+
+
+RequestHandler = Callable[[h11.Request, Endpoints], Awaitable[HttpReply]]
 
 
 async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, served: str) -> None:
@@ -72,14 +80,18 @@ async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, s
 
 
 async def _serve(
-    connection: h11.Connection, stream: trio.abc.Stream, answer: RequestHandler
+    connection: h11.Connection, stream: trio.SocketStream, answer: RequestHandler
 ) -> trio.MemoryReceiveChannel[bytes] | None:
     """Serve one request and return its event stream, if any. Errors affect only this connection."""
     try:
         request = await _read_request(connection, stream)
         if request is None:
             return None
-        reply = await answer(request)
+        try:
+            endpoints = Endpoints(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
+        except OSError:
+            return None  # The client has already reset the connection.
+        reply = await answer(request, endpoints)
         await _send(connection, stream, reply)
         return reply.events
     except h11.RemoteProtocolError as error:

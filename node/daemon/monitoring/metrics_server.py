@@ -13,7 +13,7 @@ import trio
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from gossamer.common.errors import AddressError, PortInUse
-from gossamer.node.daemon.monitoring.http_server import BACKLOG, HttpReply, serve_http
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, serve_http
 from gossamer.node.home.config import parse_host_and_port
 from gossamer.p2p.libp2p.tcp.listening import port_owner_command
 
@@ -48,7 +48,7 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
 
 async def serve_metrics(listener: trio.SocketListener, page: Page) -> None:
 
-    async def answer(request: h11.Request) -> HttpReply:
+    async def answer(request: h11.Request, _: Endpoints) -> HttpReply:
         if request.method != b"GET":
             return HttpReply(405, headers=HEADERS)
         if request.target.partition(b"?")[0] != PATH:

@@ -46,6 +46,13 @@ def test_terminal_opens_a_browser_or_suggests_a_tunnel(
     assert ("ssh -L 4180:127.0.0.1:4180" in capfd.readouterr().err) is not screen
 
 
+def test_the_address_with_the_controls_is_printed_and_json_keeps_the_plain_one(capfd) -> None:
+    dashboard.show_page(CommandContext(), PAGE, f"{PAGE}#token=1")
+    assert capfd.readouterr().out == f"{PAGE}#token=1\n"
+    dashboard.show_page(CommandContext(json=True), PAGE, f"{PAGE}#token=1")
+    assert json.loads(capfd.readouterr().out) == {"url": PAGE, "control_url": f"{PAGE}#token=1"}
+
+
 def test_browser_needs_a_display() -> None:
     assert dashboard.has_browser({"WAYLAND_DISPLAY": "wayland-0"}, "linux")
     assert dashboard.has_browser({}, "darwin")
@@ -65,10 +72,11 @@ async def test_node_reports_its_dashboard_url(tmp_path: Path, port: int) -> None
     for _ in range(2 if port else 1):
         async with opened():
             if port:
-                urls.append((await ask(home.control_socket, "dashboard"))["url"])
+                urls.append(await ask(home.control_socket, "dashboard"))
                 continue
             with pytest.raises(ControlError, match="no dashboard") as refused:
                 await ask(home.control_socket, "dashboard")
             assert "dashboard_port" in refused.value.fix
-    keys = {url.split("/")[3] for url in urls}
+    assert len({answer["control_url"].partition("#token=")[2] for answer in urls}) == len(urls)
+    keys = {answer["url"].split("/", 3)[3] for answer in urls}
     assert len(keys) == len(urls[:1]), "the URL's key must survive a restart"

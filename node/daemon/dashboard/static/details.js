@@ -34,7 +34,7 @@ export function showHead(scene) {
   document.title = `${scene.run || "Gossamer"}: ${scene.phase}`;
 }
 
-const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
+export const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
 
 /** Show how many members are ready while training is on hold. */
 export function showWaiting(text) {

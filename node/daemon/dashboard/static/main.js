@@ -1,5 +1,6 @@
 // Subscribes to the node's server-sent events and updates the panels.
 
+import { showControls } from "./controls.js";
 import {
   LoggedValues,
   showContributions,
@@ -45,6 +46,7 @@ function show(message) {
   training.add(message);
   colours.learn(scene);
   showHead(scene);
+  showControls(scene.actions);
   showWaiting(scene.waiting);
   showProblems(scene.problems, scene.dots.filter((dot) => dot.watched).length > 1);
   swarm.show(scene, colours);

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from gossamer.node.daemon.dashboard.live import DashboardSource
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
-from gossamer.node.daemon.dashboard.server import serve_dashboard
+from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
 from gossamer.node.status import Contributions, CurvePoint, HeldOutCurve, MemberContribution, PeerStatus
 from tests.cli.fake_node import MERGE, PEERS, status_of
 
@@ -86,14 +86,16 @@ class LearningSource(ScriptedSource):
 
 
 @contextlib.contextmanager
-def running_dashboard(subject: DashboardSource) -> Iterator[str]:
+def running_dashboard(subject: DashboardSource, actions: Actions | None = None) -> Iterator[str]:
     """Serve a dashboard for the duration of the block, and yield its URL."""
     ready, started, scope = threading.Event(), [], trio.CancelScope()
 
     async def serve() -> None:
         with scope:
             async with trio.open_nursery() as nursery:
-                url = await nursery.start(partial(serve_dashboard, subject, port=0, key=KEY))
+                url = await nursery.start(
+                    partial(serve_dashboard, subject, port=0, key=KEY, actions=actions or {})
+                )
                 started.append((trio.lowlevel.current_trio_token(), url))
                 ready.set()
 

@@ -1,0 +1,261 @@
+"""The dashboard's buttons work for the node's user, and for no other site or user."""
+
+import os
+import socket
+import subprocess
+import sys
+import threading
+from contextlib import contextmanager
+from http.client import HTTPConnection
+from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from types import SimpleNamespace
+from urllib.parse import urlsplit
+
+import pytest
+
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import Pause, Resume
+from gossamer.node.daemon.dashboard.access import is_from_own_user
+from gossamer.node.daemon.dashboard.local_node import LocalNodeSource, actions_offered
+from gossamer.node.daemon.monitoring.http_server import Endpoints
+from gossamer.node.status import PauseStatus
+from tests.cli.fake_node import RECORDS, custom_status, status_of
+from tests.node.daemon.dashboard.canned import running_dashboard
+from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
+
+INVITE = "gossamer:join/1/abc?key=<b>secret</b>"
+on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's table of sockets")
+
+
+class Node:
+    """The handlers behind a dashboard, which record the requests of its buttons."""
+
+    def __init__(self):
+        self.requests, self.status, self.refusal = [], status_of(0, private=True), None
+
+    async def get_status(self, _):
+        return self.status
+
+    async def pause(self, request):
+        if self.refusal:
+            raise self.refusal
+        self.requests.append(request)
+        self.status = status_of(
+            0, phase="paused", pause=PauseStatus(stage="paused", resumes_in_s=request.for_s)
+        )
+
+    async def resume(self, request):
+        self.requests.append(request)
+        self.status = status_of(0)
+
+    async def invite(self, request):
+        self.requests.append(request)
+        return {
+            "invite": INVITE,
+            "secret": True,
+            "expires_unix_s": 1_900_000_000,
+            "audience": "local-network",
+        }
+
+
+@pytest.fixture
+def node():
+    node = Node()
+    handlers = {"status": node.get_status, "pause": node.pause, "resume": node.resume, "invite": node.invite}
+    startup = SimpleNamespace(handlers=handlers, history=None, spec=None)
+    source = LocalNodeSource(startup, lambda text: text.replace("gossamer stop", "gossamer stop --home h"))
+    with running_dashboard(source, source.actions) as node.url:
+        node.plain_url, _, node.token = node.url.partition("#token=")
+        node.port = urlsplit(node.url).port
+        yield node
+
+
+def request(node, action, method="POST", **changes):
+    headers = {"Origin": f"http://127.0.0.1:{node.port}", "Authorization": f"Bearer {node.token}"} | changes
+    connection = HTTPConnection("127.0.0.1", node.port, timeout=SECONDS_MAX)
+    try:
+        path = urlsplit(node.url).path + action
+        connection.request(method, path, headers={name: text for name, text in headers.items() if text})
+        reply = connection.getresponse()
+        return reply.status, reply.read().decode()
+    finally:
+        connection.close()
+
+
+@pytest.mark.parametrize("action", ["pause", "resume", "invite"])
+def test_an_action_needs_a_post_from_the_page_with_its_token(node, action):
+    assert request(node, action, "GET")[0] == 405
+    assert request(node, action, "OPTIONS")[0] == 405
+    for changes in (
+        {"Authorization": ""},
+        {"Authorization": "Bearer "},
+        {"Authorization": "Bearer " + "0" * 32},
+        {"Origin": f"http://127.0.0.1:{node.port + 1}"},
+        {"Origin": "null"},
+        {"Host": "rebound.example.org", "Origin": "http://rebound.example.org"},
+    ):
+        assert request(node, action, **changes)[0] == 403
+    assert node.requests == []
+    assert request(node, action)[0] == 200
+    assert len(node.requests) == 1
+
+
+def test_a_refusal_names_a_command_for_this_home(node):
+    node.refusal = GossamerError("it cannot be paused", fix="instead: gossamer stop")
+    assert request(node, "pause") == (409, "it cannot be paused; instead: gossamer stop --home h\n")
+
+
+@on_linux
+@pytest.mark.skipif(not hasattr(os, "geteuid") or os.geteuid(), reason="needs root to act as another user")
+def test_another_user_who_has_seen_the_token_is_refused(node):
+    lines = [
+        f"POST {urlsplit(node.url).path}invite HTTP/1.1",
+        "Host: localhost",
+        f"Authorization: Bearer {node.token}",
+    ]
+    script = f"exec 3<>/dev/tcp/127.0.0.1/{node.port}; cat >&3; cat <&3"
+    message = "\r\n".join([*lines, "", ""]).encode()
+
+    def answer_to(user):
+        return subprocess.run(
+            ["bash", "-c", script],
+            input=message,
+            user=user,
+            cwd="/",
+            capture_output=True,
+            timeout=SECONDS_MAX,
+            check=True,
+        ).stdout.decode()
+
+    assert "does not run as the node's user" in answer_to(65534)
+    assert node.requests == []
+    assert INVITE in answer_to(0)
+
+
+@on_linux
+def test_a_closed_connection_has_no_user():
+    with (
+        socket.create_server(("127.0.0.1", 0)) as server,
+        socket.create_connection(server.getsockname()) as client,
+    ):
+        endpoints = Endpoints(client.getsockname(), server.getsockname())
+        assert is_from_own_user(endpoints)
+        client.close()
+        assert not is_from_own_user(endpoints)
+
+
+def test_only_a_node_with_a_trainer_offers_to_pause():
+    assert "pause" in actions_offered(status_of(0))
+    starting, rendezvous = status_of(0, doing="loading the model"), status_of(0, phase="rendezvous")
+    for status in (starting, rendezvous, custom_status(), status_of(0, records=RECORDS)):
+        assert actions_offered(status) == ["invite"]
+
+
+@pytest.fixture(scope="module")
+def chromium():
+    with browser() as opened:
+        yield opened
+
+
+def button(page, name):
+    return page.get_by_role("button", name=name, exact=True)
+
+
+@pytest.mark.system
+def test_the_buttons_pause_resume_and_invite(chromium, node):
+    with window(chromium, node.url, permissions=["clipboard-read", "clipboard-write"]) as page:
+        assert page.url == node.plain_url
+        button(page, "Pause for an hour").click()
+        page.wait_for_selector("#phase:text-is('paused: the device is free for another 1h')")
+        assert button(page, "Pause").is_hidden()
+        page.reload()
+        button(page, "Resume").click()
+        button(page, "Pause").click()
+        page.wait_for_selector("#phase:has-text('until you resume')")
+        assert node.requests == [Pause(for_s=3600), Resume(), Pause()]
+
+        assert "secret" not in page.content()
+        button(page, "Invite").click()
+        button(page, "Copy").click()
+        button(page, "Copied").wait_for()
+        assert page.evaluate("navigator.clipboard.readText()") == INVITE
+        assert "private channel" in page.locator("#invite .note").inner_text()
+        assert "only within this local network" in page.locator("#invite .note").inner_text()
+        button(page, "Close").click()
+        page.wait_for_selector("#invite-title + p code:empty", state="attached")
+
+
+@pytest.mark.system
+def test_a_page_without_a_valid_token_says_how_to_get_one(chromium, node):
+    page = chromium.new_page()
+    page.set_default_timeout(1000 * SECONDS_MAX)
+    for url, text in ((node.plain_url, "open it with"), (f"{node.plain_url}#token=old", "has expired")):
+        page.goto(url)
+        button(page, "Invite").click()
+        page.wait_for_selector(f"#notice:has-text('{text}') code:text-is('gossamer dashboard')")
+    assert node.requests == []
+    page.goto(node.url)
+    page.wait_for_selector("#notice", state="hidden")
+    button(page, "Invite").click()
+    button(page, "Copy").wait_for()
+    page.close()
+
+
+@contextmanager
+def other_site():
+    """Serve an empty page on another port of the loopback interface, and yield its URL."""
+
+    class Page(BaseHTTPRequestHandler):
+        def do_GET(self):
+            self.send_response(200)
+            self.send_header("Content-Type", "text/html")
+            self.end_headers()
+            self.wfile.write(b"<!doctype html><body>")
+
+        def log_message(self, *_):
+            pass
+
+    with ThreadingHTTPServer(("127.0.0.1", 0), Page) as server:
+        threading.Thread(target=server.serve_forever, daemon=True).start()
+        yield f"http://127.0.0.1:{server.server_port}/"
+        server.shutdown()
+
+
+REQUESTS = """async ([base, token]) => {
+  const read = [];
+  const headers = { Authorization: `Bearer ${token}` };
+  const ways = [{ method: "POST", headers }, { method: "POST" }, { method: "POST", mode: "no-cors", headers }, {}];
+  for (const action of ["pause", "invite", "events"]) {
+    for (const way of ways) read.push(await fetch(base + action, way).then((reply) => reply.text(), () => ""));
+  }
+  return read.join("");
+}"""
+FRAME = """(src) => new Promise((onload) => document.body.append(
+  Object.assign(document.createElement("iframe"), { src, onload })
+)).then(() => {})"""
+FORM = """(action) => {
+  document.body.append(Object.assign(document.createElement("form"), { action, method: "POST" }));
+  document.forms[0].submit();
+}"""
+
+
+@pytest.mark.system
+def test_another_site_can_neither_pause_nor_read_the_invite_even_with_the_whole_address(chromium, node):
+    page = chromium.new_page()
+    page.set_default_timeout(1000 * SECONDS_MAX)
+    with other_site() as site:
+        page.goto(site)
+        assert page.evaluate(REQUESTS, [node.plain_url, node.token]) == ""
+        page.evaluate(FRAME, node.url)
+        assert page.frames[1].locator("#controls").count() == 0
+        with page.expect_response(f"{node.plain_url}pause") as submitted:
+            page.evaluate(FORM, f"{node.plain_url}pause")
+        assert submitted.value.status == 403
+    page.close()
+
+    # Chromium resolves every such name to the loopback interface, as a rebound name would be.
+    page = chromium.new_page()
+    rebound = node.plain_url.replace("127.0.0.1", "rebound.localhost")
+    assert page.goto(rebound).status == 403
+    page.close()
+    assert node.requests == []
