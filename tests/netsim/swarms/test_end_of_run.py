@@ -76,6 +76,22 @@ def test_latecomer_finishes_its_share_while_the_founder_keeps_contributing():
     swarm_of(0.4, 0.4).run(script)
 
 
+def test_a_paused_members_data_is_not_waited_for():
+    async def script(world):
+        fast, slow = await world.start_all()
+        await until(lambda: slow.step >= 10, 100)
+        assert status_of(fast).pace.waits_for == slow.contact.local
+        world.pause(1)
+        await until(lambda: status_of(fast).pace.waits_for is None, 10)
+        await finish(fast, slow)
+        assert not slow.mode.merge_host.has_unmerged_steps
+        return record_of(fast)
+
+    record = swarm_of(0.5, 0.1).run(script)
+    assert min(member.epochs for member in record.members) < 0.2
+    assert not record.finished_without
+
+
 def test_half_of_the_members_can_finish_sooner():
     async def script(world):
         nodes = await world.start_all()

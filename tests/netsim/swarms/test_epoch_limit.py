@@ -116,6 +116,20 @@ def test_members_come_and_go_and_the_founder_leaves():
     assert coverage(seen) >= 0.96
 
 
+def test_pauses_neither_skip_nor_repeat_data():
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(20)
+        world.pause(0, 100)
+        await trio.sleep(30)
+        world.pause(1, 100)
+        return nodes
+
+    seen = read_in(spec_with(1), [1, 1], script)
+    assert 0.98 <= len(seen) / SEQUENCES <= 1.1
+    assert coverage(seen) >= 0.96
+
+
 def test_the_steps_end_a_run_whose_members_are_too_few_to_reach_the_limit():
     assert len(read_in(spec_with(4), [1, 1])) / SEQUENCES == pytest.approx(2, rel=0.02)
 
