@@ -47,11 +47,12 @@ def with_steps(steps: int, spec: str = SPEC) -> str:
     return spec.replace(str(ENDLESS), str(steps))
 
 
-def gossamer(*arguments: str | Path) -> subprocess.CompletedProcess[str]:
-    """Run a command in a subprocess and wait for it to exit."""
+def gossamer(*arguments: str | Path, namespace: str | None = None) -> subprocess.CompletedProcess[str]:
+    """Run a command in a subprocess, optionally in a network namespace, and wait for it to exit."""
+    within = [] if namespace is None else ["ip", "netns", "exec", namespace]
     environment = {key: value for key, value in os.environ.items() if not key.startswith("GOSSAMER_")}
     return subprocess.run(
-        [sys.executable, "-P", "-m", "gossamer", *map(str, arguments)],
+        [*within, sys.executable, "-P", "-m", "gossamer", *map(str, arguments)],
         capture_output=True,
         text=True,
         env=environment | {"OMP_NUM_THREADS": "1"},
