@@ -174,7 +174,9 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> Callabl
         providers=base.providers,
         downloading=base.downloading,
     )
-    return partial(source.download, await source.listing())
+    listing = await source.listing()
+    ACTIVITY.set("loading the model")
+    return partial(source.download, listing)
 
 
 async def _initial_weights(
