@@ -143,7 +143,10 @@ class DataSource:
             raise DataError(
                 f"the hub's copy of {self.shared.name} is not the data of this run",
                 why="its files do not have the hashes in the run spec",
-                fix=["join with an invite from a running member", "or write a new spec: gossamer train new"],
+                fix=[
+                    "join with an invite from a running member",
+                    "or write a new spec: gossamer train new new.toml",
+                ],
             )
         return pinned
 
