@@ -40,6 +40,7 @@ class RunSummary(msgspec.Struct, frozen=True, kw_only=True):
     is_last: bool
     """True for the run that commands use by default."""
     is_private: bool
+    is_finished: bool
 
 
 @command(runs_app, is_default=True)
@@ -124,6 +125,8 @@ def _confirm(run: RunSummary) -> None:
 
 
 def _progress(run: RunSummary) -> str:
+    if run.is_finished and run.step < run.steps_total:  # Other members took the rest, or it ended early.
+        return f"{run.step:,}, finished"
     return (
         f"{min(run.step, run.steps_total):,} of {run.steps_total:,}" if run.steps_total else f"{run.step:,}"
     )
@@ -132,6 +135,7 @@ def _progress(run: RunSummary) -> str:
 def _summary(home: Home, run: PastRun) -> RunSummary:
     import trio
 
+    from gossamer.node.history.run_history import read_history
     from gossamer.node.home.disk import LocalDisk
     from gossamer.node.persistent_state import STATE_FILE
 
@@ -146,6 +150,7 @@ def _summary(home: Home, run: PastRun) -> RunSummary:
         loss=state.last_merge.loss_merged if state and state.last_merge else None,
         bytes=_size_of(folder),
         is_last=run.id == home.remembered_run(),
+        is_finished=trio.run(read_history, LocalDisk(folder)).is_finished is True,
         is_private=home.swarm_key_file(run.id).exists(),
     )
 

@@ -39,10 +39,14 @@ class RunHistory(msgspec.Struct):
     counter: MergeCounter = msgspec.field(default_factory=MergeCounter)
     finished_without: list[str] = []
     """The members that were missing, if this node finished the run alone or in a minority."""
+    is_finished: bool | msgspec.UnsetType = msgspec.UNSET
+    """True once the run has ended, which may be before this node has taken all of its steps."""
 
     def observe(self, status: NodeStatus) -> None:
         """Record the members' names, token counts and training losses, and how much data was read."""
         self.own_peer = status.peer
+        if status.phase == "finished":
+            self.is_finished = True
         if status.reading is not None:
             self.epochs = status.reading.epochs
         self.members[status.peer] = KnownMember(status.display_name, status.tokens, self.epochs)

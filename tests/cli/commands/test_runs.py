@@ -12,10 +12,12 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.daemon.context import open_daemon_context
+from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.persistent_state import STATE_FILE, NodeState
+from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.cli.fake_node import MERGE
 
@@ -49,6 +51,15 @@ def test_runs_are_listed_with_the_default_first(gossamer):
     assert "GPT" in second
     assert "120 of 400 1.2000" in second
     assert all(run["bytes"] > 5000 for run in json.loads(gossamer("runs", "--json").out)["runs"])
+
+
+def test_a_run_that_ended_before_this_nodes_last_step_is_listed_as_finished(gossamer, home):
+    history = RunHistory()
+    for phase in ("finished", "stopping"):
+        history.observe(replace(EMPTY_STATUS, phase=phase))
+    trio.run(HISTORY_FILE.write, LocalDisk(home.run_folder(run_id(NOTES))), history)
+    assert "120, finished" in gossamer("runs").out
+    assert [run["is_finished"] for run in json.loads(gossamer("runs", "--json").out)["runs"]] == [False, True]
 
 
 def test_without_a_node_status_shows_the_run_on_disk_and_keeps_its_exit_code(gossamer):
