@@ -384,6 +384,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """External addresses that the router reports as forwarded to this node."""
     run_id: str
     run_name: str
+    model: str = ""
+    """The base model's name, or the kind of a built-in model; empty until the run spec is known."""
     private: bool = False
     """True if peers need the swarm key to connect."""
     phase: str

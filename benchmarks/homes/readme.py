@@ -17,8 +17,6 @@ Command = tuple[str, ...]
 class Instructions:
     """The README's commands for fine-tuning a model on several machines."""
 
-    new_run: Command
-    init: Command
     start: Command
     invite: Command
     join: Command
@@ -31,14 +29,13 @@ class Instructions:
 def instructions(readme: str) -> Instructions:
     """Parse the README. Raises ValueError unless its commands are exactly those that the benchmark runs."""
     several = commands(readme, SEVERAL_MACHINES)
-    expected = [f"gossamer {verb}" for verb in ("init", "run", "invite", "join", "run", "export")]
+    expected = [f"gossamer {verb}" for verb in ("run", "invite", "join", "run", "export")]
     if (found := [" ".join(command[:2]) for command in several]) != expected:
         raise ValueError(
             f"the README's section {SEVERAL_MACHINES!r} has {found}, but the benchmark runs {expected}"
         )
-    (new_run,) = (command for command in commands(readme, ONE_MACHINE) if command[1:3] == ("train", "new"))
     (use_model,) = code_blocks(readme, ONE_MACHINE, "python")
-    return Instructions(new_run, *several, use_model)
+    return Instructions(*several, use_model)
 
 
 def commands(readme: str, heading: str) -> list[Command]:

@@ -19,7 +19,6 @@ from __future__ import annotations
 import argparse
 import json
 import random
-import re
 import shutil
 import signal
 import sys
@@ -42,8 +41,8 @@ from benchmarks.internet import Place, Unavailable, internet
 from benchmarks.quality import python_questions
 
 MODEL = "EleutherAI/pythia-14m"
-CONTEXT, STEPS, STEPS_WITH_LOST_QUORUM = 128, 800, 1500
-"""Overrides for the output of ``train new``: cheap steps, as three nodes share a machine, and enough for all events."""
+CONTEXT, STEPS, STEPS_WITH_LOST_QUORUM = 128, 400, 750
+"""Added to the founder's command: cheap steps, as three nodes share a machine, and enough for all events."""
 PLACES = (Place(1, 20, hidden=True, upnp=True), Place(2, 20, hidden=True), Place(3, 20, hidden=True))
 NAMES = ("founder", "friend", "latecomer")
 GAP_AFTER_STOP_S_MAX, GAP_AFTER_KILL_S_MAX = 30.0, 150.0
@@ -88,8 +87,8 @@ class Walkthrough:
     async def play(self, model: Path, *, steps: int, lose_quorum: bool) -> Gaps:
         """Run the scenario and return the gaps between merges. Raises Failed."""
         founder, friend, latecomer = self._all
-        await self._prepare(model, steps)
-        await self._start_swarm()
+        self._prepare(model)
+        await self._start_swarm(steps)
         stopped_s = await self._stop_friend()
         if not lose_quorum:
             await self._resume(friend)
@@ -106,23 +105,19 @@ class Walkthrough:
             after_kill_s=longest_gap([each.merges for each in survivors], killed_s, inf),
         )
 
-    async def _prepare(self, model: Path, steps: int) -> None:
-        """Give each machine its data. The founder also gets the model and writes the run file."""
+    def _prepare(self, model: Path) -> None:
+        """Give each machine its data. The founder also gets the model."""
         conversations = python_questions.conversations()
         for number, machine in enumerate(self._all):
             own = conversations[number :: len(self._all)]
             examples = "".join(json.dumps({"messages": messages}) + "\n" for messages in own)
             (machine.folder / self._data_file(machine)).write_text(examples)
         shutil.copytree(model, self._founder.folder / ".cache/huggingface/hub" / model.name)
-        await self._founder.run(with_option(self._readme.new_run, "--model", MODEL))
-        run_file = self._founder.folder / option(self._readme.start, "--run")
-        for key, value in {"context": CONTEXT, "steps": steps}.items():
-            run_file.write_text(re.sub(rf"(?m)^{key} = \d+", f"{key} = {value}", run_file.read_text()))
 
-    async def _start_swarm(self) -> None:
+    async def _start_swarm(self, steps: int) -> None:
         founder, friend, latecomer = self._all
-        await founder.run(self._readme.init)
-        founder.start(self._readme.start)
+        start = with_option(self._readme.start, "--model", MODEL)
+        founder.start((*start, "--context", str(CONTEXT), "--steps", str(steps)))
         await self._until(
             "the founder's node answers",
             lambda: founder.status is not None and bool(founder.status.addresses),
@@ -155,7 +150,7 @@ class Walkthrough:
     async def _resume(self, machine: HomeMachine) -> None:
         present = [each for each in self._all if each.status is not None or each is machine]
         self._report(f"{machine.name} starts again")
-        machine.start(with_option(self._readme.resume, "--data", self._data_file(machine)))
+        machine.start(self._readme.resume)
         await self._merged_by(present)
 
     async def _finish(self) -> None:

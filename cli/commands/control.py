@@ -12,9 +12,10 @@ from rich.live import Live
 from rich.markup import escape
 
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
-from gossamer.cli.commands.runs import describe_last_run
+from gossamer.cli.commands.runs import describe_stored_run
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.custom_runs import custom_spec, refuse_custom_run
+from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
@@ -53,10 +54,14 @@ Which = Annotated[
 def status(
     common: CommandContext,
     watch: Annotated[bool, typer.Option("--watch", help="Refresh every two seconds until Ctrl-C.")] = False,
+    run: Annotated[
+        str | None,
+        typer.Option("--run", metavar="RUN", help="Run to show, by its name or at least 8 digits of its id."),
+    ] = None,
 ) -> None:
     """Show the node's status.
 
-    If no node is running, shows the last run as it is on disk, and exits with code 4.
+    If no node is in the run, shows the run as it is on disk, and exits with code 4.
     """
     import trio
 
@@ -65,9 +70,10 @@ def status(
 
     def fetch() -> NodeStatus:
         try:
+            check_is_current(common.home, run)
             return trio.run(status_of, common.home)
         except NoDaemon:
-            describe_last_run(common)
+            describe_stored_run(common, run)
             raise
 
     def render(current: NodeStatus) -> str:
@@ -180,6 +186,7 @@ def evaluate(
     bytes_max: Annotated[
         int | None, typer.Option("--bytes", min=1, help="Maximum bytes of held-out data to evaluate on.")
     ] = None,
+    run: RunningRun = None,
 ) -> None:
     """Measure the model's loss on held-out data.
 
@@ -187,6 +194,7 @@ def evaluate(
     """
     from gossamer.node.daemon.control.socket import Evaluate
 
+    check_is_current(common.home, run)
     refuse_custom_run(common.home, "cannot be evaluated by the node")
     request = Evaluate(which=which, bytes_max=bytes_max)
     with common.activity("measuring the held-out loss"):
@@ -217,6 +225,7 @@ def sample(
         bool,
         typer.Option("--raw", help="Continue PROMPT as it is, without the chat template or stop tokens."),
     ] = False,
+    run: RunningRun = None,
 ) -> None:
     """Generate text with the model.
 
@@ -224,6 +233,7 @@ def sample(
     """
     from gossamer.node.daemon.control.socket import Sample
 
+    check_is_current(common.home, run)
     refuse_custom_run(common.home, "has a model that the node cannot run")
     request = Sample(prompt=prompt, count=count, temperature=temperature, which=which, raw=raw)
     with common.activity("generating text"):

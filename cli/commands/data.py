@@ -13,9 +13,10 @@ import typer
 from gossamer.cli.commands.train import new_run_for
 from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_files import ColumnsOption, locate_data
+from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.shared_data import stored_location
 from gossamer.common.errors import GossamerError
-from gossamer.node.home.config_file import load_config
+from gossamer.node.run_options import load_run_config
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
@@ -34,18 +35,15 @@ def show(
     data: Annotated[
         Path | None,
         path_option(
-            "--data",
-            "PATH",
-            help="File, folder or Hub data set to show. Defaults to the run's shared data,"
-            " or else to the data_path setting.",
+            "--data", "PATH", help="File, folder or Hub data set to show. Defaults to the run's data."
         ),
     ] = None,
     run: Annotated[
         Path | None,
         path_option(
             "--run",
-            "FILE",
-            help="Run spec that reads the data. Without it or --model, the last run of this home is used.",
+            "FILE|RUN",
+            help="Run spec, or run in this home, that reads the data. Without it or --model, the last run is used.",
         ),
     ] = None,
     model: Annotated[
@@ -77,12 +75,17 @@ def show(
     if base is not None and run is None:
         raise typer.BadParameter("--base needs --run; to show the data for a model directory, use --model")
     common.show_log()
-    config = load_config(common.home.config_file, os.environ).config
+    home = common.home
+    stored = find_run(home, str(run)) if run and not run.is_file() and names_a_run(home, str(run)) else None
+    resumed = stored.id if stored else None if run or model else home.remembered_run()
+    config = load_run_config(home, None if data else resumed, os.environ).config
     given, data, columns = data, data or config.data_path, columns or Columns.parse(config.columns)
     with common.activity("inspecting the model and the data"):
         pretrained: Pretrained | None
         if model is not None:
             spec, pretrained = new_run_for(common, model, _required(data), columns)
+        elif stored is not None:
+            spec, pretrained = stored.spec, _model_of(common, stored.spec, None)
         elif run is not None:
             spec = load_run_spec(run)
             pretrained = _model_of(common, spec, base or config.base_path)

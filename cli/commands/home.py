@@ -17,6 +17,7 @@ from gossamer.cli.views.status import plain_table
 from gossamer.common.limits import Limits
 from gossamer.node.home.config import ConfigError, describe_settings, setting_as_toml
 from gossamer.node.home.config_file import load_config
+from gossamer.node.run_options import load_run_config
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec
 
 config_app = typer.Typer(
@@ -27,9 +28,9 @@ keys_app = typer.Typer(help="Show or replace this node's identity key.", no_args
 
 @command(config_app, "show")
 def config_show(common: CommandContext) -> None:
-    """Show every setting with its value and where the value comes from."""
+    """Show every setting with its value and where the value comes from, including the options of the last run."""
     try:
-        loaded = load_config(common.home.config_file, os.environ)
+        loaded = load_run_config(common.home, common.home.remembered_run(), os.environ)
     except ConfigError:
         # Error messages point to this command for the list of settings, so print the list anyway.
         if not common.json:

@@ -12,6 +12,7 @@ from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, parse_duration_s
 from gossamer.cli.custom_runs import custom_spec
+from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
 
 if TYPE_CHECKING:
     from gossamer.node.daemon.control.socket import MakeInvite
@@ -42,6 +43,7 @@ def invite(
             help="This node's public address, if you forwarded its port yourself. Announced until the node stops.",
         ),
     ] = None,
+    run: RunningRun = None,
 ) -> None:
     """Print an invite that lets another machine join this swarm.
 
@@ -56,6 +58,7 @@ def invite(
     from gossamer.node.model.past_runs import past_run
     from gossamer.p2p.identity.invite import utc_text
 
+    check_is_current(common.home, run)
     expires_s = None if expires == "never" else parse_duration_s(expires)
     answer = _poll_invite(common, MakeInvite(peers=peers, expires_s=expires_s, address=address))
     # Nodes of earlier releases do not report the audience.

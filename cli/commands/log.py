@@ -8,6 +8,7 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.common import CommandContext, command
+from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
 from gossamer.cli.views.status import logs_table
 from gossamer.common.errors import GossamerError
 from gossamer.node.status import LogStatus, LogVerification
@@ -26,17 +27,19 @@ class RecordsDamaged(GossamerError):
 
 
 @command(log_app, "show")
-def log_show(common: CommandContext) -> None:
+def log_show(common: CommandContext, run: RunningRun = None) -> None:
     """List this node's probe logs with their authors, probe counts and last batches."""
+    check_is_current(common.home, run)
     logs = common.request("logs", result_type=list[LogStatus])
     common.print(logs, logs_table(logs) if logs else "no probes yet")
 
 
 @command(log_app, "verify")
-def log_verify(common: CommandContext) -> None:
+def log_verify(common: CommandContext, run: RunningRun = None) -> None:
     """Recheck the signatures and rules of all probe logs, and verify that the weights match them exactly."""
     from gossamer.node.daemon.control.socket import VerifyLogs
 
+    check_is_current(common.home, run)
     result = common.request(
         "verify_logs", VerifyLogs(), result_type=LogVerification, timeout_s=WORK_TIMEOUT_S
     )

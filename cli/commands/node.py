@@ -7,6 +7,7 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 import re
 import sys
@@ -15,30 +16,37 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
 import typer
+from msgspec.structs import replace
 from rich.markup import escape
 
+from gossamer.cli.commands import quick_start
 from gossamer.cli.commands.hangups import exit_with_parent
+from gossamer.cli.commands.launch import Launch, run_started_from
 from gossamer.cli.commands.node_options import NodeFlags
+from gossamer.cli.commands.quick_start import TuningFlags
 from gossamer.cli.commands.startup import StartupReporter
 from gossamer.cli.commands.swarm_preview import confirm_joining
 from gossamer.cli.common import CommandContext
 from gossamer.cli.custom_runs import custom_spec
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.confirmation import can_ask
+from gossamer.cli.inputs.data_options import DataOptions
 from gossamer.cli.inputs.invites import RUN_ID
-from gossamer.cli.inputs.public_network import no_members_error, split_bootstrap
+from gossamer.cli.inputs.public_network import no_members_error
 from gossamer.cli.inputs.run_ids import find_run, names_a_run
 from gossamer.cli.inputs.swarm_lists import FoundSwarm, From, find_swarm, read_swarm
+from gossamer.cli.length.options import LengthOptions
 from gossamer.common.errors import GossamerError
 from gossamer.common.imports import large_imports
 from gossamer.common.private_file import create_private
 from gossamer.node.home.config import NodeConfig, default_config_text
-from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import SPEC_FILE, Home
+from gossamer.node.run_options import RunOptions, read_options
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import OneByteSpec
 
 if TYPE_CHECKING:
+    from gossamer.node.daemon.context import DaemonContext, OnUp
     from gossamer.node.daemon.node_daemon import StartedBy
     from gossamer.node.daemon.trainer_process import TrainerProcess
     from gossamer.p2p.identity.invite import Invite
@@ -84,73 +92,146 @@ def run(
         ),
     ] = None,
     private: Annotated[
-        bool,
+        bool | None,
         typer.Option(
-            "--private", help="Create a swarm key if the run has none. Only peers with the key can connect."
+            "--private/--no-private",
+            help="Create a swarm key if the run has none. Only peers with the key can connect. By default, a new run"
+            " is private if it replaces a private run of the same name.",
         ),
-    ] = False,
+    ] = None,
     flags: NodeFlags,
+    tuning: TuningFlags,
+    length: LengthOptions,
+    usage: DataOptions,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
     for_program: ForProgram = False,
 ) -> None:
-    """Start a node for a new run, or resume the last run.
+    """Start a node for a new run, or resume the last run with the options that it had.
 
     The node trains and merges with the other members until you stop it. In a run of `gossamer.Swarm`, it holds the
     weights and waits for a program.
 
     Press Ctrl-C once to write a checkpoint and leave cleanly, or twice to exit immediately.
     """
-    from gossamer.p2p.identity.keys import Identity
-
     if parent is not None:
         exit_with_parent(parent)
-    home, trains = common.home, not flags.bootstrap_only
-    config = _config(common, flags)
+    home, supervised = common.home, parent is not None or for_program
+    shaping = quick_start.spec_options(tuning, length, usage)
+    config = Launch.of(common, flags, RunOptions()).config
     if private and config.public:
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
-    known, public_peers = split_bootstrap(common, config, flags.bootstrap)
+    if tuning.model is not None and spec is not None:
+        raise typer.BadParameter("--model writes its own run spec: leave out --run or --model")
+    request = None if tuning.model is None else quick_start.request_of(tuning.model, shaping, flags, config)
     run_spec, run_id = _parse_run(home, spec)
-    if for_program:
+    if for_program or ((request or run_spec) and home.remembered_run() is None):
         prepare_home(home)
-    # Fail early: importing torch takes seconds.
+    peer = _check_startable(home, run_spec, trains=not flags.bootstrap_only, resumes=not (spec or request))
+    if request is not None:
+        run_spec = _spec_for(common, request, config, peer)
+    resumed = run_started_from(home, run_spec) if run_spec else run_id or home.last_run()
+    remembered = RunOptions() if supervised else read_options(home, resumed)
+    launch = Launch.of(common, flags, remembered.without("public") if private else remembered)
+    start = _Start(run_spec, run_id, launch.with_spec_file(run_spec), peer, supervised, for_program)
+    if request is not None:
+        start = _as_quick_start(start, request, resumed)
+    if launch.config.public and not for_program and (chosen := run_spec or _stored_spec(home, resumed)):
+        _warn_unless_for_strangers(common, chosen)
+    _start_node(common, flags, start, private=private)
+
+
+@dataclasses.dataclass(frozen=True, slots=True)
+class _Start:
+    """What ``run`` is about to start: a spec from a file, a run by its id, or else the last run."""
+
+    spec: RunSpec | None
+    run: bytes | None
+    launch: Launch
+    peer: str
+    supervised: bool
+    """True if a testnet or a program starts the node. They pass all of its options each time."""
+    for_program: bool
+    prints_invite: bool = False
+
+
+def _as_quick_start(start: _Start, request: quick_start.Request, resumed: bytes | None) -> _Start:
+    """A run that has begun has its own copy of the model, and its id must not follow changes to the original."""
+    assert start.spec is not None
+    config = replace(
+        start.launch.config, base_path=None if resumed else quick_start.base_of(request, start.spec)
+    )
+    launch = dataclasses.replace(start.launch, config=config)
+    spec = None if resumed else start.spec
+    return dataclasses.replace(start, spec=spec, run=resumed, launch=launch, prints_invite=True)
+
+
+def _start_node(common: CommandContext, flags: NodeFlags, start: _Start, *, private: bool | None) -> None:
+    home, config, spec, trains = common.home, start.launch.config, start.spec, not flags.bootstrap_only
+    known, public_peers = start.launch.peers(common)
+
+    async def on_up(context: DaemonContext) -> None:
+        if not start.supervised:
+            await start.launch.remember(context)
+        if start.prints_invite:
+            await quick_start.print_invite(common, context)
+
+    with StartupReporter(common, config, trains=trains, supervised=start.supervised) as startup:
+        startup.begin(start.peer, "" if spec is None else spec.name)
+        start.launch.announce_inherited()
+        trainer = None
+        if spec is not None:
+            trainer = startup.enter_context(inspecting_trainer(spec, home.adapt_commands))
+            spec = resolve_base_model(
+                spec, config, explicit=flags.base is not None, home=home, trainer=trainer
+            )
+            if private is None and not (start.supervised or config.public):
+                private = _inherits_privacy(common, spec) or None
+        if spec is not None and trains:
+            _check_past_runs(common, spec)
+        if spec is None and trains and not start.for_program:
+            _explain_custom_run(common, start.run)
+        if private is not None:
+            _set_privacy(common, spec, start.run, private=private)
+        _serve(
+            home,
+            config,
+            flags,
+            spec=spec,
+            run=start.run,
+            bootstrap=known,
+            public_peers=public_peers,
+            started_by="program" if start.for_program else "run",
+            on_up=on_up,
+            trainer=trainer,
+        )
+
+
+def _check_startable(home: Home, spec: RunSpec | None, *, trains: bool, resumes: bool) -> str:
+    """Return the node's peer id, after the checks that need no slow imports. Raises GossamerError."""
+    from gossamer.p2p.identity.keys import Identity
+
     peer = Identity.load(home.identity_file).peer
-    if run_spec is None and run_id is None:
+    if resumes:
         home.last_run()
-    if not trains and run_spec is not None and _needs_base_model(run_spec, explicit=False):
+    if not trains and spec is not None and _needs_base_model(spec, explicit=False):
         raise GossamerError(
             "a rendezvous cannot start a run of a Hugging Face model",
             why="the id of such a run depends on the model, which a rendezvous does not load",
             fix="start the run on a machine that trains, then run here: gossamer join 'INVITE' --bootstrap-only",
         )
-    if config.public and not for_program and (chosen := run_spec or _stored_spec(home, run_id)):
-        _warn_unless_for_strangers(common, chosen)
-    with StartupReporter(
-        common, config, trains=trains, supervised=parent is not None or for_program
-    ) as startup:
-        startup.begin(peer, "" if run_spec is None else run_spec.name)
-        trainer = None
-        if run_spec is not None:
-            trainer = startup.enter_context(inspecting_trainer(run_spec, home.adapt_commands))
-            run_spec = resolve_base_model(
-                run_spec, config, explicit=flags.base is not None, home=home, trainer=trainer
-            )
-        if run_spec is not None and trains:
-            _check_past_runs(common, run_spec)
-        if run_spec is None and trains and not for_program:
-            _explain_custom_run(common, run_id)
-        if private:
-            _make_private(common, run_spec, run_id)
-        _serve(
-            home,
-            config,
-            flags,
-            spec=run_spec,
-            run=run_id,
-            bootstrap=known,
-            public_peers=public_peers,
-            started_by="program" if for_program else "run",
-            trainer=trainer,
-        )
+    return peer
+
+
+def _spec_for(common: CommandContext, request: quick_start.Request, config: NodeConfig, peer: str) -> RunSpec:
+    from gossamer.training.spec.run_spec import load_run_spec
+
+    if file := quick_start.find_spec_file(common.home, request):
+        common.hint(f"spec      {file}, from an earlier start")
+    else:
+        with StartupReporter(common, config, trains=True) as startup:
+            startup.note("inspecting the model and the data", peer=peer)
+            file = quick_start.write_spec_file(common, request, config)
+    return load_run_spec(file)
 
 
 def join(
@@ -176,8 +257,9 @@ def join(
     On a terminal, it first shows a public swarm as `gossamer swarms show` does, and asks.
     """
     home = common.home
-    config = _config(common, flags)
-    known, public_peers = split_bootstrap(common, config, flags.bootstrap)
+    launch = Launch.of(common, flags, RunOptions())
+    config = launch.config
+    known, public_peers = launch.peers(common)
     # Read the invite before showing any progress: the user may have to paste it.
     named = read_swarm(common, invite)
     with StartupReporter(common, config, trains=not flags.bootstrap_only, supervised=for_program) as startup:
@@ -211,6 +293,7 @@ def join(
             bootstrap=addresses,
             public_peers=public_peers,
             started_by="program" if for_program else "join",
+            on_up=None if for_program else launch.remember,
         )
 
 
@@ -228,7 +311,7 @@ def _warn_unless_for_strangers(common: CommandContext, spec: RunSpec) -> None:
         common.warn(
             f"warning   anyone can join, but {spec.name} lacks the rules for strangers:"
             " a few newcomers could outvote you and spoil the model\n"
-            "fix       stop, and start from a new run spec: gossamer train new public.toml --public"
+            "fix       stop, and start a new run with them: gossamer train new public.toml --public"
         )
 
 
@@ -244,12 +327,6 @@ def prepare_home(home: Home) -> tuple[str, bool, bool]:
         if new_config:
             create_private(home.config_file, default_config_text().encode())
     return identity.peer, new_key, new_config
-
-
-def _config(common: CommandContext, flags: NodeFlags) -> NodeConfig:
-    flags.check()
-    overrides = flags.settings() | {"log_level": common.log_level}
-    return load_config(common.home.config_file, os.environ, overrides).config
 
 
 def _parse_run(home: Home, text: str | None) -> tuple[RunSpec | None, bytes | None]:
@@ -377,14 +454,40 @@ def _explain_custom_run(common: CommandContext, run: bytes | None) -> None:
     common.hint(f"next      start a program that uses: gossamer.Swarm({spec.name!r}, model, optimizer{home})")
 
 
-def _make_private(common: CommandContext, spec: RunSpec | None, run: bytes | None) -> None:
-    """Create a swarm key for the run that is about to start, unless it has one."""
+def _inherits_privacy(common: CommandContext, spec: RunSpec) -> bool:
+    """Return whether ``spec`` starts a new run in the place of a private one, as an edited or continued spec does."""
+    from gossamer.node.model.past_runs import past_run
+    from gossamer.training.spec.run_spec import run_id
+
+    home = common.home
+    last = past_run(home, home.remembered_run())
+    if last is None or past_run(home, run_id(spec)) is not None:
+        return False
+    if re.sub(r"-\d+$", "", last.spec.name) != re.sub(r"-\d+$", "", spec.name):  # --model numbers its runs.
+        return False
+    if is_private := home.swarm_key_file(last.id).exists():
+        common.hint(
+            f"private   like the earlier run {last.spec.name}; to start an open swarm instead, pass --no-private"
+        )
+    return is_private
+
+
+def _set_privacy(common: CommandContext, spec: RunSpec | None, run: bytes | None, *, private: bool) -> None:
+    """Create a swarm key for the run that is about to start unless it has one, or else check that it has none."""
     from gossamer.p2p.identity.swarm_key import SwarmKey
     from gossamer.training.spec.run_spec import run_id
 
     home = common.home
     run = run_id(spec) if spec is not None else run or home.last_run()
     file = home.swarm_key_file(run)
+    if not private:
+        if file.exists():
+            raise GossamerError(
+                "this run is already private",
+                why="its other members connect only with the swarm key",
+                fix=["leave out --no-private", f"or, on every member, move away {file}"],
+            )
+        return
     with home.lock():
         if SwarmKey.load(file) is not None:
             return
@@ -420,13 +523,14 @@ def _serve(
     bootstrap: Sequence[str],
     public_peers: Sequence[str],
     started_by: StartedBy,
+    on_up: OnUp | None,
     trainer: TrainerProcess | None = None,
 ) -> None:
     if flags.bootstrap_only:
         from gossamer.node.daemon.rendezvous_daemon import run_rendezvous
 
         handed_over = run_rendezvous(
-            home, config, spec=spec, run=run, bootstrap=bootstrap, public_bootstrap=public_peers
+            home, config, spec=spec, run=run, bootstrap=bootstrap, public_bootstrap=public_peers, on_up=on_up
         )
     else:
         with large_imports():
@@ -441,6 +545,7 @@ def _serve(
             public_bootstrap=public_peers,
             linger=flags.linger,
             started_by=started_by,
+            on_up=on_up,
             trainer=trainer,
         )
     if handed_over:

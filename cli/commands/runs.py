@@ -66,7 +66,7 @@ def runs(common: CommandContext) -> None:
     common.print({"runs": summaries}, table if summaries else "this home has no runs")
     if len(summaries) > 1:
         common.hint(
-            "* is the default. To use another, pass --run NAME to run, export, chat or train continue"
+            "* is the default. To use another, pass --run NAME to run, status, export, chat and so on"
         )
 
 
@@ -101,11 +101,14 @@ def remove(
     common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
 
 
-def describe_last_run(common: CommandContext) -> None:
+def describe_stored_run(common: CommandContext, name: str | None) -> None:
     """Say on standard error what the home holds, for a command that has found no node."""
     from gossamer.node.model.past_runs import past_run
 
-    if not common.json and (past := past_run(common.home, common.home.remembered_run())):
+    past = (
+        past_run(common.home, common.home.remembered_run()) if name is None else find_run(common.home, name)
+    )
+    if not common.json and past is not None:
         run = _summary(common.home, past)
         loss = "" if run.loss is None else f", held-out loss {run.loss:.4f}"
         common.hint(f"run   {run.name} ({run.run_id[:16]}), {run.model}")

@@ -35,6 +35,7 @@ from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
+from gossamer.node.run_options import load_run_config
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec
@@ -60,7 +61,7 @@ def continue_last(
             "--data",
             "PATH",
             help="Data that the new run will train on, which may be of another kind than before. Defaults"
-            " to the earlier run's shared data, or else to the setting data_path.",
+            " to the earlier run's.",
         ),
     ] = None,
     columns: ColumnsOption = None,
@@ -116,6 +117,10 @@ def continue_last(
             why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
             fix="stop it: gossamer stop",
         )
+    if data is None and not share_data and past.spec.shared_data is None:
+        with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
+            config = load_run_config(home, past.id, os.environ).config
+            data, columns = config.data_path, columns or Columns.parse(config.columns)
     with common.activity("measuring the data"):
         length, context = _continued_length(common, past, asked, usage, data, columns, share_data=share_data)
     with home.lock(), home.translate_errors():

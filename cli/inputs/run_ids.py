@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import re
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, Annotated
 
 import typer
 
@@ -16,6 +16,15 @@ if TYPE_CHECKING:
 LISTED_MAX = 20
 ID = "[0-9a-fA-F]{8,64}"
 
+RunningRun = Annotated[
+    str | None,
+    typer.Option(
+        "--run",
+        metavar="RUN",
+        help="Fail unless the node is in this run, given by its name or at least 8 digits of its id.",
+    ),
+]
+
 
 def _matches(run: PastRun, text: str) -> bool:
     return run.spec.name == text or bool(re.fullmatch(ID, text) and run.id.hex().startswith(text.lower()))
@@ -25,6 +34,20 @@ def names_a_run(home: Home, text: str) -> bool:
     from gossamer.node.model.past_runs import past_runs
 
     return any(_matches(run, text) for run in past_runs(home))
+
+
+def check_is_current(home: Home, text: str | None) -> None:
+    """Raise NoDaemon if ``text`` names another run than the home's last, which is the one that its node is in."""
+    from gossamer.node.daemon.control.socket import NoDaemon
+
+    if text is None or (run := find_run(home, text)).id == home.remembered_run():
+        return
+    start = f"start it: gossamer run --run {run.id.hex()[:16]}"
+    raise NoDaemon(
+        f"no node is running {run.spec.name}",
+        why="a home's node is in one run at a time",
+        fix=[start] if home.lock_holder() is None else ["stop the node: gossamer stop", f"then {start}"],
+    )
 
 
 def find_run(home: Home, text: str) -> PastRun:

@@ -33,6 +33,7 @@ from gossamer.cli.service.home import (
 )
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
 from gossamer.node.home.folder import Home
+from gossamer.node.run_options import read_options
 
 BOOTED = Path("/run/systemd/system")
 """Exists if and only if the machine was booted with systemd (see sd_booted(3))."""
@@ -141,6 +142,8 @@ def install(
         lines.append(f"also      {linger}    otherwise the service stops when you log out")
     journal = shlex.join(["journalctl", *([] if system else ["--user"]), "-fu", unit.name])
     lines.append(f"then      gossamer service status{_flags(system, name)}    {journal}")
+    if options := read_options(home, home.remembered_run()).as_flags():
+        lines.append(f"options   as at the run's last start: {options}")
     if ignored := sorted(key for key in os.environ if key.startswith("GOSSAMER_") and key != "GOSSAMER_HOME"):
         lines.append(f"note      not in the unit: {', '.join(ignored)}; write them to {home.config_file}")
     result = {

@@ -10,9 +10,9 @@ from pathlib import Path
 
 from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError, IdentityError
-from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
 from gossamer.node.hub_data import HubName
+from gossamer.node.run_options import load_run_config
 from gossamer.training.spec.sections import StdlibDataSpec
 
 HIDDEN = (Path("/home"), Path("/root"), Path("/run/user"), Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - not written to
@@ -38,7 +38,7 @@ def check_startable(home: Home, unit: Unit) -> None:
     if home.remembered_run() is None:
         raise ServiceError(
             f"the home {home.data_folder} has not joined a run yet",
-            why="a service resumes the last run of its home, with the settings in config.toml",
+            why="a service resumes the last run of its home, with its options and the settings in config.toml",
             fix=[
                 f"{command_line('join', home, unit)} 'INVITE'",
                 "then Ctrl-C once it trains, and install again",
@@ -49,17 +49,17 @@ def check_startable(home: Home, unit: Unit) -> None:
 
 
 def _check_data(home: Home, unit: Unit) -> None:
-    """Check that config.toml names data that the service can read. An earlier ``--data`` flag does not persist."""
+    """Check that the service can read the data that the run remembers, or else that config.toml names."""
     from gossamer.node.model.past_runs import past_run
 
     past = past_run(home, home.remembered_run())
     if past is None or isinstance(past.spec.data, StdlibDataSpec) or past.spec.shared_data:
         return
-    data_path = load_config(home.config_file, {}, {}).config.data_path
+    data_path = load_run_config(home, past.id, {}).config.data_path
     if data_path is None:
         raise ServiceError(
             f"{past.spec.name} trains on your own data, but {home.config_file} does not say where it is",
-            why="a service reads its settings only from that file",
+            why="a service has only that file, and the options that the run was last started with",
             fix=['add a line to it: data_path = "/PATH/TO/DATA"', "and install again"],
         )
     if HubName.of(data_path):

@@ -79,7 +79,8 @@ def status_lines(status: NodeStatus) -> list[tuple[str, str]]:
         lines.append(("run", f"{_run_text(status)}  [bold]rendezvous[/]: introduces members, does not train"))
         lines += _network_lines(status)
     else:
-        lines += _starting_lines(status) if status.doing else _member_lines(status)
+        run, *others = _starting_lines(status) if status.doing else _member_lines(status)
+        lines += [run, *([("model", escape(one_line(status.model)))] if status.model else []), *others]
     if status.refusals:
         reasons = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items()))
         lines.append(("refused", escape(reasons)))

@@ -30,11 +30,13 @@ from gossamer.gossip.discovery.public.relays import PublicRelays, relays_in
 from gossamer.node.daemon.control.socket import serve_control
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.dashboard.server import serve_dashboard
+from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.daemon.monitoring.metrics_server import listen_for_metrics
 from gossamer.node.daemon.network.lan import LanSearch
 from gossamer.node.daemon.network.port_control import NatPmpRouter, PcpRouter
 from gossamer.node.daemon.network.port_mapping import PortMapping, UpnpRouter, worth_mapping
 from gossamer.node.daemon.startup import Startup
+from gossamer.node.data_text import data_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
@@ -47,6 +49,7 @@ from gossamer.p2p.libp2p.relay.server import RelayConfig
 from gossamer.p2p.libp2p.relay_listening import parse_relay
 from gossamer.p2p.libp2p.transport import Libp2pTransport, open_libp2p
 from gossamer.p2p.transport import PeerId, PeerInfo
+from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, check_startable, run_id, spec_from_bytes
 
 T = TypeVar("T")
@@ -56,6 +59,8 @@ log = structlog.get_logger()
 AGENT = f"gossamer/{VERSION}"
 PUBLIC_ABOUT = "everybody may join"
 
+OnUp = Callable[["DaemonContext"], Awaitable[None]]
+"""Runs alongside a daemon, once it has loaded its model and data."""
 LanPeers = trio.MemoryReceiveChannel[PeerInfo]
 
 
@@ -83,6 +88,7 @@ class DaemonContext:
     metrics: trio.SocketListener | None
     startup: Startup
     """Answers on the control socket until the node takes over."""
+    on_up: OnUp | None = None
 
     @property
     def listed(self) -> bool:
@@ -106,6 +112,7 @@ async def open_daemon_context(
     public_bootstrap: Sequence[str] = (),
     startup: Startup | None = None,
     check_spec: Callable[[RunSpec], None] = lambda _: None,
+    on_up: OnUp | None = None,
 ) -> AsyncIterator[DaemonContext]:
     """Open a daemon's resources, or raise GossamerError. ``startup`` answers control requests in the meantime.
 
@@ -194,6 +201,7 @@ async def open_daemon_context(
             check_startable(spec)
             check_spec(spec)
             startup.spec = spec
+            _announce_run(spec)
             disk = LocalDisk(home.run_folder(run))
             await disk.write_atomic(SPEC_FILE, canonical_bytes(spec))
             with _as_last_run(home, run):
@@ -215,7 +223,14 @@ async def open_daemon_context(
                     relay_problem=relay_problem,
                     metrics=metrics,
                     startup=startup,
+                    on_up=on_up,
                 )
+
+
+def _announce_run(spec: RunSpec) -> None:
+    model, data = describe_model(spec.model), data_text(spec)
+    rows = [("model", f"{model}, {spec.model.parameters:,} parameters"), ("data", data)]
+    announce("run spec", rows, run=spec.name, model=model, data=data)
 
 
 @contextlib.contextmanager

@@ -12,7 +12,7 @@ import trio
 from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.node.contact import Contact, LocalPeer
 from gossamer.node.daemon.contact_handlers import ContactHandlers
-from gossamer.node.daemon.context import DaemonContext, LanPeers, open_daemon_context, wall_time_s
+from gossamer.node.daemon.context import DaemonContext, LanPeers, OnUp, open_daemon_context, wall_time_s
 from gossamer.node.daemon.monitoring.metrics import MetricsPage
 from gossamer.node.daemon.monitoring.metrics_server import serve_metrics
 from gossamer.node.daemon.network.daily_budget import BudgetKeeper
@@ -48,6 +48,7 @@ async def start_daemon(
     bootstrap: Sequence[str],
     public_bootstrap: Sequence[str] = (),
     check_spec: Callable[[RunSpec], None] = lambda _: None,
+    on_up: OnUp | None = None,
 ) -> bool:
     """Open the daemon's resources and run ``main``. Return whether it handed over, or raise GossamerError.
 
@@ -66,6 +67,7 @@ async def start_daemon(
             public_bootstrap=public_bootstrap,
             startup=startup,
             check_spec=check_spec,
+            on_up=on_up,
         ) as context:
             return await main(context)
     return startup.handed_over
@@ -102,6 +104,8 @@ async def serve_daemon(
         await nursery.start(keeper.run)
         addresses = context.transport.local.addresses
         log.info(f"{kind} up", peer=contact.local, run=context.spec.name, addresses=addresses)
+        if context.on_up is not None:
+            nursery.start_soon(context.on_up, context)
         for work in background:
             nursery.start_soon(work)
         nursery.start_soon(ServiceManager(os.environ, pid=os.getpid()).run, status_text)

@@ -21,7 +21,7 @@ from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.contact import parse_bootstrap
 from gossamer.node.costs import Costs
-from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
+from gossamer.node.daemon.context import AGENT, DaemonContext, OnUp, wall_time_s
 from gossamer.node.daemon.control.socket import Evaluate, GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
@@ -73,6 +73,7 @@ def run_node(
     public_bootstrap: Sequence[str] = (),
     linger: bool = True,
     started_by: StartedBy = "run",
+    on_up: OnUp | None = None,
     trainer: TrainerProcess | None = None,
 ) -> bool:
     """Run a node until it is stopped or, without ``linger``, until its run finishes. See ``start_daemon``.
@@ -91,6 +92,7 @@ def run_node(
         bootstrap=bootstrap,
         public_bootstrap=public_bootstrap,
         check_spec=partial(_check_started_by, started_by),
+        on_up=on_up,
     )
     return run_daemon(home, main)
 

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.node.contact import Contact
 from gossamer.node.daemon.contact_handlers import ContactHandlers
-from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
+from gossamer.node.daemon.context import AGENT, DaemonContext, OnUp, wall_time_s
 from gossamer.node.daemon.control.replies import describe_contact, describe_member
 from gossamer.node.daemon.control.socket import METHODS, Handler
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
@@ -36,6 +36,7 @@ def run_rendezvous(
     run: bytes | None = None,
     bootstrap: Sequence[str] = (),
     public_bootstrap: Sequence[str] = (),
+    on_up: OnUp | None = None,
 ) -> bool:
     """Run a rendezvous until it is stopped. See ``start_daemon`` for the arguments and the result."""
     main = partial(
@@ -47,6 +48,7 @@ def run_rendezvous(
         run=run,
         bootstrap=bootstrap,
         public_bootstrap=public_bootstrap,
+        on_up=on_up,
     )
     return run_daemon(home, main)
 

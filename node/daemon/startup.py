@@ -30,6 +30,7 @@ from gossamer.node.params import Params
 from gossamer.node.status import EMPTY_STATUS, NodeStatus
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, Transport
+from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec
 
 
@@ -88,6 +89,7 @@ class Startup:
             addresses=self._own_addresses(),
             run_id=self.run_id.hex(),
             run_name=self.run_name if spec is None else spec.name,
+            model="" if spec is None else describe_model(spec.model),
             private=self.swarm_key is not None,
             phase="starting",
             doing=ACTIVITY.text or "loading the model",

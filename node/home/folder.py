@@ -80,6 +80,11 @@ class Home:
         return self.data_folder / "runs"
 
     @property
+    def specs_folder(self) -> Path:
+        """The run specs that ``gossamer run --model`` has written."""
+        return self.config_folder / "specs"
+
+    @property
     def logs_folder(self) -> Path:
         return self.state_folder / "logs"
 
@@ -137,6 +142,7 @@ class Home:
                 why="this home has not joined one yet",
                 fix=[
                     "join one: gossamer join 'INVITE'",
+                    "or fine-tune a model: gossamer run --model NAME --data PATH",
                     "or write one and start it: gossamer train new run.toml && gossamer run --run run.toml",
                 ],
             )

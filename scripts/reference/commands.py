@@ -14,7 +14,8 @@ from scripts.reference.rendering import bounds_text, page, prose, table, without
 
 INTRODUCTION = """
 `gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
-standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it for that one start.
+standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it, and
+[applies again](JOINING.md#resuming) when the run resumes.
 """
 HEADER = ["Parameter", "Value", "Default", "Description"]
 COMPLETION = ("--install-completion", "--show-completion")

@@ -19,6 +19,7 @@ Settings belong to one machine: ports, disk, device and bandwidth. Everything th
 is in the [run spec](RUN-SPEC.md) instead.
 
 A command-line option overrides the environment variable, which overrides `config.toml`, which overrides the default.
+A run [remembers its options](JOINING.md#resuming), until you change the corresponding setting.
 A node reads its settings once, at startup, and rejects unknown ones.
 
 ```sh

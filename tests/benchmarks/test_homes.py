@@ -28,17 +28,17 @@ def merge(at_s, height, weights="aa"):
 
 def test_readme_has_the_commands_that_the_benchmark_runs():
     readme = instructions(README.read_text(encoding="utf-8"))
-    assert option(readme.start, "--run") in readme.new_run
-    assert option(readme.start, "--data") == option(readme.new_run, "--data")
-    assert "--lora" in readme.new_run
+    assert {"--model", "--data"} <= set(readme.start)
     assert option(readme.start, "--wait-for") == "2"
     assert readme.join[2].startswith("gossamer:join/")
-    assert option(readme.resume, "--data") == option(readme.join, "--data")
+    assert readme.resume == ("gossamer", "run")
     assert f'"{option(readme.export, "--out")}"' in readme.use_model
 
 
 def test_new_readme_command_is_not_skipped():
-    text = README.read_text(encoding="utf-8").replace("\ngossamer init ", "\ngossamer doctor\ngossamer init ")
+    text = README.read_text(encoding="utf-8").replace(
+        "\ngossamer invite", "\ngossamer doctor\ngossamer invite"
+    )
     with pytest.raises(ValueError, match="gossamer doctor"):
         instructions(text)
 

@@ -1,6 +1,7 @@
-"""Two friends fine-tune a model with the README's commands: train new, run, invite, join, resume and export."""
+"""Two friends fine-tune a model with the README's commands: run, join, resume and export."""
 
 import json
+import re
 import shlex
 import signal
 from pathlib import Path
@@ -19,14 +20,23 @@ STEPS = 40
 
 
 async def logged(node, event):
-    """Wait for the first log line about ``event``. All lines are JSON except the first ones of ``join``."""
+    """Wait for the first log line about ``event``. Its lines are JSON, unlike the command's own output."""
     with trio.fail_after(WAIT_S_MAX):
         while True:
             lines = (node.home.logs_folder / "node.log").read_text().split("\n")[:-1]
-            parsed = [json.loads(line) for line in lines if not line.startswith(("identity ", "run "))]
+            parsed = [json.loads(line) for line in lines if line.startswith("{")]
             if matches := [line for line in parsed if line["event"] == event]:
                 return matches[0]
             assert node.up, node.log_tail()
+            await trio.sleep(0.1)
+
+
+async def printed_invites(node):
+    with trio.fail_after(WAIT_S_MAX):
+        while True:
+            log = (node.home.logs_folder / "node.log").read_text()
+            if invites := re.findall(r"^(gossamer:join/\S+)\n", log, re.MULTILINE):
+                return invites
             await trio.sleep(0.1)
 
 
@@ -52,27 +62,27 @@ def new_run(tmp_path, monkeypatch):
     save_model(tmp_path / "model", "llama", chat=CHATML)
     write_chats("chats.jsonl", range(600))
     write_chats("more-chats.jsonl", range(600, 1200))
-    assert main(f"train new run.toml --model model --lora --data chats.jsonl --steps {STEPS}".split()) == 0
 
 
-@pytest.mark.timeout(600)
+@pytest.mark.timeout(900)
 async def test_two_friends_fine_tune_a_model_despite_a_crash(new_run, tmp_path):
     ada, bo = SingleNode(tmp_path, "ada"), SingleNode(tmp_path, "bo")
     for node, port in zip((ada, bo), free_ports(2), strict=True):
         node.home.config_file.write_text(f'listen = ["/ip4/127.0.0.1/tcp/{port}"]\n')
-    founding = ("--run", "run.toml", "--base", "model", "--data", "chats.jsonl", "--wait-for", "2")
+    founding = ("--model", "model", "--data", "chats.jsonl", "--steps", str(STEPS), "--wait-for", "2")
     with ada.running(*founding, "--display-name", "Ada"):
         advice = await logged(ada, "next steps")
         assert output("status", "--home", "ada")["phase"] in ("starting", "waiting")
-        invite = output(*shlex.split(advice["invite"])[1:])["invite"]
+        assert output(*shlex.split(advice["invite"])[1:])["invite"].startswith("gossamer:join/")
         await logged(ada, "waiting for members")
+        (invite,) = await printed_invites(ada)
         preview = output("swarms", "show", invite, "--home", "bo")
         assert (preview["state"], preview["members"], preview["fits"]) == ("waiting", 1, True)
         assert preview["download_bytes"] > Path("model/model.safetensors").stat().st_size
         with bo.running(invite, "--data", "more-chats.jsonl", verb="join"):
             (before,) = await until([bo], lambda s: s[0].last_merge and s[0].checkpoint_step)
             bo.process.kill()
-        with bo.running("--data", "more-chats.jsonl", "--no-linger"):
+        with bo.running("--no-linger"):
             assert (await logged(bo, "resumed"))["step"] >= before.checkpoint_step
             ends = [await logged(node, "run finished") for node in (ada, bo)]
             assert await trio.to_thread.run_sync(bo.process.wait, WAIT_S_MAX) == 0
@@ -84,6 +94,10 @@ async def test_two_friends_fine_tune_a_model_despite_a_crash(new_run, tmp_path):
         ada.process.send_signal(signal.SIGINT)
         assert await trio.to_thread.run_sync(ada.process.wait, WAIT_S_MAX) == 0
     assert (await logged(ada, "stopped"))["finished"]
+    assert before.model == (await logged(bo, "run spec"))["model"] == "a local model with LoRA"
+    with ada.running(*founding):
+        (again,) = await until([ada], lambda s: s[0].pid == ada.process.pid and s[0].last_merge)
+    assert (again.run_id, again.display_name) == (before.run_id, "Ada")
 
     assert await trio.to_thread.run_sync(main, ["export", "--home", "bo", "--out", "tuned", "--merged"]) == 0
     base, adas, bos = (

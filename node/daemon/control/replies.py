@@ -23,6 +23,7 @@ from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
 from gossamer.node.status import EMPTY_STATUS, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey
+from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id, spec_as_toml
 
 
@@ -41,6 +42,7 @@ def describe_contact(contact: Contact, name: str) -> NodeStatus:
         mapped=[*contact.reachability.mapped],
         run_id=contact.run_id.hex(),
         run_name=contact.spec.name,
+        model=describe_model(contact.spec.model),
         private=contact.swarm_key is not None,
         steps_total=0 if contact.spec.is_custom else contact.spec.train.steps,
         bytes_sent=traffic.bytes_sent,

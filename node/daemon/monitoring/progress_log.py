@@ -147,7 +147,7 @@ class RunSummary:
                 f"the last {pluralize(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
             )
             state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
-            commands["resume"] = f"repeat the command, or: {self._resume_command()}"
+            commands["resume"] = self._adapt_commands("gossamer run")
         # In one-byte mode only a running node can export.
         if (status.last_merge if status.is_custom else status.checkpoint_step) and status.records is None:
             commands |= self._chat_command()
@@ -177,11 +177,6 @@ class RunSummary:
             return []
         flags = [] if self._config.data_path is None else ["--data", str(self._config.data_path)]
         return flags + (["--columns", ",".join(self._config.columns)] if self._config.columns else [])
-
-    def _resume_command(self) -> str:
-        flags, part = self._data_flags(), self._config.part
-        flags += [] if part is None else ["--part", f"{part[0]}/{part[1]}"]
-        return self._adapt_commands(shlex.join(["gossamer", "run", *flags]))
 
 
 def _epochs_read(status: NodeStatus) -> dict[str, float]:

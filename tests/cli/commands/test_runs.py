@@ -7,7 +7,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.cli.commands import chat, node
+from gossamer.cli.commands import chat, data, node
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.checkpoints import Checkpoints
@@ -19,6 +19,7 @@ from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
+from tests.cli import fake_node
 from tests.cli.fake_node import MERGE
 
 NOTES = parse_run_spec('name = "notes"\n[train]\nsteps = 400')
@@ -95,6 +96,23 @@ def test_run_takes_a_name_or_a_printed_id(gossamer, monkeypatch, text):
     monkeypatch.setattr(node, "_serve", lambda *_, run, **__: started.append(run))
     assert gossamer("run", "--run", text).code == ExitCode.OK
     assert started == [run_id(NOTES)]
+
+
+@pytest.mark.parametrize("command", ["status", "eval", "sample", "invite", "log show", "log verify"])
+def test_a_node_does_not_answer_for_another_run(gossamer, home, command):
+    with fake_node.running(home) as running:
+        refused = gossamer(*command.split(), "--run", "notes")
+        assert (refused.code, refused.out, running.requests) == (ExitCode.NO_DAEMON, "", [])
+        assert f"gossamer run --run {run_id(NOTES).hex()[:16]}" in refused.err
+        assert gossamer(*command.split(), "--run", "tuned").code == gossamer(*command.split()).code
+    assert ("120 of 400" in refused.err) == (command == "status")
+
+
+def test_data_show_takes_a_run_of_the_home(gossamer, monkeypatch):
+    shown = []
+    monkeypatch.setattr(data, "_show", lambda common, spec, *_, **__: shown.append(spec))
+    assert gossamer("data", "show", "--run", "notes").code == ExitCode.OK
+    assert shown == [NOTES]
 
 
 def test_chat_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, monkeypatch):

@@ -23,6 +23,7 @@ from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.node import STOP_TIMEOUT_S
+from gossamer.node.run_options import OPTIONS_FILE, Option, RunOptions
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.cli.fake_node import FakeNode
 
@@ -187,8 +188,9 @@ def test_unprepared_home_is_rejected_with_a_fix(gossamer: Gossamer, systemd: Sys
     assert not systemd.user_units.exists()
 
 
-def test_data_path_must_be_in_the_settings(gossamer: Gossamer, systemd: Systemd, ready: Home) -> None:
-    """A ``--data`` flag applies to one process only."""
+def test_data_path_must_be_remembered_or_in_the_settings(
+    gossamer: Gossamer, systemd: Systemd, ready: Home
+) -> None:
     spec = parse_run_spec('name = "own"\n[data]\nsource = "text"')
     ready.run_folder(run_id(spec)).mkdir(parents=True)
     (ready.run_folder(run_id(spec)) / SPEC_FILE).write_bytes(canonical_bytes(spec))
@@ -200,6 +202,11 @@ def test_data_path_must_be_in_the_settings(gossamer: Gossamer, systemd: Systemd,
     assert gossamer("service", "install", "--bootstrap-only").code == ExitCode.OK
     unit = (systemd.user_units / "gossamer.service").read_text()
     assert command_of(unit)[-1] == "--bootstrap-only"
+
+    options = ready.run_folder(run_id(spec)) / OPTIONS_FILE
+    options.write_bytes(RunOptions(settings={"data_path": Option("/srv/texts", None)}).to_bytes())
+    assert "--data /srv/texts" in gossamer("service", "install").out
+    options.unlink()
 
     with ready.config_file.open("a") as config:
         config.write(f'data_path = "{systemd.units}"\n')

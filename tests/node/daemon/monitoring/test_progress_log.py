@@ -120,7 +120,7 @@ def test_early_stop_shows_how_to_resume(summary_in, capsys, tmp_path, checkpoint
     text = capsys.readouterr().err
     assert "step 50 of 100" in text
     assert kept in text
-    assert f"gossamer run --data {tmp_path}" in text
+    assert "gossamer run --home h\n" in text
     assert "--which live" in text
 
 

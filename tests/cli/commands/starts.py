@@ -1,0 +1,54 @@
+"""Replaces the node of ``run`` and ``join`` with one that is up at once, and records how it was started."""
+
+from dataclasses import dataclass
+from types import SimpleNamespace
+
+import pytest
+import trio
+
+from gossamer.cli.commands import node
+from gossamer.common.errors import GossamerError
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import SPEC_FILE
+from gossamer.node.model.past_runs import past_run
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, run_id
+
+INVITE = "gossamer:join/1/printed"
+
+
+@dataclass
+class Start:
+    spec: RunSpec
+    config: NodeConfig
+    public_peers: tuple[str, ...]
+    is_private: bool
+
+
+def record_starts(monkeypatch: pytest.MonkeyPatch) -> list[Start]:
+    """A start with the device ``broken`` fails while it loads."""
+    starts = []
+
+    async def invite(request):
+        await trio.lowlevel.checkpoint()
+        return {"invite": INVITE, "secret": False, "audience": "anyone", "pending": [], "network": {}}
+
+    def serve(home, config, flags, *, spec, run, public_peers, on_up, **_):
+        spec = spec or past_run(home, run or home.last_run()).spec
+        disk = LocalDisk(home.run_folder(run_id(spec)))
+        trio.run(disk.write_atomic, SPEC_FILE, canonical_bytes(spec))
+        home.remember_run(run_id(spec))
+        if config.device == "broken":
+            raise GossamerError("no such device")
+        starts.append(Start(spec, config, public_peers, home.swarm_key_file(run_id(spec)).exists()))
+        context = SimpleNamespace(
+            spec=spec,
+            disk=disk,
+            addresses=SimpleNamespace(pending=set()),
+            startup=SimpleNamespace(handlers={"invite": invite}),
+        )
+        if on_up is not None:
+            trio.run(on_up, context)
+
+    monkeypatch.setattr(node, "_serve", serve)
+    return starts

@@ -1,0 +1,129 @@
+"""``gossamer run --model`` writes a spec once, and resumes its run when it is repeated."""
+
+import contextlib
+import io
+import json
+import subprocess
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.cli.commands import node, quick_start, train_continue
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.cli.main import main
+from gossamer.common.errors import GossamerError
+from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.home.disk import LocalDisk
+from gossamer.training.spec.defaults import is_for_strangers
+from tests.cli.commands.starts import INVITE, record_starts
+from tests.cli.commands.test_remembered_options import ENTRY
+from tests.training.tiny_models import save_model
+
+START = ("run", "--model", "My Model", "--data", "notes.txt")
+
+
+@pytest.fixture
+def starts(home, tmp_path, monkeypatch):
+    """``train new`` runs in this process, and a spec's id changes as if its model had been hashed."""
+
+    def run_here(command, **_):
+        with contextlib.redirect_stdout(io.TextIOWrapper(io.BytesIO(), write_through=True)) as out:
+            code = main(command[command.index("train") :])
+        return subprocess.CompletedProcess(command, code, out.buffer.getvalue().decode())
+
+    save_model(tmp_path / "My Model", "llama")
+    Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(3000)))
+    monkeypatch.setattr(quick_start, "subprocess", type("", (), {"run": run_here, "PIPE": None}))
+    monkeypatch.setattr(node, "inspecting_trainer", lambda *_: contextlib.nullcontext())
+    monkeypatch.setattr(node, "resolve_base_model", lambda spec, *_, **__: replace(spec, seed=1))
+    return record_starts(monkeypatch)
+
+
+def test_one_command_writes_what_train_new_does_and_prints_the_invite(gossamer, home, starts, tmp_path):
+    options = ("--steps", "30", "--held-out", "5%", "--context", "16", "--patience", "9")
+    started = gossamer(*START, *options)
+    assert (started.code, started.out) == (ExitCode.OK, INVITE + "\n"), started.err
+    file = home.specs_folder / "my-model.toml"
+    assert str(file) in started.err
+    assert ("memory " in started.err, "testnet" in started.err) == (True, False)
+    assert home.identity_file.exists()
+    assert starts[0].config.base_path == tmp_path / "My Model"
+    gossamer("train", "new", "my-model.toml", "--lora", *START[1:], *options)
+    assert file.read_text() == Path("my-model.toml").read_text()
+
+
+def test_repeating_it_resumes_and_other_options_start_another_run(
+    gossamer, home, starts, tmp_path, monkeypatch
+):
+    gossamer(*START, "--steps", "30", "--private", "--display-name", "Ada")
+    gossamer(*START, "--steps", "30")
+    monkeypatch.chdir(home.data_folder)
+    again = gossamer("run", "--model", "../My Model/", "--data", "../notes.txt", "--json")
+    assert json.loads(again.out)["invite"] == INVITE
+    assert {(start.spec, start.config.display_name) for start in starts} == {(starts[0].spec, "Ada")}
+    assert starts[-1].config.base_path is None
+    monkeypatch.chdir(tmp_path)
+    assert "gossamer run --run my-model\n" in gossamer(*START, "--steps", "40").err
+    assert (starts[-1].spec.name, starts[-1].spec.train.steps, starts[-1].is_private) == (
+        "my-model-2",
+        40,
+        True,
+    )
+    gossamer(*START, "--steps", "30")
+    assert starts[-1].spec == starts[0].spec
+    assert len(json.loads(gossamer("runs", "--json").out)["runs"]) == 2
+    assert "another --name" in gossamer(*START, "--name", "my-model").err
+
+
+def test_a_public_run_gets_the_rules_for_strangers(gossamer, starts):
+    started = gossamer(*START, "--public", "--bootstrap", ENTRY, "--name", "open")
+    assert "lacks the rules" not in started.err
+    gossamer(*START)
+    assert [(each.spec.name, is_for_strangers(each.spec), each.public_peers) for each in starts] == [
+        ("open", True, (ENTRY,))
+    ] * 2
+
+
+def test_shared_data_is_announced_and_not_needed_to_resume(gossamer, starts):
+    assert "anyone who joins downloads" in gossamer(*START, "--share-data").err
+    gossamer("run")
+    assert [bool(each.spec.shared_data) for each in starts] == [True, True]
+    assert [each.config.data_path for each in starts] == [Path("notes.txt"), None]
+
+
+def test_a_continued_run_is_offered_the_remembered_data(gossamer, home, starts, tmp_path, monkeypatch):
+    def measure(common, past, asked, usage, data, columns, share_data):
+        raise GossamerError(f"measuring {data}")
+
+    gossamer(*START)
+    trio.run(Checkpoints(LocalDisk(home.run_folder(home.last_run()))).save, 5, b"state")
+    monkeypatch.setattr(train_continue, "_continued_length", measure)
+    assert f"measuring {tmp_path / 'notes.txt'}" in gossamer("train", "continue", "more.toml").err
+    assert "measuring None" in gossamer("train", "continue", "more.toml", "--share-data").err
+
+
+def test_an_error_of_train_new_is_passed_on_and_leaves_no_spec(gossamer, home, starts):
+    wrong = ("--model", "My Model", "--data", "absent.txt")
+    failed = gossamer("run", *wrong)
+    assert failed.code == gossamer("train", "new", "x.toml", *wrong).code != ExitCode.OK
+    assert "absent.txt" in failed.err
+    assert (starts, list(home.specs_folder.iterdir()), home.remembered_run()) == ([], [], None)
+
+
+@pytest.mark.parametrize(
+    ("options", "named"),
+    [
+        (["--model", "a/b"], "--data"),
+        (["--model", " ", "--data", "x"], "--model NAME"),
+        (["--epochs", "2"], "--model"),
+        (["--share-data"], "--model"),
+        (["--model", "a/b", "--data", "x", "--run", "r.toml"], "--run"),
+        (["--model", "a/b", "--data", "x", "--base", "b"], "--base"),
+        (["--model", "a/b", "--data", "x", "--name", "../up"], "lowercase"),
+    ],
+)
+def test_mistakes_are_usage_errors(gossamer, options, named):
+    refused = gossamer("run", *options)
+    assert (refused.code, named in refused.err.splitlines()[0]) == (ExitCode.USAGE, True)

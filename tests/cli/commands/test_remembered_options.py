@@ -1,0 +1,139 @@
+"""A run resumes with the options that it was last started with."""
+
+import contextlib
+import json
+from pathlib import Path
+
+import pytest
+from hypothesis import HealthCheck, given, settings
+from hypothesis import strategies as st
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.node.home.config import ConfigError
+from gossamer.node.run_options import OPTIONS_FILE, REMEMBERED, load_run_config, read_options
+from gossamer.p2p.identity.invite import Invite
+from gossamer.p2p.identity.keys import Identity
+from tests.cli.commands.starts import record_starts
+
+PEER = Identity.generate().peer
+ENTRY = f"/ip4/127.0.0.1/tcp/1/p2p/{PEER}"
+NEW = ("run", "--run", "notes.toml")
+
+
+@pytest.fixture
+def starts(home, monkeypatch):
+    Path("notes.toml").write_text('name = "notes"\n')
+    return record_starts(monkeypatch)
+
+
+@pytest.mark.parametrize("resume", [(), ("--run", "notes"), ("--run", "../notes.toml")])
+def test_a_resume_needs_no_options(gossamer, starts, tmp_path, monkeypatch, resume):
+    options = ["--data", "texts", "--columns", "text=body", "--part", "2/3", "--display-name", "Ada L"]
+    options += ["--allow", PEER, "--no-dht", "--listen", "/ip4/127.0.0.1/tcp/7", "--threads", "3"]
+    assert gossamer(*NEW, *options, "--wait-for", "2").code == ExitCode.OK
+    (tmp_path / "elsewhere").mkdir()
+    monkeypatch.chdir("elsewhere")
+    gossamer("run", *resume)
+    resumed = gossamer("run", *resume)
+    first, _, third = (start.config for start in starts)
+    assert [key for key in REMEMBERED if getattr(first, key) != getattr(third, key)] == ["data_path"]
+    assert (third.data_path, third.wait_for, third.allow) == (tmp_path / "texts", 0, (PEER,))
+    assert "--part 2/3" in resumed.err
+    assert "--display-name 'Ada L'" in resumed.err
+
+
+def test_a_data_set_on_the_hub_is_not_taken_for_a_path(gossamer, starts):
+    gossamer(*NEW, "--data", "owner/name")
+    gossamer("run")
+    assert starts[-1].config.data_path == Path("owner/name")
+
+
+def test_a_public_run_returns_to_its_own_network(gossamer, starts):
+    gossamer(*NEW, "--public", "--bootstrap", ENTRY)
+    for options in [(), ("--no-public",), (), ("--public",), ("--private",), ()]:
+        assert gossamer("run", *options).code == ExitCode.OK
+    assert [start.public_peers for start in starts] == [(ENTRY,), (ENTRY,), (), (), (ENTRY,), (), ()]
+
+
+def test_a_new_option_or_a_changed_setting_wins(gossamer, home, starts, monkeypatch):
+    gossamer("init")
+    home.config_file.write_text("threads = 1\n")
+    monkeypatch.setenv("GOSSAMER_DISPLAY_NAME", "from a shell")
+    gossamer(*NEW, "--threads", "2", "--display-name", "Ada")
+    monkeypatch.delenv("GOSSAMER_DISPLAY_NAME")
+    gossamer("run")
+    assert json.loads(gossamer("config", "show", "--json").out)["threads"] == {
+        "value": 2,
+        "origin": "--threads, remembered",
+    }
+    gossamer("run", "--threads", "3")
+    gossamer("run")
+    home.config_file.write_text("threads = 4\n")
+    gossamer("run")
+    home.config_file.write_text("threads = 1\n")
+    gossamer("run")
+    assert [start.config.threads for start in starts] == [2, 2, 3, 3, 4, 1]
+    assert {start.config.display_name for start in starts} == {"Ada"}
+
+
+def test_other_data_does_not_get_the_old_columns(gossamer, starts):
+    gossamer(*NEW, "--data", "a.csv", "--columns", "text=body")
+    gossamer("run", "--data", "./a.csv")
+    gossamer("run", "--data", "b.csv")
+    assert [bool(start.config.columns) for start in starts] == [True, True, False]
+
+
+def test_a_failed_start_and_other_runs_change_nothing(gossamer, starts):
+    gossamer(*NEW, "--threads", "2")
+    assert gossamer("run", "--threads", "5", "--device", "broken").code != ExitCode.OK
+    Path("other.toml").write_text('name = "other"\n')
+    gossamer("run", "--run", "other.toml")
+    gossamer("run", "--run", "notes")
+    assert [start.config.threads for start in starts] == [2, 0, 2]
+
+
+def test_join_replaces_the_options_and_a_program_ignores_them(gossamer, home, starts):
+    gossamer(*NEW, "--threads", "2")
+    gossamer("join", Invite(run=home.last_run(), addresses=(ENTRY,)).format(), "--display-name", "Bo")
+    gossamer("run", "--for-program", "--threads", "7")
+    gossamer("run")
+    assert [(start.config.threads, start.config.display_name) for start in starts[2:]] == [(7, ""), (0, "Bo")]
+
+
+def test_an_edited_spec_of_a_private_run_stays_private(gossamer, home, starts):
+    gossamer(*NEW, "--private")
+    assert "already private" in gossamer("run", "--no-private").err
+    for seed, name, options in [(1, "notes", ()), (2, "notes-2", ()), (3, "notes", ("--no-private",))]:
+        Path("notes.toml").write_text(f'name = "{name}"\nseed = {seed}\n')
+        gossamer(*NEW, *options)
+    gossamer(*NEW)
+    gossamer("run", "--private")
+    Path("other.toml").write_text('name = "other"\n')
+    gossamer("run", "--run", "other.toml")
+    assert [start.is_private for start in starts] == [True, True, True, False, False, True, False]
+
+
+@pytest.mark.parametrize("text", ["{", '{"settings": {"allow": {"value": ["x"], "configured": []}}}'])
+def test_damaged_options_are_not_silently_dropped(gossamer, home, starts, text):
+    gossamer(*NEW, "--allow", PEER)
+    (file := home.run_folder(home.last_run()) / OPTIONS_FILE).write_text(text)
+    refused = gossamer("run")
+    assert (refused.code, f"rm {file}" in refused.err, len(starts)) == (ExitCode.CONFIG, True, 1)
+
+
+VALUES = st.recursive(st.none() | st.booleans() | st.integers() | st.text(), st.lists, max_leaves=3)
+OPTIONS = st.dictionaries(
+    st.sampled_from([*REMEMBERED, "base_path", "later"]),
+    st.fixed_dictionaries({"value": VALUES, "configured": VALUES}),
+    max_size=2,
+)
+
+
+@settings(suppress_health_check=[HealthCheck.function_scoped_fixture])
+@given(st.binary() | OPTIONS.map(lambda options: json.dumps({"settings": options}).encode()))
+def test_any_file_is_read_or_refused(home, data):
+    (folder := home.run_folder(bytes(32))).mkdir(parents=True, exist_ok=True)
+    (folder / OPTIONS_FILE).write_bytes(data)
+    with contextlib.suppress(ConfigError):
+        read_options(home, bytes(32)).as_flags()
+        assert load_run_config(home, bytes(32), {}).config.base_path is None
