@@ -209,7 +209,8 @@ def _with_contributions(scene: Scene, statuses: Sequence[NodeStatus]) -> Scene:
 def _model(status: NodeStatus) -> str:
     trained = status.parameters_trained
     part = "" if trained is None else f"{trained:,} of "
-    return f"{part}{status.parameters:,} parameters" if status.parameters else ""
+    size = f"{part}{status.parameters:,} parameters" if status.parameters else ""
+    return ", ".join(filter(None, (status.model, size)))
 
 
 def _dot(node: MonitoredNode) -> Dot:

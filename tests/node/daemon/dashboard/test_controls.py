@@ -31,7 +31,7 @@ class Node:
     """The handlers behind a dashboard, which record the requests of its buttons."""
 
     def __init__(self):
-        self.requests, self.status, self.refusal = [], status_of(0, private=True), None
+        self.requests, self.status, self.refusal = [], status_of(0, model="acme/small with LoRA"), None
 
     async def get_status(self, _):
         return self.status
@@ -165,6 +165,7 @@ def button(page, name):
 def test_the_buttons_pause_resume_and_invite(chromium, node):
     with window(chromium, node.url, permissions=["clipboard-read", "clipboard-write"]) as page:
         assert page.url == node.plain_url
+        assert "acme/small with LoRA" in page.locator("#facts").inner_text()
         button(page, "Pause for an hour").click()
         page.wait_for_selector("#phase:text-is('paused: the device is free for another 1h')")
         assert button(page, "Pause").is_hidden()
