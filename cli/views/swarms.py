@@ -9,7 +9,7 @@ import msgspec
 from rich.table import Table
 from rich.text import Text
 
-from gossamer.cli.views.status import one_line, parameters_text, plain_table, short
+from gossamer.cli.views.status import one_line, plain_table, short
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.status import pluralize, rough_duration, steps_text
 
@@ -119,8 +119,8 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
 
 
 def _size_text(preview: SwarmPreview) -> str:
-    text = parameters_text(preview.parameters, preview.parameters_trained)
-    return text if preview.parameters_trained in (None, preview.parameters) else f"{text} are trained"
+    text, trained = f"{preview.parameters:,} parameters", preview.parameters_trained
+    return text if trained in (None, preview.parameters) else f"{text}; {trained:,} are trained"
 
 
 def _data_text(preview: SwarmPreview, config: NodeConfig) -> str:
