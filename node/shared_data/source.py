@@ -20,7 +20,6 @@ from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.node.data_text import shared_text
 from gossamer.node.hub_data import HubName
 from gossamer.node.model import hub
 from gossamer.node.model.fetch import HubSource, SegmentFetch
@@ -58,7 +57,6 @@ class DataSource:
 
     async def listing(self) -> Listing:
         """Return the list of the files. This is quick, so call it before any large download."""
-        log.info("this run shares its data", data=shared_text(self.shared))
         ref, data = listing_ref(self.shared), None
         self.store.pin(ref, "base")
         with contextlib.suppress(BlobMissing):
