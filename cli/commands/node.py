@@ -225,6 +225,7 @@ def _check_startable(home: Home, spec: RunSpec | None, *, trains: bool, resumes:
 def _spec_for(common: CommandContext, request: quick_start.Request, config: NodeConfig, peer: str) -> RunSpec:
     from gossamer.training.spec.run_spec import load_run_spec
 
+    common.show_log()
     if file := quick_start.find_spec_file(common.home, request):
         common.hint(f"spec      {file}, from an earlier start")
     else:

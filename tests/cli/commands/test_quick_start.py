@@ -5,6 +5,7 @@ import io
 import json
 import subprocess
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -16,7 +17,9 @@ from gossamer.cli.main import main
 from gossamer.common.errors import GossamerError
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.model import hub
 from gossamer.training.spec.defaults import is_for_strangers
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.commands.starts import INVITE, record_starts
 from tests.cli.commands.test_remembered_options import ENTRY
 from tests.training.tiny_models import save_model
@@ -35,7 +38,7 @@ def starts(home, tmp_path, monkeypatch):
 
     save_model(tmp_path / "My Model", "llama")
     Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(3000)))
-    monkeypatch.setattr(quick_start, "subprocess", type("", (), {"run": run_here, "PIPE": None}))
+    monkeypatch.setattr(quick_start, "subprocess", SimpleNamespace(run=run_here, PIPE=None))
     monkeypatch.setattr(node, "inspecting_trainer", lambda *_: contextlib.nullcontext())
     monkeypatch.setattr(node, "resolve_base_model", lambda spec, *_, **__: replace(spec, seed=1))
     return record_starts(monkeypatch)
@@ -102,6 +105,26 @@ def test_a_continued_run_is_offered_the_remembered_data(gossamer, home, starts, 
     monkeypatch.setattr(train_continue, "_continued_length", measure)
     assert f"measuring {tmp_path / 'notes.txt'}" in gossamer("train", "continue", "more.toml").err
     assert "measuring None" in gossamer("train", "continue", "more.toml", "--share-data").err
+
+
+def test_adapters_on_the_hub_are_downloaded_as_the_base(monkeypatch, tmp_path):
+    async def find_model(name, revision):
+        await trio.lowlevel.checkpoint()
+        return SimpleNamespace(name=name, files={"adapter_config.json", "README.md"})
+
+    async def download(model, files):
+        await trio.lowlevel.checkpoint()
+        return tmp_path.joinpath(model.name, *files)
+
+    monkeypatch.setattr(hub, "find_model", find_model)
+    monkeypatch.setattr(hub, "download", download)
+    request, text = (
+        quick_start.Request("org/adapters", "x", {}),
+        'name = "a"\nrecipe = 2\n[model]\nkind = "huggingface"\n',
+    )
+    assert quick_start.base_of(request, parse_run_spec(text + "[model.lora]")) is None
+    adapted = parse_run_spec(text + "[model.lora]\nfrom_adapter = true")
+    assert quick_start.base_of(request, adapted) == tmp_path / "org/adapters/adapter_config.json"
 
 
 def test_an_error_of_train_new_is_passed_on_and_leaves_no_spec(gossamer, home, starts):
