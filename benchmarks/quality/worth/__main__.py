@@ -35,7 +35,7 @@ RESULTS_FILE = Path("docs/quality/worth.jsonl")
 
 def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parse(argv)
-    _set_up_process()
+    set_up_trials()
     results = [_result_of(row, arguments) for row in arguments.selected]
     for name, rows in TABLES.items():
         in_table = [result for result in results if result.row in rows]
@@ -71,7 +71,7 @@ def _write_sections(file: Path, sections: Mapping[str, str]) -> None:
     file.write_text(page, encoding="utf-8")
 
 
-def _set_up_process() -> None:
+def set_up_trials() -> None:
     set_up_process()
     keep_freed_memory()
     torch.set_flush_denormal(True)  # Pythia's attention produces denormals, which CPUs process slowly.
