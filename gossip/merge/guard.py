@@ -26,7 +26,14 @@ from gossamer.gossip.merge.messages import (
     WantOffer,
     WrongSum,
 )
-from gossamer.gossip.merge.record import MergeRound, Restore, electorate, quorum, restored_height
+from gossamer.gossip.merge.record import (
+    MergeRound,
+    RecordRefused,
+    Restore,
+    electorate,
+    quorum,
+    restored_height,
+)
 from gossamer.gossip.merge.votes import VoteCount
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
@@ -65,6 +72,10 @@ class Guard:
         yield
 
     def on_invalid_request(self, peer: PeerId) -> None: ...
+
+    def on_forged_record(self, proposer: PeerId, height: int, refused: RecordRefused) -> None:
+        """Handle a proposal that breaks a rule. Raises CallRefused if that replaces the usual penalty."""
+
     def accuse(self, evidence: WrongSum) -> None: ...
 
     def on_evidence(self, peer: PeerId, evidence: WrongSum) -> None:
@@ -108,6 +119,17 @@ class RobustGuard(Guard):
 
     def on_invalid_request(self, peer: PeerId) -> None:
         self._objected(peer)
+
+    def on_forged_record(self, proposer: PeerId, height: int, refused: RecordRefused) -> None:
+        """Vote to block a voter instead of banning it. Only some members may have been sent the record, and their
+        bans would keep them from summing with a member whose contribution the others still expect.
+        """
+        if proposer == self._swarm.local or proposer not in self.votes.voters():
+            return
+        if self._swarm.reputation.block(proposer, f"it proposed a forged record for merge {height}"):
+            log.warning("forged record", peer=proposer, height=height, problem=refused.what)
+            self._objected(proposer)
+            raise CallRefused(refused.code, refused.what) from refused
 
     def accuse(self, evidence: WrongSum) -> None:
         self.auditor.accuse(evidence)

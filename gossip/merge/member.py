@@ -314,7 +314,7 @@ class MergeMember:
             # This is not misbehavior: a proposer cannot know whose promise failed to reach the disk.
             raise CallRefused("not-promised", "this member has not promised this ballot")
         self._check_keeping_up()
-        self._check_record(record, round_)
+        self._check_record(record, round_, proposer=peer)
         await self._all_reduce.prefetch(record, request.timeout_s)
         return Ack()
 
@@ -324,13 +324,13 @@ class MergeMember:
             return self._wrong_parent(peer, record.parent)
         require(peer == request.ballot.proposer, "malformed", "a record under another peer's ballot")
         require(record.ballot <= request.ballot, "malformed", "a record from a later ballot")
+        if self._shape.rules.robust:
+            # This comes before the ballot and the turn, so that every member that gets a forged record reacts.
+            self._check_record(record, round_, proposer=peer)
         promised = self._acceptor(round_).promised
         if promised is not None and request.ballot < promised:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
-        if self._shape.rules.robust:
-            # Validate before the turn check, so that all members penalize the proposer of a forged record.
-            self._check_record(record, round_)
         self._check_turn(request.ballot)
         self._check_point(round_, record.point, peer)
         self._check_keeping_up()
@@ -363,12 +363,20 @@ class MergeMember:
         # The record is for another round, or a minority decided it without this member. Catch-up handles both.
         self._catch_up.hint(peer, record_hash(record))
 
-    def _check_record(self, record: MergeRecord, round_: MergeRound) -> None:
+    def _check_record(
+        self, record: MergeRecord, round_: MergeRound, *, proposer: PeerId | None = None
+    ) -> None:
         """Raise RecordRefused if ``record`` is invalid. Success is cached, as a record arrives up to three times."""
-        if self._validated != (round_, record):
+        if self._validated == (round_, record):
+            return
+        try:
             check_record(record, round_, self._shape, self._signer)
-            self._validated = round_, record
-            self._step.note_plan(record.contributors)
+        except RecordRefused as refused:
+            if proposer is not None:
+                self._guard.on_forged_record(proposer, round_.height, refused)
+            raise
+        self._validated = round_, record
+        self._step.note_plan(record.contributors)
 
     def _wrong_parent(self, peer: PeerId, parent: bytes) -> WrongParent:
         self._catch_up.hint(peer, parent)

@@ -81,7 +81,9 @@ def train(workload: Workload, trial: Trial, *, every: int, seed: int) -> float:
         tokens = [trainer.run_slice(min(every, trial.steps - step)).tokens for trainer in trainers]
         deltas = [state.global_weights - trainer.read() for trainer in trainers]
         stage = OuterStage(trainers[0].step / trial.steps, momentum_share(spec, tokens))
-        state = replace(optimizer.apply(state, _corrected_mean(deltas, trainers[0].layout.spans)), stage=stage)
+        state = replace(
+            optimizer.apply(state, _corrected_mean(deltas, trainers[0].layout.spans)), stage=stage
+        )
         gain.merged(tokens, trainers[0].step)
     return trainers[0].evaluate(state.global_weights)
 
