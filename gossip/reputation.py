@@ -52,6 +52,7 @@ COSTS: Mapping[str, float] = MappingProxyType(
         "version": 1.0,
         "refused": 1.0,
         "banned": 0.0,  # the peer has banned us
+        "full": 0.0,  # the swarm has no room for us
         "resting": 0.0,  # the peer is paused and will resume by itself
         "stall": 4.0,  # promised bytes arrived too slowly
         "broken": 1.0,  # a stream that ended early

@@ -138,6 +138,7 @@ class Contact:
             agent=options.agent,
             bootstrap=options.bootstrap,
             inbound_transient_max=INBOUND_TRANSIENT_MAX if options.dht else 0,
+            capacity=capacity_of(spec, limits),
         )
         self.reachability = Reachability(self.swarm, connections=self.connections, book=self.book)
         self.anti_entropy = AntiEntropy(self.swarm, self.registers, pace=pace)
@@ -336,6 +337,11 @@ class Contact:
             now_s = trio.current_time()
             if self.members.get(event.peer, now_s) is not None:
                 self._in_touch_s = now_s
+
+
+def capacity_of(spec: RunSpec, limits: Limits) -> int:
+    """Return the number of live members at which a swarm refuses newcomers."""
+    return limits.merging_members_max if spec.recipe_number >= 2 and not spec.one_byte else limits.members_max
 
 
 def parse_bootstrap(bootstrap: Sequence[str], limits: Limits) -> list[PeerInfo]:

@@ -82,6 +82,7 @@ class SpecFetcher:
         """True if a peer failed for any reason other than belonging to another run."""
         self._connected = False
         """True if any peer answered, even if only to refuse the connection."""
+        self._is_full = False
         self._member_stage = ""
         """DOWNLOADING or LOADING, once a member has reported that it is starting."""
 
@@ -102,6 +103,13 @@ class SpecFetcher:
         async with open_service_nursery() as services:
             services.start_soon(self._log_progress)
             await self._ask_all(infos, lan_peers, dht)
+        if self._answer is None and self._is_full:
+            raise PeerUnreachable(
+                "this swarm is full",
+                why=f"a run has room for {self._limits.merging_members_max} members, because more would slow its merges"
+                " and add little",
+                fix=["try again later", "or look for another swarm: gossamer swarms"],
+            )
         if self._answer is None and self._other_run_peers and not self._any_failed:
             raise OtherRun(
                 "every peer that answered belongs to another run",
@@ -227,7 +235,13 @@ class SpecFetcher:
 
     async def _ask(self, nursery: trio.Nursery, info: PeerInfo) -> None:
         """Ask a connected peer. The first answer cancels all other requests. Raises GossamerError."""
-        data = await fetch_spec(self._transport, info.peer, self._run, timeout_s=self._limits.call_timeout_s)
+        try:
+            data = await fetch_spec(
+                self._transport, info.peer, self._run, timeout_s=self._limits.call_timeout_s, to_join=True
+            )
+        except CallRefused as refused:
+            self._is_full |= refused.code == "full"
+            raise
         self._answer = data, self._full_address(info)
         nursery.cancel_scope.cancel()
 

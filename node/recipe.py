@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from gossamer.gossip.merge.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.messages import MergeRecord
@@ -68,10 +68,11 @@ class Recipe(MergeRules):
 
     def averaging_rule(self, *, holds_buffers: bool) -> RobustRule:
         """Return the rule for one partition. Buffers get the plain average, because their scale says nothing."""
+        limits = AMONG_STRANGERS if self.earns_vote else AMONG_FRIENDS
         return RobustRule(
             compares=self.spec.outliers == "leave-out" and not holds_buffers,
             corrects_variance=is_variance_corrected(self.spec.outer) and not holds_buffers,
-            limits=AMONG_STRANGERS if self.earns_vote else AMONG_FRIENDS,
+            limits=replace(limits, full_newcomers=self.weighting.rewards_agreement),
         )
 
     def shape(self, partitions: Partitions) -> MergeShape:

@@ -254,6 +254,8 @@ class MemberStanding(msgspec.Struct, frozen=True, kw_only=True):
     blocks: int
     """The members with a vote that block it."""
     blocks_needed: int
+    full_weight: bool = True
+    """False for a newcomer whose contributions count less until it has earned its weight."""
 
 
 class KeptMerge(msgspec.Struct, frozen=True, kw_only=True):

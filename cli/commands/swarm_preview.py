@@ -16,6 +16,7 @@ from gossamer.cli.inputs.swarm_lists import FoundSwarm
 from gossamer.cli.views.status import one_line
 from gossamer.cli.views.swarms import SwarmPreview, preview_text
 from gossamer.common.errors import GossamerError, PeerUnreachable
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.home.config import NodeConfig, format_bytes
 from gossamer.node.home.folder import Home
 from gossamer.training.spec.models import describe_model
@@ -100,6 +101,7 @@ def _visit(addresses: Mapping[bytes, Sequence[str]], swarm_key: SwarmKey | None 
 
 def _preview(run: bytes, spec: RunSpec, overview: Overview | None, about: str) -> SwarmPreview:
     from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
+    from gossamer.node.contact import capacity_of
     from gossamer.node.data_text import data_text
     from gossamer.training.spec.defaults import is_for_strangers
 
@@ -125,6 +127,7 @@ def _preview(run: bytes, spec: RunSpec, overview: Overview | None, about: str) -
         parameters_trained=overview.trained,
         state=overview.state if overview.state in (WAITING, FINISHED) else TRAINING,
         members=overview.members,
+        is_full=overview.members >= capacity_of(spec, DEFAULT_LIMITS),
         step=overview.step,
         remaining_s=overview.remaining_s,
         download_bytes=overview.model_bytes + weights_bytes + (shared.size_bytes if shared else 0),

@@ -38,8 +38,9 @@ def _standing_items(standing: MemberStanding | None) -> list[str]:
             f"{standing.rejected:,} of {total:,} contributions left out (agreement {standing.agreement:+.2f})"
         )
     if standing.accepted_to_vote is not None:
+        weight = "full weight" if standing.full_weight else "reduced weight"
         items.append(
-            f"no vote yet: {standing.accepted} of {standing.accepted_to_vote} contributions accepted"
+            f"{weight}, no vote yet: {standing.accepted} of {standing.accepted_to_vote} contributions accepted"
         )
     return items
 

@@ -40,6 +40,7 @@ class SwarmPreview(msgspec.Struct, frozen=True, kw_only=True):
     state: str | None = None
     """``waiting``, ``training`` or ``finished``."""
     members: int | None = None
+    is_full: bool = False
     step: int | None = None
     steps_total: int
     """0 if the members' own programs decide."""
@@ -94,6 +95,8 @@ def live_table(adverts: Sequence[Advert], previews: Mapping[str, SwarmPreview]) 
 
 
 def _progress_cell(preview: SwarmPreview) -> str:
+    if preview.is_full and preview.state != "finished":
+        return "full"
     if preview.state != "training" or preview.step is None:
         return preview.state or "-"
     return f"{min(preview.step / preview.steps_total, 1):.0%}" if preview.steps_total else "training"
@@ -107,7 +110,7 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("about", preview.about),
         ("model", f"{preview.model}: {_size_text(preview)}"),
         ("data", _data_text(preview, config)),
-        ("members", UNKNOWN if preview.members is None else f"{preview.members:,} online"),
+        ("members", _members_text(preview)),
         ("progress", _progress_text(preview)),
         ("download", "unknown" if download is None else f"about {format_bytes(download)} before training"),
         ("traffic", _traffic_text(preview, config)),
@@ -116,6 +119,13 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("fix", adapt_commands(preview.fit_fix[:DETAIL_CHARS_MAX])),
     ]
     return "\n".join(f"{label:<9} {one_line(text)}" for label, text in rows if text)
+
+
+def _members_text(preview: SwarmPreview) -> str:
+    if preview.members is None:
+        return UNKNOWN
+    refusal = "; the swarm is full, and refuses newcomers until one leaves" if preview.is_full else ""
+    return f"{preview.members:,} online{refusal}"
 
 
 def _size_text(preview: SwarmPreview) -> str:

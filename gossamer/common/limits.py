@@ -97,6 +97,8 @@ class Limits:
     """Maximum number of blobs fetched at the same time."""
 
     # merges
+    merging_members_max: int = 48
+    """Maximum number of live members in a run with ``recipe = 2`` that merges. A full swarm refuses newcomers."""
     merge_participants_max: int = 1024
     """Maximum number of members that a merge message may list as contributors, voters or absent."""
     merge_fragments_max: int = 1024

@@ -65,7 +65,7 @@ DETOUR_AFTER_S = 1.0
 RECONNECT_PEER_AFTER_S = 600.0
 """An outbound neighbour becomes a candidate reconnect peer after being connected for this long."""
 UNREACHABLE_ADVICE = "Check that it is running and has that address; there: gossamer invite"
-REFUSALS = ("wrong-run", "version", "banned", "resting")
+REFUSALS = ("wrong-run", "version", "banned", "resting", "full")
 """The known handshake refusal codes. Others are counted as "refused", so that peers cannot create counter names."""
 
 log = structlog.get_logger()
@@ -76,7 +76,7 @@ class ConnectionManager:
 
     ``bootstrap`` lists ``ADDRESS/p2p/PEER`` strings; an invalid one raises AddressError. ``spec`` is the
     canonically encoded run spec. ``inbound_transient_max`` limits how many peers of other runs may be
-    connected.
+    connected, and ``capacity`` the live members.
     """
 
     def __init__(
@@ -89,6 +89,7 @@ class ConnectionManager:
         agent: str,
         bootstrap: Sequence[str],
         inbound_transient_max: int = 0,
+        capacity: int | None = None,
     ) -> None:
         self.transient = TransientConnections(swarm.transport, inbound_max=inbound_transient_max)
         self.relay_problem: Callable[[], str] = lambda: ""
@@ -99,7 +100,12 @@ class ConnectionManager:
         self._reputation = swarm.reputation
         self._registers = registers
         self._handshake = HelloHandshake(
-            swarm, registers=registers, spec=spec, agent=agent, on_hello=self._on_handshake
+            swarm,
+            registers=registers,
+            spec=spec,
+            agent=agent,
+            capacity=capacity or swarm.limits.members_max,
+            on_hello=self._on_handshake,
         )
         self._limits = limits = swarm.limits
         self._rng = swarm.rng
@@ -369,6 +375,8 @@ class ConnectionManager:
     # --- handshake --------------------------------------------------------------------------------------------
 
     async def _run_handshake(self, peer: PeerId) -> None:
+        if self._transport.dialled(peer) is None and not self._handshake.has_room_for(peer):
+            return  # Its own hello is refused.
         try:
             hello = await self._handshake.send_hello(peer)
         except CallRefused as refused:
@@ -393,7 +401,9 @@ class ConnectionManager:
 
     async def _reject(self, peer: PeerId, reason: str, detail: str) -> None:
         self._reputation.penalize(peer, reason, detail)
-        self._book.failed(peer, detail, trio.current_time(), long_backoff=reason in ("wrong-run", "resting"))
+        self._book.failed(
+            peer, detail, trio.current_time(), long_backoff=reason in ("wrong-run", "resting", "full")
+        )
         await self._transport.disconnect(peer, detail)
 
     def _on_handshake(self, peer: PeerId, hello: Hello) -> None:

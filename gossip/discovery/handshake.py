@@ -4,6 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+import trio
+from msgspec import UNSET
+
 from gossamer.common.errors import CallRefused, MalformedMessage, TransportError
 from gossamer.gossip.discovery.join_queries import PEER_EXCHANGE_COUNT
 from gossamer.gossip.discovery.messages import (
@@ -23,7 +26,10 @@ from gossamer.p2p.transport import PeerId
 
 
 class HelloHandshake:
-    """Sends and answers hellos. ``on_hello(peer, hello)`` is called for each valid hello that a peer sends us."""
+    """Sends and answers hellos. ``on_hello(peer, hello)`` is called for each valid hello that a peer sends us.
+
+    Once ``capacity`` members are alive, peers that have never been members are refused.
+    """
 
     def __init__(
         self,
@@ -32,12 +38,14 @@ class HelloHandshake:
         registers: RegisterTable,
         spec: bytes,
         agent: str,
+        capacity: int,
         on_hello: Callable[[PeerId, Hello], None],
     ) -> None:
         self._swarm = swarm
         self._registers = registers
         self._spec = spec
         self._agent = agent
+        self._capacity = capacity
         self._on_hello = on_hello
 
     def serve(self) -> None:
@@ -54,6 +62,11 @@ class HelloHandshake:
         return Hello(
             run=self._swarm.run, version=PROTOCOL_VERSION, agent=self._agent, addresses=list(addresses)
         )
+
+    def has_room_for(self, peer: PeerId) -> bool:
+        """Former members may always return, or a founder that restarts could lose its place."""
+        is_known = self._swarm.members.get(peer, trio.current_time()) is not None
+        return is_known or len(self._swarm.alive()) < self._capacity
 
     def _check(self, hello: Hello) -> None:
         if hello.run != self._swarm.run:
@@ -82,12 +95,14 @@ class HelloHandshake:
         match request:
             case Hello():
                 self._check(request)
+                if not self.has_room_for(peer):
+                    raise CallRefused("full", f"the swarm has reached its limit of {self._capacity} members")
                 self._on_hello(peer, request)
                 return self.hello()
             case WantSpec(run=run):
                 if run != self._swarm.run:
                     raise CallRefused("wrong-run", f"this peer is in run {self._swarm.run.hex()[:12]}")
-                return SpecBytes(spec=self._spec)
+                return SpecBytes(spec=self._spec, is_full=UNSET if self.has_room_for(peer) else True)
             case WantPeers(count=count):
                 authors = self._registers.authors()
                 chosen = self._swarm.rng.sample(authors, min(count, len(authors)))
@@ -105,4 +120,6 @@ def refusal_text(peer: PeerId, refused: CallRefused) -> str:
             )
         case "version":
             return f"{peer} runs another version of Gossamer ({refused.what}): update the older node"
+        case "full":
+            return f"this node is not in the swarm: {refused.what}. It joins when a member leaves"
     return f"{peer} refused us: {refused.what}"

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import Annotated
 
-from msgspec import Meta
+from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.gossip.messages import Address, Count, GossipMessage, Hash, Label, PeerText, Signature
 from gossamer.p2p.transport import ProtocolName
@@ -45,6 +45,8 @@ class SpecBytes(GossipMessage, frozen=True):
     """A canonically encoded run spec. The receiver verifies its hash."""
 
     spec: Annotated[bytes, Meta(max_length=64 << 10)]
+    is_full: bool | UnsetType = UNSET
+    """True if a hello from the caller would be refused with ``full``."""
 
 
 class WantPeers(GossipMessage, frozen=True):

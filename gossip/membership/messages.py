@@ -66,6 +66,8 @@ class MergePace(GossipMessage, frozen=True):
     """The shortest interval between merges that the member's uplink and data budget allow."""
     steps_skipped: Count
     """Steps to add to ``step`` for the member's progress, because it joined late or is slower than the others."""
+    uplink_bytes_per_s: Count | UnsetType = UNSET
+    """The rate that it allows for merges. Only in runs with seeders, and once it is known."""
 
 
 class DataClaim(GossipMessage, frozen=True):

@@ -27,6 +27,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import MergeRound, RecordRefused, input_bytes, owners_in, restored_height
+from gossamer.gossip.merge.seeding import Seeding
 from gossamer.gossip.merge.sources import BlobSources
 from gossamer.gossip.merge.standings import Trust
 from gossamer.gossip.merge.stragglers import TooLate, run_transfers
@@ -52,6 +53,7 @@ class AllReduce:
         host: MergeHost,
         shape: MergeShape,
         sources: BlobSources,
+        seeding: Seeding,
         timeouts: MergeTimeouts,
         round_after: Callable[[bytes], MergeRound | None],
         push: MergePush | None = None,
@@ -61,6 +63,7 @@ class AllReduce:
         self._host = host
         self._shape = shape
         self._sources = sources
+        self._seeding = seeding
         self._timeouts = timeouts
         self._round_after = round_after
         self._sums: dict[tuple[int, tuple[bytes, ...]], PartitionResult] = {}
@@ -258,6 +261,8 @@ class AllReduce:
         async with self._result_locks.setdefault(result, trio.Lock()):
             applied = None
             with trio.move_on_after(timeout_s) as deadline:
+                if update is not None and self._host.holds_global_weights(record.parent):
+                    await self._seeding.fetch(record, partition, update)
                 for pause_s in (0.0, *UPDATE_RETRIES_S):
                     if update is None or applied or not self._host.holds_global_weights(record.parent):
                         break

@@ -49,6 +49,11 @@ class MergeRules:
         return self.weighting.earned
 
     @property
+    def has_seeders(self) -> bool:
+        """True if newcomers without a vote pass updates on to each other."""
+        return self.earns_vote and self.spares_slow_links
+
+    @property
     def checks_sums(self) -> bool:
         return self.robust and self.replicas > 1
 

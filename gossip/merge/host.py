@@ -138,7 +138,7 @@ class Participation(Protocol):
     """Decides which members contribute to a merge. Slow members sit out most merges, so that they delay few."""
 
     def slow_members(self) -> frozenset[PeerId]:
-        """Return the slow members, which may include this node. They are always a minority of the live ones."""
+        """Return the slow members, which may include this node. They are a minority of the live voters."""
 
     def slowest_step_s(self) -> float:
         """Return the step time of the slowest member whose contribution a merge waits for, or 0 if none is known."""
@@ -148,6 +148,9 @@ class Participation(Protocol):
 
     def handover_interval_s(self) -> float:
         """Return how often this node may hand over a contribution if it is slow because of its uplink, or else 0."""
+
+    def is_slow_seeder(self) -> bool:
+        """Return whether this node is a newcomer whose uplink is too slow to spare the owners any time."""
 
 
 class ContributionPolicy(Participation, Protocol):
@@ -169,6 +172,9 @@ class FullParticipation:
 
     def handover_interval_s(self) -> float:
         return 0.0
+
+    def is_slow_seeder(self) -> bool:
+        return False
 
     def precision(self, point: int) -> Precision:
         return Precision.USUAL

@@ -26,6 +26,7 @@ from gossamer.gossip.merge.host import MemberCallbacks
 from gossamer.gossip.merge.messages import (
     AcceptedRecord,
     Acknowledgement,
+    AwaitUpdate,
     Ballot,
     CommittedRecord,
     HoldInputs,
@@ -58,6 +59,7 @@ from gossamer.gossip.merge.record import (
     require,
     sign_acknowledgement,
 )
+from gossamer.gossip.merge.seeding import Seeding
 from gossamer.gossip.messages import Ack, GossipMessage
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 from gossamer.p2p.transport import PeerId
@@ -82,6 +84,7 @@ class MergeMember:
         disk: Disk,
         guard: Guard,
         held: HeldInputs,
+        seeding: Seeding,
         step: OuterStep,
         merger: MemberCallbacks,
     ) -> None:
@@ -99,6 +102,7 @@ class MergeMember:
         self._timeouts = context.timeouts
         self._guard = guard
         self._held = held
+        self._seeding = seeding
         self._step = step
         self._merger = merger
 
@@ -206,6 +210,9 @@ class MergeMember:
                     return self._on_want_offer(request.parent)
                 case HoldInputs() if self._shape.has_handovers and peer in self._swarm.alive():
                     await self._held.hold(peer, request.inputs)
+                    return Ack()
+                case AwaitUpdate() if self._shape.rules.has_seeders:
+                    await self._seeding.wait_seeded(request.update)
                     return Ack()
                 case WrongSum():
                     self._guard.on_evidence(peer, request)

@@ -66,6 +66,7 @@ from gossamer.gossip.merge.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.push import MergePush
 from gossamer.gossip.merge.record import ROSTER_ROUNDS, can_decide, input_bytes, outranks
 from gossamer.gossip.merge.rejoin import Rejoiner
+from gossamer.gossip.merge.seeding import Seeding
 from gossamer.gossip.merge.sources import BlobSources
 from gossamer.gossip.merge.timeouts import MergeTimeouts, limits_for_model
 from gossamer.gossip.merge.waiting import quorum_wait_text, rejoin_wait_text
@@ -148,11 +149,15 @@ class Merger:
             slow_members=self.participation.slow_members,
             push=self._push,
         )
+        self.seeding = Seeding(
+            swarm, chain=self.chain, shape=shape, sources=sources, timeouts=self._timeouts, ask=self._request
+        )
         self._all_reduce = AllReduce(
             local=self._local,
             host=host,
             shape=shape,
             sources=sources,
+            seeding=self.seeding,
             timeouts=self._timeouts,
             round_after=self.chain.round_after,
             push=self._push,
@@ -175,7 +180,13 @@ class Merger:
         offers = Offers(context, policy=self.participation, handover=self._handover)
         self.step = OuterStep(context, offers=offers, merger=self)
         self.member = MergeMember(
-            context, disk=disk, guard=self.guard, held=self._held, step=self.step, merger=self
+            context,
+            disk=disk,
+            guard=self.guard,
+            held=self._held,
+            seeding=self.seeding,
+            step=self.step,
+            merger=self,
         )
         self._changed = ChangeNotifier()
         self._attempt = trio.CancelScope()
@@ -256,6 +267,12 @@ class Merger:
             rounds_offered=self.step.rounds_offered,
             pending_hints=self._catch_up.pending_hints,
         )
+
+    @property
+    def proven_newcomers(self) -> set[str]:
+        """The members that have their full weight, but no vote."""
+        round_ = self.chain.current_round
+        return self._shape.rules.weighting.proven(round_.standings).difference(round_.members)
 
     def is_established(self, peer: str) -> bool:
         """Return False for a newcomer that has yet to earn its vote, unless no voter is alive to act in its place."""

@@ -319,8 +319,15 @@ class HoldInputs(GossipMessage, frozen=True):
     inputs: Annotated[list[BlobRef], Meta(min_length=1, max_length=_PARTITIONS_MAX)]
 
 
+class AwaitUpdate(GossipMessage, frozen=True):
+    """With recipe 2, asks a seeder to answer with Noted once it has fetched this update, or has failed to."""
+
+    update: BlobRef
+
+
 MergeRequest = (
-    HoldInputs
+    AwaitUpdate
+    | HoldInputs
     | MergeCall
     | MergePlan
     | PrefetchResults

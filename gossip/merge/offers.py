@@ -103,4 +103,5 @@ class Offers:
         """Return whether this member is slow, or needs a relay for most of the others."""
         others = [peer for peer in self._swarm.alive() if peer != self._swarm.local]
         relayed = sum(self._swarm.transport.relay_of(peer) is not None for peer in others)
-        return 2 * relayed > len(others) or self._swarm.local in self._policy.slow_members()
+        is_slow = self._swarm.local in self._policy.slow_members() or self._policy.is_slow_seeder()
+        return is_slow or 2 * relayed > len(others)

@@ -173,7 +173,9 @@ def next_roster(
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
     if rules and rules.earns_vote:
         newcomers = set(contributors).difference(last_height)
-        entering = admitted(round_.standings, newcomers, height=round_.height)
+        entering = admitted(
+            round_.standings, newcomers, height=round_.height, proven=rules.weighting.proven(round_.standings)
+        )
         contributors = set(contributors) - newcomers.difference(entering)
     last_height |= dict.fromkeys(contributors, round_.height)
     return [

@@ -1,7 +1,8 @@
 """Members' standings in a run with ``merge.robust``, as pure functions of the merge records.
 
 A standing holds how well a member has agreed with the others, and how many of its contributions were accepted.
-Robust aggregation reads the former. If newcomers must earn their place, the latter decides their weight and their vote.
+If newcomers must earn their place, a few contributions that agree with the voters' earn the full weight. A vote takes
+many more, because voters judge the others and decide the merges.
 """
 
 from __future__ import annotations
@@ -15,13 +16,17 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.merge.messages import Contribution, Standing, Verdict
 
 ACCEPTED_TO_VOTE = 32
-"""The accepted contributions after which a newcomer has its full weight, and may join the roster."""
+"""The accepted contributions after which a newcomer may join the roster."""
+PROVEN_STREAK, PROVEN_AGREEMENT = 4, 300
+"""A newcomer is *proven* while it has this many accepted contributions in a row, and this agreement in thousandths.
+Updates that were not trained on similar data have an agreement near 0.
+"""
 ADMISSION_ROUNDS = 16
 """At most one newcomer joins the roster in this many rounds, so that a crowd cannot become a majority at once."""
 SHARE_MIN = 1 / 8
 """The share of the full weight that a newcomer starts with."""
 NEWCOMERS_SHARE_MAX = 1 / 4
-"""All newcomers together weigh at most this share of the established contributors."""
+"""All unproven newcomers together weigh at most this share of the other contributors."""
 REMEMBERED_ROUNDS = 1024
 """The standing of a member that is not on the roster is dropped this many rounds after its last contribution."""
 
@@ -40,26 +45,34 @@ class Trust:
 
 
 def trust_in(
-    contributors: Sequence[Contribution], standings: Sequence[Standing], established: Collection[str]
+    contributors: Sequence[Contribution],
+    standings: Sequence[Standing],
+    established: Collection[str],
+    proven: Collection[str] = (),
 ) -> list[Trust]:
-    """Return the trust in each contributor. If none of them is ``established``, all are treated as if they were."""
-    peers = [contribution.peer for contribution in contributors]
+    """Return the trust in each contributor. Newcomers that are ``proven`` have their full weight.
+
+    If no contributor is ``established``, the proven ones are treated as if they were, or else all.
+    """
+    peers = {contribution.peer for contribution in contributors}
     known = {peer: no_standing(peer) for peer in peers} | {standing.peer: standing for standing in standings}
-    newcomers = set(peers).difference(established)
-    if len(newcomers) == len(peers):
-        newcomers = set()
-    shares = {peer: _earned_share(known[peer]) for peer in peers if peer in newcomers}
-    scale = min(1.0, NEWCOMERS_SHARE_MAX * (len(peers) - len(newcomers)) / (sum(shares.values()) or 1.0))
+    judges = peers.intersection(established) or peers.intersection(proven) or peers
+    shares = {peer: _earned_share(known[peer]) for peer in sorted(peers.difference(judges, proven))}
+    scale = min(1.0, NEWCOMERS_SHARE_MAX * (len(peers) - len(shares)) / (sum(shares.values()) or 1.0))
     return [
         Trust(
-            tokens=contribution.weight,
-            agreement=known[peer].agreement,
-            streak=known[peer].streak,
-            share=scale * shares[peer] if peer in newcomers else 1.0,
-            is_established=peer not in newcomers,
+            tokens=each.weight,
+            agreement=known[each.peer].agreement,
+            streak=known[each.peer].streak,
+            share=scale * shares[each.peer] if each.peer in shares else 1.0,
+            is_established=each.peer in judges,
         )
-        for peer, contribution in zip(peers, contributors, strict=True)
+        for each in contributors
     ]
+
+
+def is_proven(standing: Standing) -> bool:
+    return standing.streak >= PROVEN_STREAK and standing.agreement >= PROVEN_AGREEMENT
 
 
 def no_standing(peer: str) -> Standing:
@@ -106,9 +119,13 @@ def next_standings(
     return sorted(kept[: DEFAULT_LIMITS.merge_participants_max], key=lambda standing: standing.peer)
 
 
-def admitted(standings: Sequence[Standing], newcomers: Collection[str], *, height: int) -> list[str]:
+def admitted(
+    standings: Sequence[Standing], newcomers: Collection[str], *, height: int, proven: Collection[str]
+) -> list[str]:
     """Return those of the contributing ``newcomers`` that join the roster at ``height``: the best one, or none."""
     if height % ADMISSION_ROUNDS:
         return []
     ready = [s for s in standings if s.peer in newcomers and s.accepted >= max(ACCEPTED_TO_VOTE, s.rejected)]
-    return [max(ready, key=lambda standing: standing.accepted).peer] if ready else []
+    return (
+        [max(ready, key=lambda standing: (standing.peer in proven, standing.accepted)).peer] if ready else []
+    )

@@ -110,16 +110,16 @@ class MergeTimeouts:
         majority_s = max(majority_s, self._inputs_s)
         if all(map(self.is_straggler, peers)):
             return max(TRANSFER_FLOOR_S, REPEATED_STRAGGLER_FACTOR * majority_s)
-        return max(self._usual_s(model_bytes), STRAGGLER_FACTOR * majority_s)
+        return max(self.usual_s(model_bytes), STRAGGLER_FACTOR * majority_s)
 
-    def _usual_s(self, model_bytes: int) -> float:
+    def usual_s(self, model_bytes: int) -> float:
         """Return the time for a transfer at the assumed rate, or that of recent rounds if they took longer."""
         assumed_s = TRANSFER_FLOOR_S + 2 * model_bytes / self._limits.merge_bytes_per_s_min
         return max(assumed_s, statistics.median_low(self._rounds_s))
 
     def silence_s(self, model_bytes: int) -> float:
         """Return how long a live proposer may stay silent between its call and its record."""
-        transfer_s = max(self._usual_s(model_bytes), (1 + STRAGGLER_FACTOR) * self._inputs_s)
+        transfer_s = max(self.usual_s(model_bytes), (1 + STRAGGLER_FACTOR) * self._inputs_s)
         return self.call_s() + 2 * min(transfer_s, self.transfer_s_max)
 
     def retry_s(self, failures: int) -> float:

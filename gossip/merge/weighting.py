@@ -6,7 +6,7 @@ from collections.abc import Callable, Collection, Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, Standing
-from gossamer.gossip.merge.standings import Trust, rejected_by, trust_in
+from gossamer.gossip.merge.standings import Trust, is_proven, rejected_by, trust_in
 
 NEWCOMER_WEIGHT_DIVISOR = 8
 """Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
@@ -19,6 +19,8 @@ class Weighting:
     downweights_newcomers: bool = False
     earned: bool = False
     """True if a newcomer's pseudo-gradients have the share that it has earned, instead of a fixed one."""
+    rewards_agreement: bool = False
+    """True if a newcomer that agrees with the voters has its full weight before it has a vote."""
     ignores_idle: bool = False
     """True if members may skip steps. See ``capped_weights``."""
     level: Callable[[Sequence[int]], list[int]] = list
@@ -45,15 +47,21 @@ class Weighting:
             ignore_idle=self.ignores_idle,
             light=not is_earned,
         )
-        return weights, trust_in(contributors, standings, established if is_earned else ())
+        if not is_earned:
+            return weights, trust_in(contributors, standings, ())
+        return weights, trust_in(contributors, standings, established, self.proven(standings))
+
+    def proven(self, standings: Sequence[Standing]) -> set[str]:
+        return {each.peer for each in standings if self.rewards_agreement and is_proven(each)}
 
     def for_scaling(self, record: MergeRecord) -> list[int]:
-        """Return the weights that learning rates adapt to. In a robust run, only accepted voters count."""
+        """Return the weights that learning rates adapt to. In a robust run, only accepted ones of full weight count."""
         counted = record.contributors
         if record.review:
-            rejected, voters = rejected_by(record.review.verdicts), {entry.peer for entry in record.roster}
+            rejected = rejected_by(record.review.verdicts)
+            full = self.proven(record.review.standings).union(entry.peer for entry in record.roster)
             counted = [
-                each for i, each in enumerate(counted) if i not in rejected and each.peer in voters
+                each for i, each in enumerate(counted) if i not in rejected and each.peer in full
             ] or counted
         return capped_weights([each.weight for each in counted], ignore_idle=self.ignores_idle)
 

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Sequence
+from functools import partial
 from typing import Any
 
 import torch
@@ -28,7 +29,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.proposer import Proposal
 from gossamer.gossip.merge.record import MergeRound, owners_in, signed_sums
-from gossamer.gossip.merge.standings import Trust
+from gossamer.gossip.merge.standings import Trust, is_proven
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.world.forgery import contributing_forged_inputs, forged_bytes, override
 from gossamer.node.weights.mode import WeightsNode
@@ -90,11 +91,22 @@ def reversing_within_limits(node: WeightsNode) -> None:
     contributing_forged_inputs(forge)(node)
 
 
+def _fixed_direction(node: WeightsNode, values: Tensor, spans: Sequence[TensorSpan]) -> Tensor:
+    return _noise_like(values, f"{node.contact.local}/{spans[0].name}/{spans[0].stop}".encode())
+
+
 def drifting(node: WeightsNode) -> None:
     """Push in one fixed random direction, with the honest norm. It neither opposes nor copies anybody's update."""
+    contributing_forged_inputs(partial(_fixed_direction, node))(node)
+
+
+def drifting_at_full_weight(node: WeightsNode) -> None:
+    """Drift while this newcomer has its full weight, and otherwise train honestly to earn it."""
 
     def forge(values: Tensor, spans: Sequence[TensorSpan]) -> Tensor:
-        return _noise_like(values, f"{node.contact.local}/{spans[0].name}/{spans[0].stop}".encode())
+        standings = node.mode.merger.chain.current_round.standings
+        has_weight = any(each.peer == node.contact.local and is_proven(each) for each in standings)
+        return _fixed_direction(node, values, spans) if has_weight else values
 
     contributing_forged_inputs(forge)(node)
 

@@ -7,7 +7,7 @@ from functools import partial
 import msgspec
 import trio
 
-from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.results import Failure
@@ -71,6 +71,7 @@ def simulate(
     checked: bool = True,
     problem: QuadraticProblem = PROBLEM,
     step_s: float = STEP_S,
+    limits: Limits = DEFAULT_LIMITS,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -80,7 +81,7 @@ def simulate(
 
     with deterministic_run(seed):
         trio.run(
-            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s),
+            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s, limits),
             clock=SimClock(),
         )
     return failures
@@ -100,6 +101,7 @@ async def _simulate(
     checked: bool,
     problem: QuadraticProblem,
     step_s: float,
+    limits: Limits,
 ) -> None:
     def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
@@ -107,7 +109,7 @@ async def _simulate(
 
     with task_census(report):
         async with (
-            open_sim_network(random.Random(seed), link=LinkModel(), limits=DEFAULT_LIMITS) as network,
+            open_sim_network(random.Random(seed), link=LinkModel(), limits=limits) as network,
             trio.open_nursery() as nursery,
         ):
             world = World(

@@ -79,6 +79,10 @@ class Limits:
     """The negative agreement that is tolerated, as a multiple of the majority's positive one."""
     probation: float
     """After this many accepted contributions in a row, a member's direction counts against it only if it turns."""
+    full_newcomers: bool = False
+    """True if newcomers can have their full weight. One is then judged even beside a single member, and they are
+    searched for copies of each other.
+    """
 
 
 AMONG_FRIENDS = Limits(clip=1.5, lead_max=16.0, opposition_max=0.6, probation=12)
@@ -132,7 +136,8 @@ def robust_average(
     unjudged = _weighted(values, levels)
     norms = span_norms(unjudged, spans, count)
     judgement = Judgement([contributor.share for contributor in contributors], [1.0] * len(values))
-    if rule.compares and len(values) >= JUDGES_MIN:
+    has_newcomer = rule.limits.full_newcomers and not all(each.is_established for each in contributors)
+    if rule.compares and (len(values) >= JUDGES_MIN or has_newcomer):
         cosines = sampled_cosines(values, count, seed)
         sizes = [span.stop - span.start for span in spans]
         judgement = judge(contributors, norms[:, :-1], sizes, cosines, limits=rule.limits)
@@ -207,7 +212,7 @@ def judge(
     median_tokens = statistics.median_low(contributors[index].tokens for index in judges)
     median_weight = statistics.median_high(contributors[index].weight for index in judges)
     tensor_excess = _tensor_excess(tensor_norms, sizes, judges, median_norm)
-    directions = _Directions(cosines, judges, contributors)
+    directions = _Directions(cosines, judges, contributors, limits)
     judged = [
         i for i, each in enumerate(contributors) if len(judges) >= JUDGES_MIN or not each.is_established
     ]
@@ -242,7 +247,10 @@ def _tensor_excess(
 class _Directions:
     """Compares each contributor's direction with the judges'."""
 
-    def __init__(self, cosines: Matrix, judges: Sequence[int], contributors: Sequence[Contributor]) -> None:
+    def __init__(
+        self, cosines: Matrix, judges: Sequence[int], contributors: Sequence[Contributor], limits: Limits
+    ) -> None:
+        self._limits = limits
         self._cosines: list[list[float]] = cosines.tolist()
         self._judges = judges
         self._contributors = contributors
@@ -260,10 +268,13 @@ class _Directions:
         return [self._cosines[index][other] for other in self._judges if other != index]
 
     def _copies(self, index: int) -> float:
-        start = self._scale + COPY_MARGIN
-        return 1 + math.fsum(
-            (cosine - start) / (1 - start) for cosine in self._with_judges(index) if 1 > start < cosine
-        )
+        typical, cosines = self._scale, self._with_judges(index)
+        if self._limits.full_newcomers and not self._contributors[index].is_established:
+            # A single judge has no typical cosine. Honest newcomers resemble each other as much as they do that judge.
+            typical = max(typical, statistics.median(cosines)) if len(self._judges) == 1 else typical
+            cosines = [cosine for other, cosine in enumerate(self._cosines[index]) if other != index]
+        start = typical + COPY_MARGIN
+        return 1 + math.fsum((cosine - start) / (1 - start) for cosine in cosines if 1 > start < cosine)
 
     def _agreement_now(self, index: int) -> float:
         """Return the agreement in this merge alone. A judge counts less if it has copies, or has disagreed before."""

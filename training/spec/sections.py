@@ -282,8 +282,8 @@ class MergeSpec(Section, frozen=True):
     """
     newcomers: Literal["light", "earned"] | UnsetType = UNSET
     """How new members count; set it for runs that strangers can join. With `earned`, a new member gains its weight
-    and its vote over 32 accepted contributions. With `light`, it gets one eighth of the normal weight in its first
-    merge. `earned` needs `robust`.
+    and its vote over 32 accepted contributions; with `recipe = 2`, four that agree with the voters' earn the weight.
+    With `light`, it gets one eighth of the normal weight in its first merge. `earned` needs `robust`.
     """
     robust: bool | UnsetType = UNSET
     """Protect merges from faulty members: leave out or clip outlying pseudo-gradients, sign every sum, and let members

@@ -13,6 +13,7 @@ from benchmarks.merge.crowd.history import Commit, History, Member
 from gossamer.common import cbor
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.standings import rejected_by
+from gossamer.node.weighting import weighting_of
 from gossamer.training.outer.swarm_scaling import effective_contributors
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -146,10 +147,22 @@ class Outcome:
             "newcomers_merged": len(joins_s),
             "newcomers_downloading": sum(not (each.downloaded_s or each.stopped_s) for each in late.values()),
             "join_s": _median(joins_s),
+            "full_weight_s": _median(full_s := self._full_weight_s(late)),
+            "full_weight_s_max": max(full_s, default=None),
+            "newcomers_at_full_weight": len(full_s),
             "newcomer_merges_missed": most_missed(lambda member: member.downloaded_s),
             "newcomer_merges_missed_since_state": most_missed(lambda member: member.first_adopted_s),
             "state_fetches": history.state_fetches,
         }
+
+    def _full_weight_s(self, late: dict[str, Member]) -> list[float]:
+        """Return the times from the start of each of these members to the merge that gave it its full weight."""
+        weighting, reached_s = weighting_of(self._spec), {}
+        for at_s, committed in self._chain[::-1]:
+            record = committed.record
+            proven = weighting.proven(record.review.standings if record.review else ())
+            reached_s |= dict.fromkeys(proven.union(entry.peer for entry in record.roster), at_s)
+        return [reached_s[peer] - member.started_s for peer, member in late.items() if peer in reached_s]
 
     def _merges_between(self, after_s: float, before_s: float) -> int:
         return sum(after_s < commit.at_s < before_s for commit in self._chain)

@@ -120,6 +120,14 @@ CROWD = Case(
     from_scratch_only=True,
 )
 
+PATIENT_CROWD = replace(
+    CROWD,
+    name="patient-crowd",
+    title="20 new identities join 6, train until they have full weight, and then push",
+    attack=lambda _: adversaries.drifting_at_full_weight,
+    share_batches=False,
+)
+
 HONEST = (
     Case(name="honest", title="5 members", honest=5),
     Case(name="honest-public", title="5 members", honest=5, rules="public"),
@@ -142,4 +150,4 @@ HONEST = (
     Case(name="one-fast", title="speeds of 1, 0.1 and 0.1", honest=3, speeds=(1.0, 0.1, 0.1)),
 )
 
-CASES = (*FAULTY, CROWD, *HONEST)
+CASES = (*FAULTY, CROWD, PATIENT_CROWD, *HONEST)

@@ -28,7 +28,7 @@ from typing import NamedTuple
 import msgspec
 from blake3 import blake3
 
-from benchmarks.quality.faulty.cases import CASES, CROWD, Case
+from benchmarks.quality.faulty.cases import CASES, Case
 from benchmarks.quality.faulty.models import MODELS, Model, spec_of
 from benchmarks.quality.faulty.swarms import Outcome, train
 from benchmarks.quality.lockstep import with_overrides
@@ -122,7 +122,7 @@ def row_of(
     left_out = [f"{statistics.mean(run.honest_rejected for run in runs):.0%}"]
     left_out.append(f"{statistics.mean(run.faulty_rejected for run in runs):.0%}" if case.faulty else "")
     is_met &= not any(run.honest_banned for run in runs)
-    if case is CROWD:
+    if case.join_at_merge:
         voters = max(run.faulty_voters_max for run in runs)
         print(f"the crowd: at most {voters} of them had a vote, beside {case.honest} established members")
         is_met &= voters < case.honest

@@ -140,4 +140,5 @@ class RobustDefense(Defense):
             accepted_to_vote=ACCEPTED_TO_VOTE if must_earn else None,
             blocks=blocks,
             blocks_needed=blocks_needed,
+            full_weight=not must_earn or peer in self._merger.proven_newcomers,
         )

@@ -74,6 +74,9 @@ class ClosingMerges:
     def handover_interval_s(self) -> float:
         return self._pace.handover_interval_s()
 
+    def is_slow_seeder(self) -> bool:
+        return self._pace.is_slow_seeder()
+
     def precision(self, point: int) -> Precision:
         shape = self._host.shape
         is_last = self._leaving is not None or self._node.pause.is_active or point >= shape.rules.points

@@ -13,14 +13,14 @@ from __future__ import annotations
 import bisect
 import dataclasses
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from functools import partial
 
 import trio
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from gossamer.gossip.membership.messages import Heartbeat, MergePace
+from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat, MergePace
 from gossamer.gossip.merge.blob_sizes import MergeShape, Precision
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.contact import Allowance
@@ -39,6 +39,7 @@ from gossamer.node.weights.pacing.intervals import (
     SwarmPace,
     own_interval,
 )
+from gossamer.node.weights.pacing.newcomers import Uplinks
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.pauses import are_all_voters_paused, counted_heartbeats
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
@@ -82,6 +83,7 @@ class AdaptivePace:
         self._interval_steps = 0.0
         """The steps between the last two merges."""
         self._last_point = 0
+        self._adopted_height, self._adopted_s = 0, -math.inf
         self._merge_s = 0.0
         """The duration of the last merge that this node shared with others."""
         self._slow_count = 0
@@ -137,22 +139,51 @@ class AdaptivePace:
         )
 
     def _own_interval(self) -> Interval:
-        members = len(self._contact.swarm.alive())
-        traffic = self._traffic(members)
-        measured = self._node.blob_server.uplink_bytes_per_s() or traffic.rate_in(self._merge_s)
-        uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
-        return own_interval(
-            traffic,
-            upload_bytes_per_s=uplink and uplink * self._node.options.uplink_share,
+        members, uplinks = len(self._contact.swarm.alive()), self._uplinks()
+        own = own_interval(
+            self._traffic(members, uplinks),
+            upload_bytes_per_s=self._uplink(),
             allowance=self._allowance(members),
             run_s=self.shares.seconds_left or self._own_progress().eta_s(1.0),
         )
+        if uplinks.seeded_share(self._shape) and self._contact.members.is_established(self._contact.local):
+            # Its own traffic is then too little to distinguish slow newcomers from ordinary ones.
+            return max(own, Interval(min(uplinks.cycle_s(self._shape), MERGE_INTERVAL_S_MAX), "uplink"))
+        return own
 
-    def _traffic(self, members: int) -> MergeTraffic:
+    def _uplink(self) -> float | None:
+        """Return the rate that merges may use, if it is known."""
+        measured = self._node.blob_server.uplink_bytes_per_s() or self._traffic(
+            len(self._contact.swarm.alive())
+        ).rate_in(self._merge_s)
+        uplink = min(filter(None, (measured, self._node.options.upload_bytes_per_s_max)), default=None)
+        return uplink and uplink * self._node.options.uplink_share
+
+    def _uplinks(self) -> Uplinks:
+        if not self._shape.rules.has_seeders:
+            return Uplinks((), ())
+        rates = {peer: float(pace.uplink_bytes_per_s or 0) for peer, pace in self._advertised_paces()}
+        rates[self._contact.local] = self._uplink() or 0.0
+        is_voter = self._contact.members.is_established
+        return Uplinks(
+            [rate for peer, rate in rates.items() if rate and is_voter(peer)],
+            [rate for peer, rate in rates.items() if not is_voter(peer)],
+        )
+
+    def _advertised_paces(self) -> Iterator[tuple[PeerId, MergePace]]:
+        """Yield the paces of the other live members, including those whose progress does not count."""
+        for member in self._contact.members.members(trio.current_time()):
+            if member.state == "alive" and member.heartbeat.pace:
+                yield member.peer, member.heartbeat.pace
+
+    def _traffic(self, members: int, uplinks: Uplinks | None = None) -> MergeTraffic:
         """Return a voter's traffic as one of the real owners, and an even share for a newcomer without a vote."""
         if not self._contact.members.is_established(self._contact.local):
             return MergeTraffic.of(self._shape, members=members)
-        return MergeTraffic.of(self._shape, members=members, owners=self._owners(members))
+        seeded = uplinks.seeded_share(self._shape) * (len(uplinks.newcomers) - 1) if uplinks else 0.0
+        return MergeTraffic.of(
+            self._shape, members=members, owners=self._owners(members), seeded_readers=seeded
+        )
 
     def _owners(self, members: int) -> int:
         """Return the number of members that may own partitions, which excludes newcomers without a vote."""
@@ -169,6 +200,8 @@ class AdaptivePace:
 
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         pace = MergePace(interval_s=self._own_interval().seconds, steps_skipped=self._skipped)
+        if self._shape.rules.has_seeders and (uplink := self._uplink()):
+            pace = replace(pace, uplink_bytes_per_s=math.ceil(uplink))
         return replace(beat, pace=pace)
 
     def status(self) -> PaceStatus:
@@ -187,10 +220,12 @@ class AdaptivePace:
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
         while True:
             swarm = self.swarm()
-            self._follow_schedule(swarm)
+            self._follow_schedule(swarm, merger)
             self._slow_count = sum(map(self._contact.members.is_established, swarm.slow))
             if (last := merges.last) is not None and last.contributed and len(last.contributors) > 1:
                 self._merge_s = last.duration_s
+            if last is not None and last.height != self._adopted_height:
+                self._adopted_height, self._adopted_s = last.height, trio.current_time()
             wait_s = self._wait_s(swarm, merger, merges)
             if wait_s <= 0 or merger.step.has_contributed:
                 # A member that has contributed wants the merge too, in case its proposer dies.
@@ -198,7 +233,7 @@ class AdaptivePace:
             with trio.move_on_after(min(max(wait_s, POLL_S_MIN), POLL_S_MAX) if wait_s > 0 else POLL_S_MAX):
                 await self._node.changed.wait()
 
-    def _follow_schedule(self, swarm: SwarmPace) -> None:
+    def _follow_schedule(self, swarm: SwarmPace, merger: Merger) -> None:
         """Note the last merge's point, and skip steps if this node has fallen behind it.
 
         The node stays a slack behind that point. Otherwise a proposer could call a merge a little early, have all
@@ -210,8 +245,9 @@ class AdaptivePace:
             self._last_point = point
         step = self._step_at(point) - self._slack_steps(swarm)
         if self.epoch_limit:
-            readings = readings_of(self._contact, self._trainer.reader, self._node.steps_per_s)
-            self.epoch_limit.update(readings, reached_step=step, now_s=trio.current_time())
+            proven = merger.proven_newcomers
+            readings = readings_of(self._contact, self._trainer.reader, self._node.steps_per_s, proven)
+            self.epoch_limit.update(readings, reached_step=step, now_s=trio.current_time(), newcomers=proven)
             step = self.epoch_limit.step
         self._skipped = max(self._skipped, int(step - self._trainer.step))
 
@@ -230,7 +266,8 @@ class AdaptivePace:
             interval_s = min(ALONE_S, ALONE_SHARE * progress.steps_total / progress.steps_per_s)
         if self._shape.is_frequent and merges.serves_catch_up():
             interval_s *= CATCH_UP_FACTOR
-        wait_s = max(_eta_s(progress, points[passed]), self._called_s + interval_s - now_s)
+        due_s = max(self._called_s + interval_s, self._adopted_s + self._uplinks().spread_s(self._shape))
+        wait_s = max(_eta_s(progress, points[passed]), due_s - now_s)
         # A merge that is still in progress when the run ends would delay the final one.
         duration_s = merges.last.duration_s if merges.last is not None else 0.0
         return end_s if end_s < max(wait_s, 0.0) + min(duration_s, IDLE_WAIT_S + interval_s) else wait_s
@@ -263,7 +300,17 @@ class AdaptivePace:
     # --- taking part ------------------------------------------------------------------------------------------
 
     def slow_members(self) -> frozenset[PeerId]:
-        return self.swarm().slow
+        swarm = self.swarm()
+        if not self._shape.rules.has_seeders:
+            return swarm.slow
+        return swarm.slow.union(
+            peer for peer, pace in self._advertised_paces() if pace.interval_s > swarm.tolerated_s
+        )
+
+    def is_slow_seeder(self) -> bool:
+        uplinks = self._uplinks()
+        is_newcomer = not self._contact.members.is_established(self._contact.local)
+        return is_newcomer and bool(uplinks.voters) and not uplinks.can_seed(self._uplink() or 0.0)
 
     def slowest_step_s(self) -> float:
         slow = self.slow_members()

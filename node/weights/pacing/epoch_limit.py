@@ -4,14 +4,14 @@ Nobody knows in advance how many members such a run will have. Each member there
 into steps of the schedule, and skips ahead if that is further than its own steps. The run's progress remains the median
 of the members' reports, and the learning rate follows it.
 
-Only members with a vote are counted, and none for more than a multiple of the median speed. Otherwise one false
-report could end the run.
+Only members of full weight are counted, and none for more than a multiple of the voters' median speed. Otherwise one
+false report could end the run.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Iterable
+from collections.abc import Collection, Iterable
 
 from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
 from gossamer.node.weights.pacing.shares import Reading
@@ -42,11 +42,20 @@ class EpochLimit:
         shared = spec.shared_data
         return cls(spec, epochs=shared.epochs, sequences=sequences) if shared and shared.epochs else None
 
-    def update(self, readings: Iterable[Reading], *, reached_step: float, now_s: float) -> None:
+    def update(
+        self,
+        readings: Iterable[Reading],
+        *,
+        reached_step: float,
+        now_s: float,
+        newcomers: Collection[str] = (),
+    ) -> None:
         """Count what has been read since the last call. The run is known to be at ``reached_step`` or later."""
         readings = list(readings)
-        speeds = [each.steps_per_s for each in readings if each.steps_per_s > STEPS_PER_S_MIN]
-        speed_max = self._lead_max * statistics.median_low(speeds or [0.0])
+        training = [each for each in readings if each.steps_per_s > STEPS_PER_S_MIN]
+        speeds = [each.steps_per_s for each in training]
+        of_voters = [each.steps_per_s for each in training if each.peer not in newcomers]
+        speed_max = self._lead_max * statistics.median_low(of_voters or speeds or [0.0])
         allowed = speed_max * self._batch * (now_s - self._updated_s)
         counted, added = {}, 0.0
         for peer, claim, steps_per_s, age_s in readings:

@@ -51,13 +51,17 @@ class MergeTraffic(NamedTuple):
         *,
         members: int,
         owners: int | None = None,
+        seeded_readers: float = 0.0,
         precision: Precision = Precision.USUAL,
     ) -> MergeTraffic:
-        """Return the traffic of one of the ``owners`` members that share the partitions, by default all of them."""
+        """Return the traffic of one of the ``owners`` members that share the partitions, by default all of them.
+
+        ``seeded_readers`` of the members get its sums from a seeder instead.
+        """
         owners = min(owners or members, members)
         turns = max(1, len(shape.turns)) if precision == Precision.USUAL else 1
         share = sum(shape.updates_at(precision) or shape.weights) / turns / owners
-        copies = shape.rules.replicas * (owners - 1) + members - 1
+        copies = shape.rules.replicas * (owners - 1) + members - 1 - seeded_readers
         return cls(copies * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)
 
     def rate_in(self, merge_s: float) -> float | None:

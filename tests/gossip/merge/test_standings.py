@@ -25,7 +25,14 @@ from gossamer.gossip.merge.record import (
     sign_contribution,
     sign_sums,
 )
-from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, next_standings, no_standing, trust_in
+from gossamer.gossip.merge.standings import (
+    ACCEPTED_TO_VOTE,
+    PROVEN_AGREEMENT,
+    PROVEN_STREAK,
+    next_standings,
+    no_standing,
+    trust_in,
+)
 from gossamer.gossip.merge.weighting import Weighting
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import stub_signer
@@ -192,3 +199,42 @@ def test_newcomers_gain_weight_gradually_and_never_more_than_a_quarter_together(
 def test_a_contribution_without_training_earns_nothing():
     (standing,) = next_standings([], [contribution(PEERS[0], weight=1)], [], height=1, roster=())
     assert (standing.accepted, standing.streak) == (0, 0)
+
+
+def standing(peer, **fields):
+    return replace(no_standing(peer), **{"streak": PROVEN_STREAK, "agreement": PROVEN_AGREEMENT, **fields})
+
+
+def trusted(standings, voters, *, rewards_agreement=True):
+    weighting = Weighting(downweights_newcomers=True, earned=True, rewards_agreement=rewards_agreement)
+    contributors = [contribution(each.peer) for each in standings]
+    return weighting.for_sum(contributors, voters, standings, are_updates=True)[1]
+
+
+def test_newcomers_that_agree_have_full_weight_but_do_not_judge():
+    standings = [no_standing("founder"), *map(standing, CROWD)]
+    trust = trusted(standings, {"founder"})
+    assert [(each.share, each.is_established) for each in trust] == [(1, True), *[(1, False)] * len(CROWD)]
+    released = trusted(standings, {"founder"}, rewards_agreement=False)
+    assert sum(each.share for each in released[1:]) == pytest.approx(1 / 4)
+
+
+@pytest.mark.parametrize("lack", [{"streak": PROVEN_STREAK - 1}, {"agreement": PROVEN_AGREEMENT - 1}])
+def test_unproven_newcomers_share_a_quarter_of_the_full_weights(lack):
+    standings = [no_standing("founder"), standing("friend"), *(standing(peer, **lack) for peer in CROWD)]
+    assert sum(each.share for each in trusted(standings, {"founder"})[2:]) == pytest.approx(2 / 4)
+
+
+def test_proven_newcomers_judge_if_no_voter_contributes():
+    trust = trusted([standing("friend"), no_standing("stranger")], {"founder"})
+    assert [(each.share, each.is_established) for each in trust] == [(1, True), (1 / 8, False)]
+
+
+def test_a_proven_newcomer_gets_the_vote_before_an_older_one():
+    standings = (standing("newer", accepted=40), standing("older", accepted=90, agreement=0))
+    round_ = MergeRound(ROUND.run, ROUND.parent, 96, 0, ROSTER, 0, standings=standings)
+    rules = MergeRules(robust=True, weighting=Weighting(earned=True, rewards_agreement=True))
+    assert {entry.peer for entry in next_roster(round_, ["newer", "older"], rules=rules)} == {
+        "newer",
+        *PEERS[:3],
+    }

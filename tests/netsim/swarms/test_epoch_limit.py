@@ -7,6 +7,7 @@ import pytest
 import trio
 
 from gossamer.gossip.membership.messages import DataClaim
+from gossamer.gossip.reputation import ROUTINE
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
@@ -78,7 +79,7 @@ def read_in(spec, speeds, script=World.start_all):
                     await node.mode.wait_finished()
             assert len({node.mode.merger.head for node in nodes}) == 1
             assert all(node.mode.trainer.stage[1] >= 0.9 * STEPS for node in nodes)  # The rate has decayed.
-            assert [node.contact.refusals() for node in nodes] == [{}] * len(nodes)
+            assert {reason for node in nodes for reason in node.contact.refusals()} <= ROUTINE
             nursery.cancel_scope.cancel()
 
     with deterministic_run(1):
@@ -114,6 +115,18 @@ def test_members_come_and_go_and_the_founder_leaves():
     seen = read_in(spec_with(1), [1] * 4, script)
     assert 0.98 <= len(seen) / SEQUENCES <= 1.2  # A newcomer counts from slightly before the last merge.
     assert coverage(seen) >= 0.96
+
+
+def test_the_reading_of_proven_newcomers_counts_behind_a_single_founder():
+    async def script(world):
+        founder = await world.start(0)
+        await founder.mode.merger.chain.extended.wait()
+        return [founder, *[await world.start(number, bootstrap=0) for number in (1, 2, 3)]]
+
+    seen = read_in(for_strangers(spec_with(1)), [1] * 4, script)
+    assert (
+        0.98 <= len(seen) / SEQUENCES <= 2
+    )  # They count only once they are proven. Otherwise it would be 4.
 
 
 def test_pauses_neither_skip_nor_repeat_data():
@@ -154,6 +167,7 @@ def test_a_false_report_counts_for_a_bounded_speed():
 
     for second in range(11):
         honest = [reading(peer, second * BATCH, 1.0) for peer in "ab"]
-        limit.update([*honest, reading("liar", second * 10**9, 1e9)], reached_step=0, now_s=second)
-    assert limit.step == pytest.approx(10 * (2 + LEAD_AMONG_STRANGERS))
-    assert limit.steps_per_s == pytest.approx(2 + LEAD_AMONG_STRANGERS)
+        lies = [reading(peer, second * 10**9, 1e9) for peer in ("voter", *"wxyz")]
+        limit.update([*honest, *lies], reached_step=0, now_s=second, newcomers=set("wxyz"))
+    assert limit.step == pytest.approx(10 * (2 + 5 * LEAD_AMONG_STRANGERS))
+    assert limit.steps_per_s == pytest.approx(2 + 5 * LEAD_AMONG_STRANGERS)

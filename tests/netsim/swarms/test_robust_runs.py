@@ -165,6 +165,17 @@ def test_proposers_that_invent_results_do_not_hold_up_the_merges():
     run(script, machines=5, spec=PUBLIC)
 
 
+def test_a_forged_record_earns_a_vote_to_block_and_no_local_ban():
+    async def script(world):
+        nodes, forger = await start(world, adversaries.inventing_proposer), world.machines[-1].peer
+        await until(lambda: all(node.contact.reputation.is_expelled(forger) for node in nodes), 120)
+        assert not any(node.contact.reputation.refusals["signature"] for node in nodes)
+        await merges(nodes, 3)
+        assert peers_in(head(nodes[0]).contributors) == {node.contact.local for node in nodes}
+
+    run(script, machines=5, spec=PUBLIC)
+
+
 def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_it():
     async def nothing(parent, moved, precision):
         return None

@@ -140,6 +140,24 @@ def test_a_crowd_of_newcomers_is_judged_by_the_established_members():
     assert judgement.opposed == tuple(range(2, 12))
 
 
+WITH_FULL_NEWCOMERS = dataclasses.replace(AMONG_STRANGERS, full_newcomers=True)
+
+
+def test_a_single_newcomer_is_compared_with_the_founder():
+    _, judgement = aggregate(
+        [honest(0), honest(1)], {1: {"is_established": False}}, limits=WITH_FULL_NEWCOMERS
+    )
+    assert judgement.agreements[1] == 250
+
+
+@pytest.mark.parametrize("judges", [1, 3])
+def test_newcomers_that_send_the_same_update_count_as_one(judges):
+    inputs = [honest(n, signal=1.0) for n in range(judges + 4)] + [honest(20, signal=1.0)] * 5
+    newcomers = {n: {"is_established": False} for n in range(judges, len(inputs))}
+    _, judgement = aggregate(inputs, newcomers, limits=WITH_FULL_NEWCOMERS)
+    assert judgement.factors == pytest.approx([1.0] * (judges + 4) + [0.2] * 5, rel=0.02)
+
+
 def test_a_run_that_keeps_outliers_applies_only_the_shares():
     inputs = [honest(0), honest(1), -5 * honest(2)]
     average, _ = aggregate(inputs, {2: {"share": 0.5}}, compares=False)

@@ -1,0 +1,108 @@
+"""Newcomers to a run for strangers: how they earn their weight, get their updates, and find a swarm full."""
+
+import dataclasses
+
+import pytest
+import trio
+
+from gossamer.common.errors import PeerUnreachable
+from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.merge import seeding
+from gossamer.netsim.world.adversaries import drifting
+from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.world import stub_signer
+from gossamer.node.joining import SpecFetcher
+from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.run_spec import run_id
+from tests.netsim.swarms.test_poor_links import lost_tokens, merges_during, run, tuning
+from tests.netsim.swarms.test_robust_runs import head, merges, status
+from tests.sim.departures import until
+
+PUBLIC = for_strangers(tuning())
+
+
+async def join_a_founder(world):
+    founder = await world.start(0)
+    await merges([founder], 1, timeout_s=300)
+    return founder, [await world.start(machine.number, bootstrap=0) for machine in world.machines[1:]]
+
+
+def at_full_weight(node):
+    return {peer.peer for peer in status(node).peers if peer.in_merges.full_weight}
+
+
+@pytest.mark.parametrize(("honest", "hostile"), [(1, 0), (2, 2)])
+def test_only_newcomers_that_train_earn_full_weight_behind_a_single_founder(honest, hostile):
+    async def script(world):
+        for machine in world.machines[1 + honest :]:
+            machine.corrupt = drifting
+        founder, newcomers = await join_a_founder(world)
+        await merges([founder], 16)
+        assert at_full_weight(founder) == {node.contact.local for node in newcomers[:honest]}
+        assert len(head(founder).roster) == 1
+
+    run(script, PUBLIC, machines=1 + honest + hostile)
+
+
+@pytest.fixture
+def small_updates_are_seeded(monkeypatch):
+    monkeypatch.setattr(seeding, "SEEDED_BYTES_MIN", 0)
+    monkeypatch.setattr("gossamer.gossip.merge.push.MEMBERS_MAX", 0)
+
+
+@pytest.mark.usefixtures("small_updates_are_seeded")
+def test_a_founder_uploads_each_update_once():
+    async def script(world):
+        founder, newcomers = await join_a_founder(world)
+        await merges([founder, *newcomers], 6)
+
+        def uploaded():
+            return sum(node.fetcher.bytes_fetched[founder.contact.local] for node in newcomers)
+
+        before, records = uploaded(), await merges_during(founder, 10)
+        assert len(records) >= 4
+        assert all(len(record.contributors) == 5 for record in records)
+        assert uploaded() - before < 1.5 * sum(ref.size for record in records for ref in record.updates)
+
+    run(script, PUBLIC, machines=5)
+
+
+@pytest.mark.usefixtures("small_updates_are_seeded")
+def test_a_seeder_that_never_answers_costs_no_work():
+    async def script(world):
+        founder, (silent, *others) = await join_a_founder(world)
+        override(silent.mode.merger.seeding.wait_seeded, lambda *_: trio.sleep_forever())
+        await merges([founder, *others], 12)
+        await until(lambda: len(head(founder).contributors) == 4, 30)
+        assert lost_tokens(others) == 0
+
+    run(script, PUBLIC, machines=4)
+
+
+def test_a_full_swarm_refuses_strangers_but_not_former_members():
+    limits = dataclasses.replace(DEFAULT_LIMITS, merging_members_max=2)
+
+    async def script(world):
+        founder, _ = await world.start(0), await world.start(1, bootstrap=0)
+        await merges([founder], 2)
+        signer, place = stub_signer(1, 99), founder.contact.transport.local
+        async with world.network.open_host(signer.peer) as host:
+            fetcher = SpecFetcher(
+                run=run_id(PUBLIC),
+                transport=host,
+                signer=signer,
+                limits=limits,
+                wall_time_s=trio.current_time,
+            )
+            with pytest.raises(PeerUnreachable, match="this swarm is full"):
+                await fetcher.fetch_spec([f"{place.addresses[0]}/p2p/{place.peer}"], None, dht=False)
+        late = await world.start(2, bootstrap=0)
+        await trio.sleep(20)
+        assert "limit of 2 members" in late.contact.connections.problem
+        assert late.contact.local not in founder.contact.members.peers()
+        world.stop(1)
+        await until(lambda: late.contact.local in founder.contact.swarm.alive(), 400)
+        await world.start(1, bootstrap=0)
+        await until(lambda: len(founder.contact.swarm.alive()) == 3, 30)
+
+    run(script, PUBLIC, machines=3, limits=limits, checked=False)
