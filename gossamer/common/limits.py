@@ -97,7 +97,7 @@ class Limits:
     """Maximum number of blobs fetched at the same time."""
 
     # merges
-    merging_members_max: int = 48
+    merging_members_max: int = 32
     """Maximum number of live members in a run with ``recipe = 2`` that merges. A full swarm refuses newcomers."""
     merge_participants_max: int = 1024
     """Maximum number of members that a merge message may list as contributors, voters or absent."""

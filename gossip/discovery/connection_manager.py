@@ -116,6 +116,8 @@ class ConnectionManager:
         self._outbound_target = -(-limits.links_target // 3)
         self._wake = trio.Event()
         self._last_refusal = ""
+        self.awaits_room = False
+        """True if the swarm has refused this node because it is full, and no member has accepted it since."""
         for text in bootstrap:
             peer, address = parse_peer_address(text, chars_max=limits.address_chars_max)
             book.add(peer, [address], "bootstrap")
@@ -383,6 +385,7 @@ class ConnectionManager:
             if refused.code == "wrong-run" and self.transient.admit(peer):
                 return
             self._last_refusal = refusal_text(peer, refused)
+            self.awaits_room |= refused.code == "full" and not self.neighbours
             await self._reject(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
         except MalformedMessage as error:
             await self._reject(peer, "malformed", error.what)
@@ -408,7 +411,7 @@ class ConnectionManager:
 
     def _on_handshake(self, peer: PeerId, hello: Hello) -> None:
         self._book.record_handshake(peer, hello.addresses, reached_at=self._transport.dialled(peer))
-        self._last_refusal = ""
+        self._last_refusal, self.awaits_room = "", False
         if self.transient.is_outbound(peer) or peer not in self._transport.peers():
             return  # A peer that has already disconnected would otherwise be listed as connected forever.
         if peer not in self._neighbour_events.connected:

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 import math
 import random
 import statistics
@@ -15,9 +16,13 @@ from benchmarks.merge.crowd.figures import Figures, Outcome
 from benchmarks.merge.crowd.history import History
 from benchmarks.merge.crowd.patches import patched
 from benchmarks.merge.crowd.swarm import Crowd
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import open_sim_network
+
+LIMITS = dataclasses.replace(DEFAULT_LIMITS, merging_members_max=DEFAULT_LIMITS.members_max)
+"""The swarm is never full, so that larger ones can be measured too."""
 
 
 def measure(case: Case, *, cpu_s_max: float = math.inf, verbose: bool = False) -> Figures:
@@ -29,7 +34,10 @@ def measure(case: Case, *, cpu_s_max: float = math.inf, verbose: bool = False) -
 
 
 async def _run(case: Case, history: History, cpu_deadline_s: float) -> Figures:
-    async with open_sim_network(random.Random(case.seed)) as network, trio.open_nursery() as nursery:
+    async with (
+        open_sim_network(random.Random(case.seed), limits=LIMITS) as network,
+        trio.open_nursery() as nursery,
+    ):
         crowd = Crowd(case, history, network, nursery)
         await crowd.run(cpu_deadline_s)
         figures = _figures(case, history, crowd)

@@ -260,6 +260,8 @@ class AdaptivePace:
         interval_s = swarm.interval_s
         if len(self._contact.swarm.alive()) > 1:
             self._accompanied_s, self.alone_until_s = now_s, None
+        elif self._contact.connections.awaits_room and end_s > 0:
+            return math.inf  # Merging alone would start a branch that competes with the swarm's.
         elif (alone_s := self._wait_for_others_s(merger, end_s)) > 0:
             return alone_s
         elif progress.steps_per_s:

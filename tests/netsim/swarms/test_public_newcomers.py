@@ -14,7 +14,8 @@ from gossamer.netsim.world.world import stub_signer
 from gossamer.node.joining import SpecFetcher
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
-from tests.netsim.swarms.test_poor_links import lost_tokens, merges_during, run, tuning
+from tests.netsim.checked_world import merging_every, with_merge
+from tests.netsim.swarms.test_poor_links import STEP_S, lost_tokens, merges_during, run, tuning
 from tests.netsim.swarms.test_robust_runs import head, merges, status
 from tests.sim.departures import until
 
@@ -81,6 +82,7 @@ def test_a_seeder_that_never_answers_costs_no_work():
 
 def test_a_full_swarm_refuses_strangers_but_not_former_members():
     limits = dataclasses.replace(DEFAULT_LIMITS, merging_members_max=2)
+    spec = merging_every(5, with_merge(PUBLIC, wait_s_max=5), step_s=STEP_S)
 
     async def script(world):
         founder, _ = await world.start(0), await world.start(1, bootstrap=0)
@@ -88,7 +90,7 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
         signer, place = stub_signer(1, 99), founder.contact.transport.local
         async with world.network.open_host(signer.peer) as host:
             fetcher = SpecFetcher(
-                run=run_id(PUBLIC),
+                run=run_id(spec),
                 transport=host,
                 signer=signer,
                 limits=limits,
@@ -97,7 +99,8 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
             with pytest.raises(PeerUnreachable, match="this swarm is full"):
                 await fetcher.fetch_spec([f"{place.addresses[0]}/p2p/{place.peer}"], None, dht=False)
         late = await world.start(2, bootstrap=0)
-        await trio.sleep(20)
+        await trio.sleep(25)
+        assert late.mode.merger.head_height == 0
         assert "limit of 2 members" in late.contact.connections.problem
         assert late.contact.local not in founder.contact.members.peers()
         world.stop(1)
@@ -105,4 +108,4 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
         await world.start(1, bootstrap=0)
         await until(lambda: len(founder.contact.swarm.alive()) == 3, 30)
 
-    run(script, PUBLIC, machines=3, limits=limits, checked=False)
+    run(script, spec, machines=3, limits=limits, checked=False)
