@@ -79,9 +79,10 @@ class Request(msgspec.Struct, frozen=True):
     options: dict[str, str]
 
     def is_met_by(self, earlier: Request) -> bool:
-        """Return whether this repeats ``earlier``. Leaving out an option does not start another run."""
+        """Return whether this repeats ``earlier``. Any option but ``--share-data`` may be left out."""
         is_same_task = (self.model, self.data) == (earlier.model, earlier.data)
-        return is_same_task and self.options.items() <= earlier.options.items()
+        shares_alike = ("--share-data" in self.options) == ("--share-data" in earlier.options)
+        return is_same_task and shares_alike and self.options.items() <= earlier.options.items()
 
 
 def spec_options(tuning: TuningFlags, length: LengthOptions, usage: DataOptions) -> dict[str, str]:
@@ -109,6 +110,8 @@ def request_of(model: str, options: dict[str, str], flags: NodeFlags, config: No
         raise typer.BadParameter("--model cannot be combined with --base or --bootstrap-only")
     if not model.strip() or config.data_path is None:
         raise typer.BadParameter("a new fine-tune needs a model and your data: --model NAME --data PATH")
+    if "--share-data" in options and flags.data is None:  # The setting may name data for other runs.
+        raise typer.BadParameter("--share-data needs the data to share: name it with --data")
     folder = os.path.expanduser(model)
     return Request(
         os.path.abspath(folder) if os.path.isdir(folder) else model,
@@ -118,8 +121,9 @@ def request_of(model: str, options: dict[str, str], flags: NodeFlags, config: No
 
 
 def find_spec_file(home: Home, request: Request) -> Path | None:
-    """Return the newest spec that was written for ``request``."""
-    return next((file for file, earlier in _written(home) if request.is_met_by(earlier)), None)
+    """Return the spec that was written for exactly ``request``, or else the newest that meets it."""
+    closest_first = sorted(_written(home), key=lambda written: written[1] != request)
+    return next((file for file, earlier in closest_first if request.is_met_by(earlier)), None)
 
 
 def _written(home: Home) -> Iterator[tuple[Path, Request]]:

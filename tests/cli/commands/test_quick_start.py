@@ -96,6 +96,23 @@ def test_shared_data_is_announced_and_not_needed_to_resume(gossamer, starts):
     assert [each.config.data_path for each in starts] == [Path("notes.txt"), None]
 
 
+def test_data_is_shared_only_if_the_command_says_so(gossamer, starts, monkeypatch):
+    gossamer(*START, "--share-data")
+    gossamer(*START)
+    gossamer(*START, "--share-data")
+    assert [bool(each.spec.shared_data) for each in starts] == [True, False, True]
+    assert starts[2].spec == starts[0].spec
+    monkeypatch.setenv("GOSSAMER_DATA_PATH", "notes.txt")
+    assert gossamer("run", "--model", "My Model", "--share-data").code == ExitCode.USAGE
+
+
+def test_a_repeated_command_resumes_its_own_run_and_not_a_later_public_one(gossamer, starts):
+    gossamer(*START)
+    gossamer(*START, "--public", "--bootstrap", ENTRY)
+    gossamer(*START)
+    assert (starts[2].spec, starts[2].config.public) == (starts[0].spec, False)
+
+
 def test_a_continued_run_is_offered_the_remembered_data(gossamer, home, starts, tmp_path, monkeypatch):
     def measure(common, past, asked, usage, data, columns, share_data):
         raise GossamerError(f"measuring {data}")
