@@ -31,7 +31,7 @@ REMEMBERED = (
 class Option(msgspec.Struct, frozen=True):
     value: Any
     configured: Any
-    """The setting that the option overrode."""
+    """The setting that the option overrode, or None if it was not set."""
 
 
 class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
@@ -81,7 +81,7 @@ def options_in_force(
     kept = {
         key: option
         for key, option in remembered.items()
-        if configured.origins[key] == "default" or _plain(configured.config, key) == option.configured
+        if _explicit(configured, key) in (None, option.configured)
     }
     data, data_before = flags.get("data_path"), remembered.get("data_path")
     if data_before and (
@@ -92,11 +92,11 @@ def options_in_force(
 
 
 def given_options(
-    config: NodeConfig, configured: NodeConfig, flags: Mapping[str, object]
+    config: NodeConfig, configured: LoadedConfig, flags: Mapping[str, object]
 ) -> dict[str, Option]:
     """Return what to remember of ``flags``, which turned ``configured`` into ``config``."""
     given = (key for key in REMEMBERED if flags.get(key) is not None)
-    return {key: Option(_plain(config, key), _plain(configured, key)) for key in given}
+    return {key: Option(_plain(config, key), _explicit(configured, key)) for key in given}
 
 
 def load_run_config(home: Home, run: bytes | None, environ: Mapping[str, str]) -> LoadedConfig:
@@ -110,6 +110,11 @@ def load_run_config(home: Home, run: bytes | None, environ: Mapping[str, str]) -
 def fixed_path(path: Path) -> str:
     """Return ``path`` in a form that means the same in any working directory. It may name a data set on the Hub."""
     return str(path) if HubName.of(path) else os.path.abspath(os.path.expanduser(path))
+
+
+def _explicit(configured: LoadedConfig, key: str) -> Any:
+    """Return None for a setting that is not set, so that setting it to its default counts as a change."""
+    return None if configured.origins[key] == "default" else _plain(configured.config, key)
 
 
 def _plain(config: NodeConfig, key: str) -> Any:

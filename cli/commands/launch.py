@@ -45,7 +45,7 @@ class Launch:
         bootstrap = flags.bootstrap or entry
         options = replace(
             remembered,
-            settings=kept | given_options(config, configured.config, given),
+            settings=kept | given_options(config, configured, given),
             public_bootstrap=bootstrap if uses_public_network else remembered.public_bootstrap,
         )
         return cls(config, bootstrap, RunOptions(settings=kept, public_bootstrap=entry), options)

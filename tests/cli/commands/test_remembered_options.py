@@ -76,6 +76,13 @@ def test_a_new_option_or_a_changed_setting_wins(gossamer, home, starts, monkeypa
     assert {start.config.display_name for start in starts} == {"Ada"}
 
 
+def test_setting_the_default_value_also_wins(gossamer, home, starts):
+    gossamer(*NEW, "--public", "--bootstrap", ENTRY)
+    home.config_file.write_text("public = false\n")
+    gossamer("run")
+    assert [start.config.public for start in starts] == [True, False]
+
+
 def test_other_data_does_not_get_the_old_columns(gossamer, starts):
     gossamer(*NEW, "--data", "a.csv", "--columns", "text=body")
     gossamer("run", "--data", "./a.csv")
