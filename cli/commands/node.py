@@ -457,20 +457,23 @@ def _explain_custom_run(common: CommandContext, run: bytes | None) -> None:
 
 def _inherits_privacy(common: CommandContext, spec: RunSpec) -> bool:
     """Return whether ``spec`` starts a new run in the place of a private one, as an edited or continued spec does."""
-    from gossamer.node.model.past_runs import past_run
+    from gossamer.node.model.past_runs import past_run, past_runs
     from gossamer.training.spec.run_spec import run_id
 
+    def stem(name: str) -> str:
+        return re.sub(r"-\d+$", "", name)  # --model numbers its runs.
+
     home = common.home
-    last = past_run(home, home.remembered_run())
-    if last is None or past_run(home, run_id(spec)) is not None:
+    if past_run(home, run_id(spec)) is not None:
         return False
-    if re.sub(r"-\d+$", "", last.spec.name) != re.sub(r"-\d+$", "", spec.name):  # --model numbers its runs.
-        return False
-    if is_private := home.swarm_key_file(last.id).exists():
+    namesakes = [past for past in past_runs(home) if stem(past.spec.name) == stem(spec.name)]
+    replaced = [past for past in namesakes if past.id == home.remembered_run()] or namesakes
+    private = [past.spec.name for past in replaced if home.swarm_key_file(past.id).exists()]
+    if private:
         common.hint(
-            f"private   like the earlier run {last.spec.name}; to start an open swarm instead, pass --no-private"
+            f"private   like the earlier run {private[0]}; to start an open swarm instead, pass --no-private"
         )
-    return is_private
+    return bool(private)
 
 
 def _set_privacy(common: CommandContext, spec: RunSpec | None, run: bytes | None, *, private: bool) -> None:

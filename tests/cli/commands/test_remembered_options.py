@@ -120,6 +120,15 @@ def test_an_edited_spec_of_a_private_run_stays_private(gossamer, home, starts):
     assert [start.is_private for start in starts] == [True, True, True, False, False, True, False]
 
 
+def test_it_stays_private_after_another_run_in_between(gossamer, starts):
+    gossamer(*NEW, "--private")
+    Path("other.toml").write_text('name = "other"\n')
+    gossamer("run", "--run", "other.toml")
+    Path("notes.toml").write_text('name = "notes"\nseed = 1\n')
+    gossamer(*NEW)
+    assert [start.is_private for start in starts] == [True, False, True]
+
+
 @pytest.mark.parametrize("text", ["{", '{"settings": {"allow": {"value": ["x"], "configured": []}}}'])
 def test_damaged_options_are_not_silently_dropped(gossamer, home, starts, text):
     gossamer(*NEW, "--allow", PEER)
