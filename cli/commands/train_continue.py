@@ -35,6 +35,7 @@ from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.folder import AlreadyRunning
+from gossamer.node.hub_data import HubName
 from gossamer.node.run_options import load_run_config
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -117,10 +118,12 @@ def continue_last(
             why="the new run starts from the node's last checkpoint, and a home trains one run at a time",
             fix="stop it: gossamer stop",
         )
-    if data is None and not share_data and past.spec.shared_data is None:
+    has_own_data = not (past.spec.shared_data or isinstance(past.spec.data, StdlibDataSpec))
+    if data is None and not share_data and has_own_data:
         with contextlib.suppress(GossamerError):  # The node reports broken settings when it starts.
             config = load_run_config(home, past.id, os.environ).config
-            data, columns = config.data_path, columns or Columns.parse(config.columns)
+            if (path := config.data_path) and (HubName.of(path) or os.path.exists(path)):
+                data, columns = path, columns or Columns.parse(config.columns)
     with common.activity("measuring the data"):
         length, context = _continued_length(common, past, asked, usage, data, columns, share_data=share_data)
     with home.lock(), home.translate_errors():

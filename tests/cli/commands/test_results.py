@@ -177,6 +177,15 @@ def test_continue_starts_from_the_last_weights(
     copy_base_from_past_runs(home, spec)
 
 
+def test_continue_ignores_a_data_path_that_is_meant_for_other_runs(
+    gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+) -> None:
+    (tmp_path / "other.txt").write_text("text")
+    monkeypatch.setenv("GOSSAMER_DATA_PATH", str(tmp_path / "other.txt"))
+    result = gossamer("train", "continue", "more.toml", "--steps", "9")
+    assert result.code == ExitCode.OK, result.err
+
+
 def test_continue_for_epochs(gossamer: Gossamer, stored_weights: torch.Tensor, tmp_path: Path) -> None:
     result = gossamer("train", "continue", "more.toml", "--epochs", "0.5", "--members", "2")
     assert "about 50% of the data, when 2 members" in result.out, result.err
