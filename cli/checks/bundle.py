@@ -20,7 +20,7 @@ import msgspec
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import ConfigError
-from gossamer.node.home.config_file import load_config
+from gossamer.node.run_options import load_run_config
 from gossamer.node.status import NodeStatus
 
 LOG_BYTES_MAX = 256 << 10
@@ -88,7 +88,7 @@ def without_secrets(text: str) -> str:
 
 def _settings(context: CheckContext) -> object:
     try:
-        loaded = load_config(context.home.config_file, context.environ)
+        loaded = load_run_config(context.home, context.run, context.environ)
     except ConfigError as error:
         return {"left out": "they cannot be parsed, so secrets could not be removed", "why": error.what}
     settings = {}

@@ -20,8 +20,8 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.invites import read_invite
 from gossamer.common.errors import SwarmKeyError
 from gossamer.node.home.config import ConfigError, NodeConfig
-from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
+from gossamer.node.run_options import load_run_config
 
 if TYPE_CHECKING:
     from gossamer.cli.checks.finding import CheckContext, Finding
@@ -93,11 +93,11 @@ def _check_context(common: CommandContext, invite: str | None, bootstrap: Sequen
 
     home = common.home
     parsed, invited = (None, None) if invite is None else read_invite(common, invite)
+    run = home.remembered_run() if invited is None else invited
     try:
-        config = load_config(home.config_file, os.environ).config
+        config = load_run_config(home, run, os.environ).config
     except ConfigError:  # The settings check reports this.
         config = NodeConfig()
-    run = home.remembered_run() if invited is None else invited
     return CheckContext(
         home=home,
         config=config,

@@ -16,9 +16,9 @@ from gossamer.common.errors import AddressError
 from gossamer.common.fsync import sync
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.node.home.config import ConfigError, format_bytes
-from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import fix_for
 from gossamer.node.hub_data import HubName
+from gossamer.node.run_options import load_run_config
 
 FREE_BYTES_MIN = 256 << 20
 FREE_BYTES_WANTED = 2 << 30
@@ -54,7 +54,7 @@ def check_settings(context: CheckContext) -> Sequence[Finding]:
 
     file = context.home.config_file
     try:
-        loaded = load_config(file, context.environ)
+        loaded = load_run_config(context.home, context.run, context.environ)
         config = loaded.config
         for address in (*config.announce, *filter(parse_relay, config.listen)):
             check_address(address, chars_max=DEFAULT_LIMITS.address_chars_max)

@@ -8,6 +8,8 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
+from gossamer.cli.checks import registry
+from gossamer.cli.checks.finding import in_thread
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.home.config import ConfigError
 from gossamer.node.run_options import OPTIONS_FILE, REMEMBERED, load_run_config, read_options
@@ -81,6 +83,18 @@ def test_setting_the_default_value_also_wins(gossamer, home, starts):
     home.config_file.write_text("public = false\n")
     gossamer("run")
     assert [start.config.public for start in starts] == [True, False]
+
+
+def test_the_doctor_checks_the_remembered_options(gossamer, starts, monkeypatch):
+    devices = []
+    checks = {
+        "settings": registry.CHECKS["settings"],
+        "device": in_thread(lambda context: devices.append(context.config.device) or []),
+    }
+    monkeypatch.setattr(registry, "CHECKS", checks)
+    gossamer(*NEW, "--data", "moved.txt", "--device", "cpu")
+    found = gossamer("doctor")
+    assert (found.code, "--data, remembered" in found.out, devices) == (ExitCode.CHECK_FAILED, True, ["cpu"])
 
 
 def test_other_data_does_not_get_the_old_columns(gossamer, starts):
