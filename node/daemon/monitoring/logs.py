@@ -102,7 +102,7 @@ def set_up_logging(config: NodeConfig, *, color: bool = True) -> LogSink:
             _shorten_peer_ids,
             # Plain tracebacks: the default prints every local variable, keys and weights included.
             structlog.dev.ConsoleRenderer(
-                colors=color and sink.isatty(),
+                colors=color and sink.isatty() and not os.environ.get("NO_COLOR"),
                 timestamp_key="ts",
                 sort_keys=False,
                 exception_formatter=structlog.dev.plain_traceback,

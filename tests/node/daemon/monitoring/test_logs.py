@@ -16,7 +16,7 @@ import structlog
 
 from gossamer.cli.commands import hangups
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
-from gossamer.node.daemon.monitoring.logs import set_up_logging
+from gossamer.node.daemon.monitoring.logs import LogSink, set_up_logging
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.p2p.identity.keys import Identity
 
@@ -45,6 +45,17 @@ def test_the_console_shortens_peer_ids(capsys: pytest.CaptureFixture[str]) -> No
     text = capsys.readouterr().err
     assert PEER not in text
     assert text.count(PEER[-8:]) == 3
+
+
+@pytest.mark.parametrize("no_color", ["", "1"])
+def test_no_color_turns_colours_off(
+    capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch, no_color: str
+) -> None:
+    monkeypatch.setattr(LogSink, "isatty", lambda _: True)
+    monkeypatch.setenv("NO_COLOR", no_color)
+    set_up_logging(NodeConfig())
+    structlog.get_logger().info("peer up")
+    assert ("\x1b" in capsys.readouterr().err) == (not no_color)
 
 
 def test_level_filters_events_and_library_warnings_are_logged(capsys: pytest.CaptureFixture[str]) -> None:
