@@ -214,7 +214,8 @@ def test_the_public_list_shows_progress_and_a_file_contacts_nobody(
     assert row[:6] == ["helpers", RUN[:16], "GPT", f"{SPEC.model.parameters:,}", "7", "25%"]
     member.replies[WantOverview] = replace(OVERVIEW, members=1024)
     assert gossamer(*public).out.splitlines()[1].split()[5] == "full"
-    assert "full" in rows_of(gossamer("swarms", "show", "helpers").out)["members"]
+    full = gossamer("swarms", "show", "helpers")
+    assert ("full" in rows_of(full.out)["members"], "gossamer join" in full.err) == (True, False)
     member.replies[WantOverview] = replace(OVERVIEW, state="finished")
     assert gossamer(*public).out.splitlines()[1].split()[5] == "finished"
     assert rows_of(gossamer("swarms", "show", "helpers").out)["progress"].startswith("finished")
