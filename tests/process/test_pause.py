@@ -41,9 +41,10 @@ async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_p
         assert len(ranks()) == 2
         (resumed,) = await until([node], lambda statuses: statuses[0].step > paused.step)
         assert (resumed.phase, resumed.pause, resumed.problems) == ("training", None, [])
-        assert resumed.reading.epochs / resumed.step == pytest.approx(paused.reading.epochs / paused.step)
 
         assert "until you resume" in (await command("pause")).stdout
+        (later,) = await until([node], lambda statuses: statuses[0].phase == "paused")
+        assert later.reading.epochs / later.step == pytest.approx(paused.reading.epochs / paused.step)
         merge = json.loads((await command("merge", "now", "--json")).stdout)
         await command("stop")
         assert await trio.to_thread.run_sync(node.process.wait, WAIT_S_MAX) == 0
