@@ -377,7 +377,8 @@ class ConnectionManager:
     # --- handshake --------------------------------------------------------------------------------------------
 
     async def _run_handshake(self, peer: PeerId) -> None:
-        if self._transport.dialled(peer) is None and not self._handshake.has_room_for(peer):
+        is_outbound = self._transport.dialled(peer) is not None
+        if not (is_outbound or self._handshake.has_room_for(peer)):
             return  # Its own hello is refused.
         try:
             hello = await self._handshake.send_hello(peer)
@@ -385,7 +386,7 @@ class ConnectionManager:
             if refused.code == "wrong-run" and self.transient.admit(peer):
                 return
             self._last_refusal = refusal_text(peer, refused)
-            self.awaits_room |= refused.code == "full" and not self.neighbours
+            self.awaits_room |= refused.code == "full" and is_outbound and not self.neighbours
             await self._reject(peer, refused.code if refused.code in REFUSALS else "refused", refused.what)
         except MalformedMessage as error:
             await self._reject(peer, "malformed", error.what)

@@ -5,13 +5,15 @@ import dataclasses
 import pytest
 import trio
 
-from gossamer.common.errors import PeerUnreachable
+from gossamer.common.errors import CallRefused, PeerUnreachable
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.gossip.discovery.messages import HELLO_PROTOCOL, Hello
 from gossamer.gossip.merge import seeding
 from gossamer.netsim.world.adversaries import drifting
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.world import stub_signer
 from gossamer.node.joining import SpecFetcher
+from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.checked_world import merging_every, with_merge
@@ -109,3 +111,21 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
         await until(lambda: len(founder.contact.swarm.alive()) == 3, 30)
 
     run(script, spec, machines=3, limits=limits, checked=False)
+
+
+def test_a_caller_that_claims_a_full_swarm_does_not_stop_a_lone_founder():
+    async def script(world):
+        founder, asked = await world.start(0), trio.Event()
+
+        async def refuse(*_):
+            asked.set()
+            raise CallRefused("full", "no room")
+
+        async with world.network.open_host(stub_signer(1, 99).peer) as host:
+            serve_calls(host, HELLO_PROTOCOL, Hello, refuse, limits=DEFAULT_LIMITS, on_malformed=print)
+            await host.connect(founder.contact.transport.local)
+            await until(asked.is_set, 30)
+            await trio.sleep(5)
+        assert not founder.contact.connections.awaits_room
+
+    run(script, PUBLIC, machines=1, checked=False)
