@@ -5,6 +5,7 @@ The voters commit a merge without them, so a call that came right afterwards wou
 
 from __future__ import annotations
 
+import statistics
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -18,6 +19,11 @@ class Uplinks:
 
     voters: Sequence[float]
     newcomers: Sequence[float]
+
+    @property
+    def _typical(self) -> float:
+        """A median, so that one voter cannot delay merges by understating its uplink."""
+        return statistics.median_high(self.voters)
 
     def can_seed(self, rate: float) -> bool:
         """Return whether a seeder with this uplink and the most partitions is faster than the voters alone."""
@@ -37,10 +43,10 @@ class Uplinks:
         from_voters_s = (share + (1 - share) * count) * size / sum(self.voters)
         if not share:
             return from_voters_s
-        seeders = [rate or min(self.voters) for rate in self.newcomers if self.can_seed(rate)]
+        seeders = [rate or self._typical for rate in self.newcomers if self.can_seed(rate)]
         return from_voters_s + share * count * size / min(len(seeders), shape.partitions) / min(seeders)
 
     def cycle_s(self, shape: MergeShape) -> float:
         """Return ``spread_s`` plus the time for a newcomer's next input, if its uplink is like the voters'."""
         copies = min(shape.rules.replicas, len(self.voters))
-        return self.spread_s(shape) + copies * sum(shape.updates) / min(self.voters)
+        return self.spread_s(shape) + copies * sum(shape.updates) / self._typical

@@ -34,3 +34,8 @@ def test_reports_of_newcomers_cannot_delay_merges_much(seed):
     rng = random.Random(seed)
     newcomers = [10 ** rng.uniform(0, 9) for _ in range(rng.randint(1, 31))]
     assert Uplinks([MB], newcomers).spread_s(SHAPE) <= 2 * 16 * len(newcomers)
+
+
+def test_one_voter_cannot_delay_merges_by_understating_its_uplink():
+    honest, lying = (Uplinks([MB, MB, third], [0] * 16) for third in (MB, 1))
+    assert lying.cycle_s(SHAPE) <= 1.5 * honest.cycle_s(SHAPE)
