@@ -79,6 +79,8 @@ def one_and_a_half_times(values: Tensor, _: Sequence[TensorSpan]) -> Tensor:
 class _ForgingTrainer:
     """The part of ``TrainerHandle`` that snapshots use, returning forged weights."""
 
+    is_released = False
+
     def __init__(self, trainer: TrainerHandle, forge: Forge) -> None:
         self.layout, self.in_background = trainer.layout, trainer.in_background
         self._trainer = trainer

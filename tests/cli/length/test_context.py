@@ -120,7 +120,13 @@ def test_continued_run_gets_a_context_for_its_new_data(run, monkeypatch):
     monkeypatch.setattr(plan, "find_local_model", lambda *_: model)
     past = SimpleNamespace(spec=load_run_spec(Path("run.toml")), id=bytes(32))
     length, _ = _continued_length(
-        CommandContext(), past, LengthOptions(), DataOptions(held_out=0.0), Path("data"), None
+        CommandContext(),
+        past,
+        LengthOptions(),
+        DataOptions(held_out=0.0),
+        Path("data"),
+        None,
+        share_data=False,
     )
     assert (length.spec.model.context, length.spec.train.batch, length.held_out_bytes) == (960, 1, 0)
 

@@ -148,6 +148,7 @@ def merging_trainer(states=(b"state",), values=1000):
 
     return SimpleNamespace(
         step=10,
+        is_released=False,
         layout=SimpleNamespace(total=values),
         checkpoint=lambda: (10, [next(states)]),
         between_steps=done,
