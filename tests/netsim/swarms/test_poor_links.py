@@ -166,6 +166,8 @@ def test_newcomer_downloads_only_weights_takes_no_steps_meanwhile_and_contribute
             while newcomer.mode.merge_host.head == newcomer.mode.merge_host.genesis:
                 assert newcomer.step <= step + 1
                 await trio.sleep(0.1)
+            while newcomer.mode.merge_host.head != nodes[0].mode.merger.head:  # It replays the later updates.
+                await trio.sleep(0.1)
         assert (
             sum(ref.size for ref in newcomer.mode.merger.head_record.record.results) == 4 * PROBLEM.dimension
         )
