@@ -134,9 +134,10 @@ class OuterStep:
         contributed = any(own in record.contributors for own in self.contributions(record.parent))
         contributed &= not restored_height(record)
         await self._host.adopt(committed, digest, contributed, due_s=due_s())
-        await self._offers.adopted(
-            record.point, left_out=record.parent in self._contributions and not contributed
-        )
+        # Anyone can impose the first merge. If those that it leaves out handed over, they would miss the second too.
+        may_be_imposed = record.height == 1 and self._shape.rules.earns_vote
+        left_out = record.parent in self._contributions and not contributed and not may_be_imposed
+        await self._offers.adopted(record.point, left_out=left_out)
         self.adopted, self.planned_bytes = digest, 0
         self._contributions.clear()
         self._adoption.notify()

@@ -18,7 +18,7 @@ from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id
 from tests.netsim.checked_world import merging_every, with_merge
 from tests.netsim.swarms.test_poor_links import STEP_S, lost_tokens, merges_during, run, tuning
-from tests.netsim.swarms.test_robust_runs import head, merges, status
+from tests.netsim.swarms.test_robust_runs import head, merges, records, status
 from tests.sim.departures import until
 
 PUBLIC = for_strangers(tuning())
@@ -62,10 +62,10 @@ def test_a_founder_uploads_each_update_once():
         def uploaded():
             return sum(node.fetcher.bytes_fetched[founder.contact.local] for node in newcomers)
 
-        before, records = uploaded(), await merges_during(founder, 10)
-        assert len(records) >= 4
-        assert all(len(record.contributors) == 5 for record in records)
-        assert uploaded() - before < 1.5 * sum(ref.size for record in records for ref in record.updates)
+        before, merged = uploaded(), await merges_during(founder, 10)
+        assert len(merged) >= 4
+        assert all(len(record.contributors) == 5 for record in merged)
+        assert uploaded() - before < 1.5 * sum(ref.size for record in merged for ref in record.updates)
 
     run(script, PUBLIC, machines=5)
 
@@ -129,3 +129,27 @@ def test_a_caller_that_claims_a_full_swarm_does_not_stop_a_lone_founder():
         assert not founder.contact.connections.awaits_room
 
     run(script, PUBLIC, machines=1, checked=False)
+
+
+def test_members_that_the_first_merge_leaves_out_are_not_taken_for_slow():
+    async def script(world):
+        first, left_out = world.machines[:3], world.machines[3:]
+        nodes = await world.start_all()
+
+        async def without_them(honest, proposal):
+            if proposal.round.is_genesis:
+                kept = {machine.peer for machine in first}
+                override(
+                    proposal._plan, lambda plan, offers: plan([each for each in offers if each.peer in kept])
+                )
+            return await honest(proposal)
+
+        for node in nodes:
+            override(node.mode.merger._run_attempt, without_them)
+        await merges(nodes, 2)
+        one, two = ({each.peer for each in record.contributors} for record in records(nodes[0])[:2])
+        assert one.isdisjoint(machine.peer for machine in left_out)
+        assert len(two) == 5
+        assert not any(each.holder for each in records(nodes[0])[1].contributors)
+
+    run(script, merging_every(5, PUBLIC, step_s=STEP_S), machines=5, checked=False)
