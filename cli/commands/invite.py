@@ -72,7 +72,7 @@ def invite(
         common.hint(line)
     if (past := past_run(common.home, common.home.remembered_run())) and (shared := past.spec.shared_data):
         common.err().print(
-            f"data     anyone who joins downloads this run's data: {shared_text(shared)}",
+            f"data     every member downloads this run's data: {shared_text(shared)}",
             markup=False,
             soft_wrap=True,
         )

@@ -81,8 +81,8 @@ class Request(msgspec.Struct, frozen=True):
     def is_met_by(self, earlier: Request) -> bool:
         """Return whether this repeats ``earlier``. Any option but ``--share-data`` may be left out."""
         is_same_task = (self.model, self.data) == (earlier.model, earlier.data)
-        shares_alike = ("--share-data" in self.options) == ("--share-data" in earlier.options)
-        return is_same_task and shares_alike and self.options.items() <= earlier.options.items()
+        has_same_sharing = ("--share-data" in self.options) == ("--share-data" in earlier.options)
+        return is_same_task and has_same_sharing and self.options.items() <= earlier.options.items()
 
 
 def spec_options(tuning: TuningFlags, length: LengthOptions, usage: DataOptions) -> dict[str, str]:
@@ -265,7 +265,7 @@ async def print_invite(common: CommandContext, context: DaemonContext) -> None:
         for line in advice(answer["audience"], network, answer["pending"]):
             common.hint(line)
         if shared := context.spec.shared_data:
-            text = f"data     anyone who joins downloads this run's data: {shared_text(shared)}"
+            text = f"data     every member downloads this run's data: {shared_text(shared)}"
             common.err().print(text, markup=False, soft_wrap=True)
         how = (
             "over a private channel, because it contains the swarm key"

@@ -56,7 +56,7 @@ class DataSource:
     _own: PinnedFiles | None = None
 
     async def listing(self) -> Listing:
-        """Return the list of the files. This is quick, so call it before any large download."""
+        """Return the list of the files. This is fast, so call it before any large download."""
         ref, data = listing_ref(self.shared), None
         self.store.pin(ref, "base")
         with contextlib.suppress(BlobMissing):

@@ -24,7 +24,7 @@ SECRET = "the launch code is"
 
 
 @pytest.mark.system
-async def test_own_data_is_not_served_and_a_volunteer_is_told_what_to_bring(tmp_path: Path) -> None:
+async def test_own_data_is_not_served_and_join_names_the_data_to_bring(tmp_path: Path) -> None:
     data, spec_file = tmp_path / "diary.txt", tmp_path / "run.toml"
     data.write_text("".join(f"On day {day}, {SECRET} {day**2}.\n" for day in range(3000)))
     spec_file.write_text(SPEC + 'data.source = "text"\n')

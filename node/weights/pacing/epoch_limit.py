@@ -1,6 +1,6 @@
 """Ends a run with shared data once its members together have read ``data.shared.epochs``. No I/O.
 
-Nobody knows in advance how many members such a run will have. Each member therefore converts what all of them read
+The number of members of such a run is unknown in advance. Each member therefore converts what all of them read
 into steps of the schedule, and skips ahead if that is further than its own steps. The run's progress remains the median
 of the members' reports, and the learning rate follows it.
 

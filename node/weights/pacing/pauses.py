@@ -1,4 +1,4 @@
-"""How paused members affect the pace: they vote and adopt, but nobody waits for their steps."""
+"""How paused members affect the pace: they vote and adopt, but no member waits for their steps."""
 
 from __future__ import annotations
 

@@ -29,7 +29,7 @@ def handlers(*statuses):
 
 
 @pytest.fixture(autouse=True)
-def _poll_quickly(monkeypatch):
+def _poll_fast(monkeypatch):
     monkeypatch.setattr(pause, "POLL_S", 0.001)
 
 
@@ -63,7 +63,7 @@ def test_resume_reports_the_outcome(gossamer, home, statuses, code, text):
     assert (result.code, text in result.out + result.err) == (code, True)
 
 
-def test_a_node_of_an_earlier_release_is_told_to_stop_instead(gossamer, node):
+def test_pausing_a_node_of_an_earlier_release_suggests_stopping_it(gossamer, node):
     result = gossamer("pause")
     assert (result.code, "gossamer stop" in result.err) == (ExitCode.FAILED, True)
 

@@ -90,7 +90,7 @@ def test_a_public_run_gets_the_rules_for_strangers(gossamer, starts):
 
 
 def test_shared_data_is_announced_and_not_needed_to_resume(gossamer, starts):
-    assert "anyone who joins downloads" in gossamer(*START, "--share-data").err
+    assert "every member downloads" in gossamer(*START, "--share-data").err
     gossamer("run")
     assert [bool(each.spec.shared_data) for each in starts] == [True, True]
     assert [each.config.data_path for each in starts] == [Path("notes.txt"), None]

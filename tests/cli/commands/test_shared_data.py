@@ -161,7 +161,7 @@ def test_the_invite_says_that_the_data_is_shared(gossamer, home, trained):
     with running(home, {"invite": invite}):
         shown = gossamer("invite", "--json")
     assert json.loads(shown.out) == answer("anyone", [])
-    assert "anyone who joins downloads this run's data: 900 conversations" in shown.err
+    assert "every member downloads this run's data: 900 conversations" in shown.err
 
 
 def test_the_model_card_credits_the_data_set_and_reports_its_coverage_once():

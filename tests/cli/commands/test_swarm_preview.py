@@ -204,7 +204,7 @@ def test_too_little_memory_or_disk_is_reported(
     assert "memory_bytes_max" in rows_of(gossamer("swarms", "show", "helpers").out)["fits"]
 
 
-def test_the_public_list_shows_progress_and_a_file_contacts_nobody(
+def test_the_public_list_shows_progress_and_a_file_contacts_no_peer(
     gossamer: Gossamer, member: Member
 ) -> None:
     assert "helpers" in gossamer("swarms").out

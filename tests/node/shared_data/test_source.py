@@ -1,4 +1,4 @@
-"""Members obtain exactly the pinned files, from the founder, each other or the hub, and read them alike."""
+"""Members obtain exactly the pinned files, from the founder, each other or the hub, and parse them identically."""
 
 from __future__ import annotations
 
