@@ -70,7 +70,9 @@ test-transformers: $(READY)
 	$(PIP) --no-warn-conflicts --target .venv-transformers transformers==$(TRANSFORMERS)
 	PYTHONPATH=$(CURDIR)/.venv-transformers $(PYTEST) -W ignore::FutureWarning tests/callbacks/test_tr*.py tests/process/test_trainers.py
 
+# Without the links, mypy and import-linter would not find most of the package.
 check: $(READY)
+	@test -d gossamer/cli || { echo "error: the checks need symbolic links"; echo "fix:   git config core.symlinks true && git checkout -- gossamer"; exit 1; }
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy

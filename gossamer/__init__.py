@@ -5,6 +5,13 @@
 
 from __future__ import annotations
 
+import os
+
+# In a checkout, cli, node and the other subpackages are next to this folder. It holds symbolic links to them for type
+# checkers and editors, but git may have written those as text files, as it does on Windows.
+if not os.path.isdir(os.path.join(__path__[0], "cli")):
+    __path__.append(os.path.dirname(__path__[0]))
+
 TYPE_CHECKING = False  # Importing typing would take longer than everything else here.
 if TYPE_CHECKING:
     from gossamer.loop.errors import SwarmError

@@ -9,11 +9,6 @@ refuse() { # arguments: the error, the fix on macOS, the fix elsewhere
     exit 1
 }
 
-if [ ! -d "$(dirname "$0")/../gossamer/cli" ]; then
-    restore="git config core.symlinks true && git checkout -- gossamer"
-    refuse "this copy of the sources has no symbolic links" "$restore" "$restore    (under WSL2, clone under ~)"
-fi
-
 another="brew install python@3.13 && make PYTHON=python3.13 ..."
 if ! command -v "$python" >/dev/null; then
     refuse "$python was not found; gossamer needs Python 3.11 or newer" "$another" "sudo apt-get install python3 python3-venv"

@@ -26,7 +26,7 @@ LIBP2P_REQUIREMENTS = (
     "base58",
     "cbor2",
     "coincurve==21.0.0",
-    "fastecdsa==4.0.0",
+    "fastecdsa==4.0.0; sys_platform != 'win32'",
     "grpcio>=1.41",
     "httpx>=0.25",
     "lru-dict>=1.1.6",

@@ -11,8 +11,7 @@ from pathlib import Path
 import pytest
 
 from gossamer.cli.main import app
-
-ROOT = Path(__file__).parents[1]
+from tests.sources import FOLDERS, ROOT
 
 
 @dataclass
@@ -61,9 +60,7 @@ def sent_to_docker(path: str) -> bool:
 def test_copied_files_exist_and_are_in_the_build_context(stages: list[Stage]) -> None:
     build, image = stages
     copied = [source for step in build.all("COPY") for source in shlex.split(step)[:-1]]
-    assert {"gossamer", *(link.name for link in (ROOT / "gossamer").iterdir() if link.is_symlink())} <= set(
-        copied
-    )
+    assert set(FOLDERS.values()) <= set(copied)
     for source in copied:
         assert (ROOT / source).exists(), source
         assert sent_to_docker(source), source

@@ -3,6 +3,7 @@
 import ast
 import base64
 import hashlib
+import os
 import shutil
 import subprocess
 import sys
@@ -14,7 +15,7 @@ from zipfile import ZipFile
 import pytest
 import setuptools  # noqa: F401 - its import fails once another test has imported pip or distutils
 
-ROOT = Path(__file__).parents[1]
+from tests.sources import FOLDERS, ROOT
 
 
 @pytest.fixture
@@ -72,22 +73,52 @@ def test_pth_line_only_affects_the_legacy_command(backend: ModuleType, tmp_path:
     assert "testnet" in legacy.stdout
 
 
-@pytest.mark.parametrize(
-    "command", [[sys.executable, "setup.py", "bdist_wheel"], ["bash", "scripts/preflight.sh"]]
-)
-def test_a_checkout_without_symlinks_is_refused(tmp_path: Path, command: list[str]) -> None:
-    (tmp_path / "gossamer").mkdir()
-    (tmp_path / "gossamer" / "cli").write_text("../cli")  # as git writes it with core.symlinks=false
-    shutil.copy(ROOT / "setup.py", tmp_path)
-    shutil.copytree(ROOT / "scripts", tmp_path / "scripts")
-    result = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
-    assert result.returncode == 1
-    assert "git config core.symlinks true" in result.stderr
+@pytest.fixture(scope="module")
+def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
+    """A copy of the sources as git writes them with ``core.symlinks=false``."""
+    copy = tmp_path_factory.mktemp("checkout")
+    links = set(FOLDERS.values()) - {"gossamer"}
+    for folder in (*links, "gossamer", "scripts"):
+        skipped = "__pycache__", "_kernels*", *(links if folder == "gossamer" else ())
+        shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns(*skipped))
+    for name in links:
+        (copy / "gossamer" / name).write_text(f"../{name}")
+    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
+        shutil.copy(ROOT / name, copy)
+    return copy
 
 
-def test_windows_gets_a_message_instead_of_a_traceback() -> None:
-    code = "import sys; sys.platform = 'win32'; sys.modules['fcntl'] = None; import gossamer.cli.main"
-    result = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, check=False)
-    assert result.returncode == 1
-    assert result.stderr.startswith("error native Windows is not supported")
-    assert "wsl --install" in result.stderr
+def python(*arguments: str | Path, folder: Path, **variables: str) -> str:
+    """Run Python in ``folder``, which comes first on its path, and return what it prints."""
+    result = subprocess.run(
+        [sys.executable, *arguments], cwd=folder, env=os.environ | variables, capture_output=True, text=True
+    )
+    assert result.returncode == 0, result.stderr
+    return result.stdout + result.stderr
+
+
+def test_checkout_without_symlinks_runs(checkout: Path) -> None:
+    code = f"import {', '.join(FOLDERS)}; print({', '.join(f'{name}.__path__[0]' for name in FOLDERS)}, sep='\\n')"
+    found = python("-c", code, folder=checkout).splitlines()
+    assert found == [str(checkout / folder) for folder in FOLDERS.values()]
+    assert "testnet" in python("-m", "gossamer", "--help", folder=checkout)
+
+
+def test_checkout_without_symlinks_builds_a_complete_wheel(checkout: Path, tmp_path: Path) -> None:
+    code = "import sys; sys.path[0] = 'scripts'; import build_backend; build_backend.build_wheel(sys.argv[1])"
+    python("-c", code, tmp_path, folder=checkout, CC="false")
+    (wheel,) = tmp_path.glob("*.whl")
+    expected = {
+        "/".join([*package.split("."), *file.relative_to(checkout / folder).parts])
+        for package, folder in FOLDERS.items()
+        for file in (checkout / folder).rglob("*.*")
+        if file.is_file() and file.suffix not in (".pyc", ".c", ".h")
+    }
+    with ZipFile(wheel) as archive:
+        assert {name for name in archive.namelist() if name.startswith("gossamer/")} == expected
+
+
+def test_type_checkers_have_a_link_to_every_folder() -> None:
+    for folder in set(FOLDERS.values()) - {"gossamer"}:
+        link = ROOT / "gossamer" / folder
+        assert (os.readlink(link) if link.is_symlink() else link.read_text()) == f"../{folder}"

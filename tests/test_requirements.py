@@ -7,8 +7,6 @@ import importlib.metadata
 import shlex
 import subprocess
 import sys
-import tomllib
-from pathlib import Path
 
 import pytest
 from packaging.requirements import Requirement
@@ -16,12 +14,10 @@ from packaging.utils import canonicalize_name
 from packaging.version import Version
 
 from gossamer.training.models.extras import BITSANDBYTES, INSTALL, TORCH
+from tests.sources import PYPROJECT, ROOT, source_files
 
-ROOT = Path(__file__).parents[1]
-PYPROJECT = tomllib.loads((ROOT / "pyproject.toml").read_text())
 PROJECT = PYPROJECT["project"]
 EXTRAS = PROJECT["optional-dependencies"]
-PACKAGES = [each.rstrip("*") for each in PYPROJECT["tool"]["setuptools"]["packages"]["find"]["include"]]
 
 
 def parse_requirements(*lists: list[str]) -> dict[str, Requirement]:
@@ -63,12 +59,12 @@ def test_every_import_is_a_declared_dependency() -> None:
     distributions = importlib.metadata.packages_distributions()
     known = parse_requirements(PROJECT["dependencies"], EXTRAS["huggingface"], EXTRAS["research"]).keys()
     missing = set()
-    for file in (file for package in PACKAGES for file in (ROOT / package).rglob("*.py")):
-        for node in ast.walk(ast.parse(file.read_text())):
+    for file in source_files():
+        for node in ast.walk(ast.parse(file.read_text("utf-8"))):
             names = [each.name for each in node.names] if isinstance(node, ast.Import) else []
             if isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 names = [node.module]
-            for name in {name.partition(".")[0] for name in names} - sys.stdlib_module_names - {*PACKAGES}:
+            for name in {name.partition(".")[0] for name in names} - sys.stdlib_module_names - {"gossamer"}:
                 providers = {canonicalize_name(each) for each in distributions.get(name, [name])}
                 if not providers & known and name not in OPTIONAL:
                     missing.add(f"{file.relative_to(ROOT)} imports {name}")
@@ -128,6 +124,6 @@ def test_the_documented_install_line_matches_the_project() -> None:
         line for page in pages for line in page.read_text().splitlines() if "| uv tool install" in line
     }
     words = shlex.split(line)
-    assert words[1:2] == PYPROJECT["tool"]["uv"]["override-dependencies"]
+    assert [f"{words[1]}; sys_platform != 'win32'"] == PYPROJECT["tool"]["uv"]["override-dependencies"]
     assert words[words.index("--python") + 1].startswith(PROJECT["requires-python"])
     assert Requirement(words[-1].replace("URL", "https://example.org/x")).extras == {"huggingface"}

@@ -9,6 +9,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.sources import FOLDERS
 from tests.texts.commands import command_problem, commands_in
 from tests.texts.messages import PACKAGES, ROOT, StringLiteral, all_messages
 
@@ -86,4 +87,5 @@ def test_invalid_commands_are_detected() -> None:
 
 def test_all_packages_are_scanned() -> None:
     installed = {path.parent.resolve() for path in (ROOT / "gossamer").glob("*/__init__.py")}
+    installed |= {ROOT / folder for folder in FOLDERS.values() if folder != "gossamer"}
     assert {ROOT / package for package in PACKAGES} == installed
