@@ -6,12 +6,14 @@ and the rounding of an allocator, are not seen. The kernels and the autocast rul
 
 from __future__ import annotations
 
+import contextlib
 import json
 import weakref
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from concurrent.futures import Future
 from types import SimpleNamespace
 from typing import Any
+from unittest import mock
 
 import torch
 from msgspec import UNSET
@@ -20,10 +22,11 @@ from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
+from gossamer.training.devices import agreement
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.models import huggingface, lora
+from gossamer.training.models import huggingface, lora, packed_attention
 from gossamer.training.models.four_bit import Linear4bit
 from gossamer.training.models.output_head import OutputHead
 from gossamer.training.models.packed_inputs import PackedInputs, take_packed_inputs
@@ -83,15 +86,18 @@ class _ImmediateExecutor:
         return future
 
 
-def traced_peak(config: dict[str, Any], spec: RunSpec, plan: MemoryPlan) -> int:
+def traced_peak(
+    config: dict[str, Any], spec: RunSpec, plan: MemoryPlan, observer: TorchDispatchMode | None = None
+) -> int:
     """Return the peak bytes on the device in one step, including the weights and the optimizer.
 
-    A streamed plan must stream from disk, because here the host and the device are one.
+    A streamed plan must stream from disk, because here the host and the device are one. ``observer`` sees the
+    operators of the step.
     """
     assert isinstance(spec.model, HuggingFaceSpec)
     assert plan.stream_from != "ram"
     model = _meta_model(config, spec.model, plan)
-    with FakeTensorMode(allow_non_fake_inputs=True), _MemoryCounter() as counter:
+    with _without_values(), FakeTensorMode(allow_non_fake_inputs=True), _MemoryCounter() as counter:
         _make_fake(model, plan)
         tokens = torch.zeros(spec.train.batch, spec.model.context, dtype=torch.int64)
         task: Any = SimpleNamespace(
@@ -99,8 +105,22 @@ def traced_peak(config: dict[str, Any], spec: RunSpec, plan: MemoryPlan) -> int:
         )
         trainer = Trainer(spec, task, run=b"", peer="", part=None, device="cpu", task=task, plan=plan)
         counter.peak = counter.current
-        trainer.run_slice(1)
+        with observer or contextlib.nullcontext():
+            trainer.run_slice(1)
     return counter.peak
+
+
+@contextlib.contextmanager
+def _without_values() -> Iterator[None]:
+    """Let the fast paths pass their self-tests, and take each row for one document, which costs the most."""
+    with (
+        mock.patch.object(agreement, "disagreement", return_value=None),
+        mock.patch.object(packed_attention, "document_lengths", lambda rows: [rows.shape[1]] * len(rows)),
+        mock.patch.object(
+            packed_attention, "checked_kernel", return_value=packed_attention.attention_by_document
+        ),
+    ):
+        yield
 
 
 def _meta_model(config: dict[str, Any], spec: HuggingFaceSpec, plan: MemoryPlan) -> Any:
@@ -135,6 +155,7 @@ def _make_fake(model: Any, plan: MemoryPlan) -> None:
         )
     head = model.get_output_embeddings()
     model.forward.packs = True
+    model.forward.isolates_documents = lambda: True
     model.forward.output_head = OutputHead(
         head.weight, head.bias, cap=getattr(model.config, "final_logit_softcapping", None)
     )

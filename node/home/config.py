@@ -285,9 +285,16 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Literal["auto", "on", "off"],
         _about(
             "Activation checkpointing: recompute activations in the backward pass, which saves memory and takes"
-            " about a third more time. auto turns it on if memory is short."
+            " about a third more time. auto uses it in as few layers as memory allows, and on in all."
         ),
     ] = "auto"
+    fast_paths: Annotated[
+        bool,
+        _about(
+            "Train Hugging Face models with faster versions of some layers, each of which is checked at startup."
+            " Turn it off if that check crashes on your GPU."
+        ),
+    ] = True
     compile: Annotated[
         bool,
         _about(

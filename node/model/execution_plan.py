@@ -70,6 +70,7 @@ def plan_within_settings(
         base_precision=config.base_precision,
         base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
+        fast_paths=config.fast_paths,
     )
     return plan_memory(machine, work, preferences)
 

@@ -36,7 +36,7 @@ class _Question(msgspec.Struct, frozen=True):
 
 
 _SETTINGS = (
-    *("device", "memory_bytes_max", "ram_bytes_max", "compile"),
+    *("device", "memory_bytes_max", "ram_bytes_max", "compile", "fast_paths"),
     *("base_precision", "base_streaming", "checkpoint_activations"),
 )
 

@@ -16,6 +16,7 @@ process of its own: see ``--stand-in`` in ``tests/conftest.py``.
 
 from __future__ import annotations
 
+import gc
 import threading
 from collections.abc import Iterator
 from contextlib import contextmanager
@@ -69,6 +70,7 @@ class Backend(backend_registration._DummyBackendModule):
 
     @contextmanager
     def with_free_memory(self, size: int) -> Iterator[None]:
+        gc.collect()  # Garbage would otherwise be freed in the block.
         capacity, self.capacity = self.capacity, self.allocated + size
         try:
             yield

@@ -47,11 +47,24 @@ def test_a_step_that_does_not_fit_is_repeated_in_smaller_micro_batches(stand_in,
     assert relative_error(tight.read(), roomy.read()) < 1e-4
 
 
+def test_a_sequence_that_does_not_fit_is_repeated_with_activation_checkpointing(
+    stand_in, full_run, log_entries
+):
+    roomy, tight = (full_run.trainer(NAME, rows=1) for _ in range(2))
+    stand_in.peak = before = stand_in.allocated
+    roomy.run_slice(1)
+    with stand_in.with_free_memory(int(0.95 * (stand_in.peak - before))):
+        tight.run_slice(1)
+    events = {entry["event"] for entry in log_entries if "out of memory" in entry["event"]}
+    assert events == {"out of memory: checkpointing the activations of more layers"}
+    assert relative_error(tight.read(), roomy.read()) < 1e-4
+
+
 def test_advice_names_what_was_being_done_and_a_setting_that_helps(stand_in, lora_run):
     trainer = lora_run.trainer(NAME)
     piece = trainer.held_out_sample().pieces[0]
     for attempt, activity, setting in [
-        (lambda: trainer.run_slice(1), "training", "checkpoint_activations = on"),
+        (lambda: trainer.run_slice(1), "training", "more memory"),
         (trainer.evaluate, "held-out loss", "measure = []"),
         (lambda: piece(None), "held-out loss", "measure = []"),
     ]:

@@ -13,7 +13,7 @@ from torch import Tensor, nn
 
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.data.windows import Batch
-from gossamer.training.inner.execution import micro_batches, rows_in
+from gossamer.training.inner.execution import checkpoint_layers, micro_batches, rows_in, storing_layers
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.streaming.layer_stream import using_weights
@@ -22,6 +22,9 @@ from gossamer.training.models.streaming.self_test import check_streaming
 from gossamer.training.models.streaming.shared_pass import Autocast, SharedPasses
 
 T = TypeVar("T")
+
+STILL_STORED_SHARE = 0.75
+"""After running out of memory, this fraction of the layers that stored their activations continues to do so."""
 
 log = structlog.get_logger()
 
@@ -47,6 +50,9 @@ class BatchRunner:
         self._stream = stream_of(model)
         self._passes = None if self._stream is None else SharedPasses(model, self._stream)
         self._has_passed_self_test = False
+        self._has_plan = plan is not None
+        if plan and plan.checkpoint_activations and not self.is_streaming:
+            checkpoint_layers(model, plan.stored_layers)
         self.within_memory(lambda: None)
 
     @property
@@ -83,7 +89,10 @@ class BatchRunner:
                 failure = error.with_traceback(None)
             gc.collect()
             if not (
-                self._shrink_micro_batches(is_evaluation) or self._stream_more() or self._shrink_passes()
+                self._shrink_micro_batches(is_evaluation)
+                or (not is_evaluation and self._checkpoint_more())
+                or self._stream_more()
+                or self._shrink_passes()
             ):
                 raise failure
 
@@ -123,6 +132,14 @@ class BatchRunner:
             log.warning("out of memory: evaluating in smaller micro-batches", sequences=self._evaluation_rows)
             return True
         return False
+
+    def _checkpoint_more(self) -> bool:
+        if not self._has_plan or self.is_streaming or not (storing := len(storing_layers(self._model))):
+            return False
+        stored = int(storing * STILL_STORED_SHARE)
+        checkpoint_layers(self._model, stored)
+        log.warning("out of memory: checkpointing the activations of more layers", layers_left=stored)
+        return True
 
     def _stream_more(self) -> bool:
         if self._stream is None or not self._stream.stream_more_layers():

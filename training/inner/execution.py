@@ -75,12 +75,17 @@ def with_dense_targets(batch: Batch) -> Batch:
     return inputs._replace(logit_indices=None), dense.view_as(inputs.tokens)
 
 
-def checkpoint_layers(model: nn.Module) -> None:
-    """Enable activation checkpointing: each layer stores only its inputs and recomputes the rest for backward."""
+def checkpoint_layers(model: nn.Module, stored_layers: int = 0) -> None:
+    """Make all but the last ``stored_layers`` layers store only their inputs, and recompute the rest for backward."""
+    for layer in storing_layers(model)[: -stored_layers or None]:
+        layer.forward = partial(_checkpointed, layer.forward)
+
+
+def storing_layers(model: nn.Module) -> list[nn.Module]:
+    """Return the layers that are not checkpointed yet."""
     lists = (module for module in model.modules() if isinstance(module, nn.ModuleList))
     layers = max(lists, key=lambda layers: sum(parameter.numel() for parameter in layers.parameters()))
-    for layer in layers:
-        layer.forward = partial(_checkpointed, layer.forward)
+    return [layer for layer in layers if getattr(layer.forward, "func", None) is not _checkpointed]
 
 
 def _checkpointed(forward: Callable[..., Any], *args: Any, **kwargs: Any) -> Any:

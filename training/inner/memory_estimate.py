@@ -108,7 +108,8 @@ def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
         return copies + workload.largest_matrix * (2 if plan.autocast else 4)
     if plan.autocast and plan.base_dtype == "fp32" and workload.frozen:
         one_layer = max((layer.total for layer in workload.layers), default=0)
-        copies += 2 * (workload.other.total + one_layer if plan.checkpoint_activations else workload.frozen)
+        at_once = workload.other.total + one_layer * (1 + plan.stored_layers)
+        copies += 2 * (at_once if plan.checkpoint_activations else workload.frozen)
     return copies
 
 
@@ -120,15 +121,19 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
         return layers * saved + max(temporary, loss)
     pass_tokens = (plan.pass_rows or workload.step_rows) * workload.context if plan.stream_from else tokens
     # Each token keeps every layer's input, the last layer's output and its gradient, and its row of the mask.
-    kept = pass_tokens * ((layers + 2) * workload.width * _stored_bytes(plan) + workload.context)
-    return kept + max(saved + temporary, loss)
+    inputs = plan.checkpointed_layers(layers) + 2
+    kept = pass_tokens * (inputs * workload.width * _stored_bytes(plan) + workload.context)
+    # The stored activations are freed before the first layer is recomputed.
+    return kept + max(saved + temporary, plan.stored_layers * saved + max(temporary, loss))
 
 
 def _layer_bytes_per_token(
     machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan
 ) -> tuple[int, int]:
     """Return the bytes that a layer saves for its backward pass, and those that it needs only temporarily."""
-    values = workload.activations
+    casts_inputs = (plan.base_dtype == "fp32") == bool(plan.autocast)
+    is_fused = plan.uses_fast_paths and workload.frozen and not casts_inputs
+    values = (is_fused and workload.fused_activations) or workload.activations
     input_bytes = 2 if plan.autocast else 4  # Adapters are fp32 even if the base model is not.
     output_bytes = 2 if plan.autocast else _stored_bytes(plan)
     norm_bytes = 4 if workload.frozen else 8

@@ -41,15 +41,26 @@ class MemoryPlan:
     span the accumulated batches of a step. 0 means all sequences of the step.
     """
     summary: str = ""
+    stored_layers: int = 0
+    """With activation checkpointing, the number of last layers that are exempt from it, because memory allows that."""
+    fast_paths: bool = True
+    """Whether to use ``training.inner.fast_paths``. A compiled model never does."""
+
+    @property
+    def uses_fast_paths(self) -> bool:
+        return self.fast_paths and not self.compile
+
+    def checkpointed_layers(self, layers: int) -> int:
+        """Return how many of the model's ``layers`` recompute their activations."""
+        return layers - self.stored_layers if self.checkpoint_activations else 0
 
 
 def out_of_memory_remedy(device: str, plan: MemoryPlan | None) -> str:
-    """Return what to change if training runs out of memory although ``plan`` was expected to fit."""
-    if plan is not None and not plan.checkpoint_activations:
-        change = "set checkpoint_activations = on in config.toml"
-    else:
-        change = smaller_weights_remedy(device, plan)
-    return f"{change}; then resume from the last checkpoint: gossamer run"
+    """Return what to change if training runs out of memory although ``plan`` was expected to fit.
+
+    By then the trainer has tried smaller micro-batches, activation checkpointing and streaming.
+    """
+    return f"{smaller_weights_remedy(device, plan)}; then resume from the last checkpoint: gossamer run"
 
 
 def smaller_weights_remedy(device: str, plan: MemoryPlan | None) -> str:

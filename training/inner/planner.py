@@ -46,6 +46,7 @@ class Preferences:
     base_precision: Literal["auto", "fp32", "bf16", "4bit"] = "auto"
     base_streaming: Literal["auto", "off", "ram", "disk"] = "auto"
     checkpoint_activations: Literal["auto", "on", "off"] = "auto"
+    fast_paths: bool = True
 
 
 def plan_memory(
@@ -56,7 +57,6 @@ def plan_memory(
     plan = _first_that_fits(machine, workload, preferences)
     if plan is None:
         raise _too_large(machine, workload, preferences)
-    plan = replace(plan, compile=preferences.compile and not plan.stream_from)
     return replace(plan, summary=_summary(machine, workload, plan))
 
 
@@ -77,12 +77,13 @@ def _candidates(
     """Yield the permitted forms of the model, best first, each with the least memory that it can run in."""
     can_checkpoint = preferences.checkpoint_activations != "off"
     dtypes = _base_dtypes(machine, workload, preferences)
-    drafts = [_draft(machine, workload, dtype, preferences.allow_half) for dtype in dtypes]
+    drafts = [_draft(machine, workload, dtype, preferences) for dtype in dtypes]
     sources: list[StreamSource] = []
     if workload.frozen and workload.layers and preferences.base_streaming in ("ram", "disk"):
         sources = ["ram" if preferences.base_streaming == "ram" else "disk"]
     else:
-        yield from (replace(draft, checkpoint_activations=can_checkpoint) for draft in drafts)
+        for draft in drafts:
+            yield replace(draft, checkpoint_activations=can_checkpoint, compile=preferences.compile)
         if workload.frozen and workload.layers and preferences.base_streaming == "auto" and can_checkpoint:
             sources = ["disk"] if machine.shares_system_memory else ["ram", "disk"]
     if "bf16" in dtypes:  # Converting to fp32 would only double the transfers.
@@ -112,11 +113,19 @@ def _base_dtypes(
     return [*dtypes, "nf4"] if machine.fast_4bit else dtypes
 
 
-def _draft(machine: DeviceCapabilities, workload: Workload, dtype: BaseDtype, allow_half: bool) -> MemoryPlan:
-    half = _fast_half_dtype(machine, workload) if allow_half else None
+def _draft(
+    machine: DeviceCapabilities, workload: Workload, dtype: BaseDtype, preferences: Preferences
+) -> MemoryPlan:
+    half = _fast_half_dtype(machine, workload) if preferences.allow_half else None
     if (dtype, half) == ("bf16", "fp16") or (dtype, machine.device) == ("fp32", "cpu"):
         half = None
-    return MemoryPlan(base_dtype=dtype, autocast=half, rows=1, has_frozen_base=bool(workload.frozen))
+    return MemoryPlan(
+        base_dtype=dtype,
+        autocast=half,
+        rows=1,
+        has_frozen_base=bool(workload.frozen),
+        fast_paths=preferences.fast_paths,
+    )
 
 
 def _fast_half_dtype(machine: DeviceCapabilities, workload: Workload) -> HalfDtype | None:
@@ -152,7 +161,7 @@ def _enough_rows(workload: Workload) -> int:
 def _fill_resident(
     machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan, preferences: Preferences
 ) -> MemoryPlan:
-    """Choose the micro-batch size and whether to checkpoint activations."""
+    """Choose the micro-batch size, and checkpoint as few layers as that allows."""
     enough = _enough_rows(workload)
     # On a CPU, leave memory for the user's other programs. Built-in models are small, so keep their batches whole.
     rows_max = enough if machine.device == "cpu" and workload.pretrained else workload.batch
@@ -163,9 +172,17 @@ def _fill_resident(
             plan, rows=_largest(rows_max, lambda n: _fits(machine, workload, replace(plan, rows=n)))
         )
 
-    options = {"auto": (False, True), "on": (True,), "off": (False,)}[preferences.checkpoint_activations]
-    plans = [with_most_rows(option) for option in options]
-    return next((plan for plan in plans if plan.rows >= enough), max(plans, key=lambda plan: plan.rows))
+    if preferences.checkpoint_activations != "auto":
+        return with_most_rows(preferences.checkpoint_activations == "on")
+    storing, recomputing = with_most_rows(False), with_most_rows(True)
+    rows = min(enough, recomputing.rows)
+    if storing.rows >= rows:
+        return storing
+    plan = replace(recomputing, rows=rows)
+    stored = _largest(
+        len(workload.layers) - 1, lambda count: _fits(machine, workload, replace(plan, stored_layers=count))
+    )
+    return replace(plan, stored_layers=stored)
 
 
 def _fill_streamed(machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan) -> MemoryPlan:
@@ -211,7 +228,9 @@ def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) 
     elif plan.rows < workload.batch:
         parts.append(f"micro-batches of {plan.rows} out of {workload.batch} sequences")
     if plan.checkpoint_activations and not plan.stream_from:
-        parts.append("activation checkpointing")
+        layers = len(workload.layers)
+        share = f" in {plan.checkpointed_layers(layers)} of {layers} layers" if plan.stored_layers else ""
+        parts.append(f"activation checkpointing{share}")
     if plan.compile:
         parts.append("compiled")
     needed = _gib(memory_needed(machine, workload, plan))

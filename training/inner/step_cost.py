@@ -42,7 +42,8 @@ def step_cost(workload: Workload, plan: MemoryPlan, operations_per_s: float, byt
     """``operations_per_s`` is the speed of a matrix product, and ``bytes_per_s`` that at which layers arrive."""
     tokens = workload.step_rows * workload.context
     forward_s = 2 * workload.active * tokens / (PRODUCT_SHARE * operations_per_s)
-    backward_s = forward_s * (1 + (not workload.frozen) + plan.checkpoint_activations)
+    layers = len(workload.layers) or 1
+    backward_s = forward_s * (1 + (not workload.frozen) + plan.checkpointed_layers(layers) / layers)
     if not plan.stream_from:
         return StepCost(tokens, forward_s + backward_s)
     passes = -(-workload.step_rows // (plan.pass_rows or workload.step_rows))

@@ -36,7 +36,8 @@ from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
-from gossamer.training.inner.execution import checkpoint_layers, micro_batches, with_dense_targets
+from gossamer.training.inner.execution import micro_batches, with_dense_targets
+from gossamer.training.inner.fast_paths import use_fast_paths
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
@@ -52,6 +53,7 @@ from gossamer.training.models.tuned_model import TunedModel
 from gossamer.training.outer.swarm_scaling import scaled_rate
 from gossamer.training.pooled_tensors import pooled_empty
 from gossamer.training.serialization import read_safetensors, safetensors_parts
+from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec
 
@@ -104,8 +106,8 @@ class Trainer:
         """With ``part = (k, n)``, train on the k-th of n parts of the data.
 
         If ``task`` is given, it must be on ``device`` and replaces the task built from ``data`` and ``part``.
-        Without a ``plan``, batches are processed whole, in bf16 if the device is a GPU that has it. Raises
-        DeviceError for a missing device, DataError if there is too little data, and StreamingError.
+        Without a ``plan``, batches are processed whole and without fast paths, in bf16 if the device is a GPU that has
+        it. Raises DeviceError for a missing device, DataError if there is too little data, and StreamingError.
         """
         self.spec = spec
         self.device = resolve_device(device)
@@ -147,8 +149,8 @@ class Trainer:
         )
         if autocast == "fp16":
             self._check_fp16_range()
-        if plan and plan.checkpoint_activations and not self._runner.is_streaming:
-            checkpoint_layers(self._model)
+        if plan and plan.uses_fast_paths and isinstance(spec.model, HuggingFaceSpec):
+            self._runner.within_memory(partial(use_fast_paths, self._model, self.precision))
         if plan and plan.compile and not self._runner.is_streaming:
             self._compile()
 

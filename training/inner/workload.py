@@ -10,7 +10,7 @@ from typing import Any
 from msgspec import UNSET
 from torch import nn
 
-from gossamer.training.models import huggingface, lora
+from gossamer.training.models import fused_layers, huggingface, lora
 from gossamer.training.models.pretrained_config import is_four_bit
 from gossamer.training.models.streaming.base_reader import decoder_layers_path
 from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
@@ -25,6 +25,8 @@ SAVED_BY_PYTHON_GELU = 4
 """Further values per unit if GELU is written as a formula, as in GPT-2, and is not one kernel."""
 SAVED_BY_RECURRENCE = 20
 """The fp32 values per channel of a Mamba or DeltaNet layer, when it runs without its optional kernels."""
+SHARING_AN_INPUT = ("k_proj", "v_proj", "up_proj")
+"""These layers have the same input as ``q_proj`` or ``gate_proj``."""
 _PYTHON_GELUS = ("NewGELUActivation", "FastGELUActivation", "BloomGelu")
 
 
@@ -40,7 +42,7 @@ class LayerActivations:
     """The values per token that one decoder layer saves for the backward pass, apart from attention scores."""
 
     inputs: int
-    """The inputs of linear layers. Each adapter keeps a copy."""
+    """The inputs of linear layers. An adapter that casts its input keeps a copy of its own."""
     outputs: int
     fp32: int
     """Values that are always kept in fp32: the inputs of normalizations, and the states of recurrent layers."""
@@ -60,6 +62,8 @@ class Workload:
     """The parameters that a token is multiplied with. A mixture of experts uses few of its own."""
     largest_matrix: int
     activations: LayerActivations
+    fused_activations: LayerActivations | None = None
+    """The same with ``training.models.fused_layers``."""
     width: int
     heads: int
     vocabulary: int
@@ -110,16 +114,24 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     in_layers = {parameter for layer in layers for parameter in layer.parameters()}
     heads = _largest(text_config, "num_attention_heads")
     routed = _largest(text_config, "num_experts_per_tok", "top_k_experts", "moe_topk", "moe_k")
+    activations, fused_activations = (
+        max(
+            (
+                _activations(layer, info.width, heads, routed, is_fused=is_fused)
+                for layer in layers or [skeleton]
+            ),
+            key=lambda each: each.inputs + each.outputs,
+        )
+        for is_fused in (False, True)
+    )
     return Workload(
         layers=tuple(_count(layer.parameters(), quantized) for layer in layers),
         other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
         trained=info.trained(model.lora, freeze_towers=model.freeze_towers),
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
         largest_matrix=max((weight.numel() for weight in quantized), default=0),
-        activations=max(
-            (_activations(layer, info.width, heads, routed) for layer in layers or [skeleton]),
-            key=lambda each: each.inputs + each.outputs,
-        ),
+        activations=activations,
+        fused_activations=fused_activations,
         width=info.width,
         heads=heads,
         vocabulary=info.vocabulary,
@@ -184,25 +196,39 @@ def _active_parameters(layer: nn.Module, routed: int) -> int:
     )
 
 
-def _activations(layer: nn.Module, width: int, heads: int, routed: int) -> LayerActivations:
+def _activations(
+    layer: nn.Module, width: int, heads: int, routed: int, *, is_fused: bool
+) -> LayerActivations:
     """Derive a layer's activations from the shapes of its weights. Each token goes to ``routed`` experts."""
-    inputs, outputs, fp32, widest = 0, 0, 0, width
-    for module in layer.modules():
+    inputs, outputs, fused, fp32, widest = 0, 0, 0, 0, width
+    mlps: list[Any] = [each for each in layer.modules() if is_fused and fused_layers.is_gated_mlp(each)]
+    for mlp in mlps:
+        fused += mlp.up_proj.in_features + 2 * mlp.up_proj.out_features
+        widest = max(widest, mlp.up_proj.out_features)
+    in_mlps = {module for mlp in mlps for module in mlp.modules()}
+    for path, module in layer.named_modules():
         weight = getattr(module, "weight", None)
+        if module in in_mlps:
+            continue
         if type(module).__name__.endswith("Norm"):
             size = width if weight is None else weight.numel()
-            fp32 += size if size * heads > 4 * width else size * heads  # Small ones apply to each head.
+            size = size if size * heads > 4 * width else size * heads  # Small ones apply to each head.
+            if is_fused and fused_layers.is_rms_norm(module):
+                fused += size
+            else:
+                fp32 += size
         elif isinstance(module, nn.Conv1d):
             fp32 += SAVED_BY_RECURRENCE * module.out_channels
         elif weight is not None and weight.dim() == 2:
             fan_out, fan_in = weight.shape[::-1] if type(module).__name__ == "Conv1D" else weight.shape
-            inputs, outputs, widest = inputs + fan_in, outputs + fan_out, max(widest, fan_in, fan_out)
+            inputs += 0 if is_fused and path.rpartition(".")[2] in SHARING_AN_INPUT else fan_in
+            outputs, widest = outputs + fan_out, max(widest, fan_in, fan_out)
     for name, weight in layer.named_parameters():
         if _is_experts(name, weight):
             size = routed * (width if "down" in name else weight[0].numel() // width)
             outputs, widest = outputs + size, max(widest, size)
     gelus = sum(type(module).__name__ in _PYTHON_GELUS for module in layer.modules())
-    outputs = int(SAVED_PER_OUTPUT * outputs) + gelus * SAVED_BY_PYTHON_GELU * widest
+    outputs = int(SAVED_PER_OUTPUT * outputs) + gelus * SAVED_BY_PYTHON_GELU * widest + fused
     return LayerActivations(inputs, outputs, fp32, widest)
 
 

@@ -260,6 +260,20 @@ def weight_conversions(model: Any) -> tuple[Any, list[Any]]:
     return core_model_loading, conversion_mapping.get_model_conversion_mapping(model)
 
 
+def llama_layers() -> Any:
+    """Return the module that defines Llama's layers, which many other architectures copy."""
+    from transformers.models.llama import modeling_llama
+
+    return modeling_llama
+
+
+def attention_registries() -> tuple[Any, Any]:
+    """Return the registries of the functions that build attention masks, and of those that compute attention."""
+    from transformers import AttentionInterface, AttentionMaskInterface
+
+    return AttentionMaskInterface(), AttentionInterface()
+
+
 def dequantize_mxfp4(blocks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
     """Return the bf16 weights (experts, inputs, outputs) of experts that are stored in mxfp4."""
     from transformers.integrations.mxfp4 import convert_moe_packed_tensors

@@ -37,8 +37,20 @@ MAMBA_TYPES = frozenset({"falcon_h1", "falcon_mamba", "mamba", "mamba2", "nemotr
 
 def add_adapters(model: Any, lora: LoraSpec, *, seed: int, freeze_towers: bool = False) -> None:
     """Add adapters to ``model``, which may be on ``meta``, and freeze the rest. Raises PretrainedError."""
+    inject_adapters(model, lora, _targets(model, lora.target_modules, freeze_towers=freeze_towers))
+    for name, layer in _adapted(model):
+        device = layer.get_base_layer().weight.device
+        a, b = layer.lora_A[ADAPTER], layer.lora_B[ADAPTER]
+        initial = a.weight
+        if device.type != "meta" or lora.freeze_a:  # Exports need the values of a frozen A, even on meta.
+            initial = initial_a(seed, name, a.weight.shape)
+        a.weight = nn.Parameter(initial if device.type == "meta" else initial.to(device), not lora.freeze_a)
+        b.weight = nn.Parameter(torch.zeros(b.weight.shape, device=device))
+
+
+def inject_adapters(model: nn.Module, lora: LoraSpec, targets: Mapping[str, nn.Module]) -> None:
+    """Freeze ``model``, and give the layers ``targets`` adapters whose weights are on ``meta``."""
     peft = _library()
-    targets = _targets(model, lora.target_modules, freeze_towers=freeze_towers)
     model.requires_grad_(False)
     with warnings.catch_warnings():
         # peft warns when it sets fan_in_fan_out for Conv1D, which is correct.
@@ -49,14 +61,6 @@ def add_adapters(model: Any, lora: LoraSpec, *, seed: int, freeze_towers: bool =
             raise _not_adaptable(str(error).strip().partition("\n")[0]) from error
     for name in sorted(dict(_adapted(model)).keys() ^ targets.keys()):
         raise _not_adaptable(f"it does not treat {name} as requested")
-    for name, layer in _adapted(model):
-        device = layer.get_base_layer().weight.device
-        a, b = layer.lora_A[ADAPTER], layer.lora_B[ADAPTER]
-        initial = a.weight
-        if device.type != "meta" or lora.freeze_a:  # Exports need the values of a frozen A, even on meta.
-            initial = initial_a(seed, name, a.weight.shape)
-        a.weight = nn.Parameter(initial if device.type == "meta" else initial.to(device), not lora.freeze_a)
-        b.weight = nn.Parameter(torch.zeros(b.weight.shape, device=device))
 
 
 def adapter_config(model: Any, lora: LoraSpec) -> Any:

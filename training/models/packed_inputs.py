@@ -12,6 +12,7 @@ either way, so members agree on the data whatever their probes find.
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import inspect
 from collections.abc import Iterator
@@ -20,7 +21,9 @@ from typing import Any, NamedTuple
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.devices.agreement import reason_of
 from gossamer.training.models.output_head import OutputHead, probe_output_head
+from gossamer.training.models.packed_attention import attending_within, kernels_for
 
 NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 """Model types that do not infer document boundaries from position ids."""
@@ -67,6 +70,22 @@ def probe_packing(model: Any) -> None:
     model.forward.packs = model.forward.isolates_documents()
 
 
+def probe_unmasked_attention(model: Any) -> str | None:
+    """Train with ``training.models.packed_attention`` if it suits ``model``. Return the reason if it then fails."""
+    forward, device = model.forward, model.get_input_embeddings().weight.device
+    uses_sdpa = model.config.get_text_config()._attn_implementation == "sdpa"
+    if not (forward.packs and uses_sdpa and model._supports_attention_backend and kernels_for(device)):
+        return None
+    forward.is_unmasked = True
+    try:
+        reason = None if forward.isolates_documents() else "documents in one row affect each other"
+    except Exception as error:  # An architecture that computes with its mask can raise anything.
+        forward.is_unmasked = False
+        return reason_of(error)
+    forward.is_unmasked = reason is None
+    return reason
+
+
 def packs_documents(model: Any) -> bool:
     """Return whether the probe allowed ``model`` to process several documents in one sequence."""
     return bool(model.forward.packs)
@@ -82,6 +101,7 @@ class _PackedForward:
     def __init__(self, model: Any) -> None:
         functools.update_wrapper(self, model.forward, updated=())  # transformers inspects the signature.
         self.packs = False
+        self.is_unmasked = False
         self._model = model
         self._forward = model.forward
         self._logit_indices: Tensor | None = None
@@ -135,8 +155,11 @@ class _PackedForward:
 
     def _logits(self, inputs: PackedInputs) -> Tensor:
         kwargs = {"input_ids": inputs.tokens, "use_cache": False}
+        attention: contextlib.AbstractContextManager[None] = contextlib.nullcontext()
         if inputs.positions is not None:
             kwargs["position_ids"] = inputs.positions
+            if self.is_unmasked and torch.is_grad_enabled():
+                attention = attending_within(inputs.positions)
             if self._needs_mask:
                 dtype = self._model.get_input_embeddings().weight.dtype
                 kwargs["attention_mask"] = _document_mask(inputs.positions, dtype)
@@ -144,7 +167,8 @@ class _PackedForward:
         head_inputs: list[Tensor] = []
         self._head_inputs = head_inputs if inputs.skips_head else None
         try:
-            logits: Tensor = self._forward(**kwargs).logits
+            with attention:
+                logits: Tensor = self._forward(**kwargs).logits
         finally:
             self._logit_indices = self._head_inputs = None
         if inputs.skips_head:

@@ -82,7 +82,7 @@ def write_index(files: Sequence[Path]) -> None:
     for file in files:
         weight_map |= dict.fromkeys(WeightFile(file).tensors(), file.name)
     index = {"metadata": {"total_size": sum(file.stat().st_size for file in files)}, "weight_map": weight_map}
-    (files[0].parent / INDEX).write_text(json.dumps(index, indent=2), encoding="utf-8")
+    (files[0].parent / INDEX).write_text(json.dumps(index, indent=2), encoding="utf-8", newline="\n")
 
 
 def stored_dtype(files: Sequence[Path]) -> torch.dtype:

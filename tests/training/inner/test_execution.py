@@ -46,8 +46,12 @@ def changed(**changes: object) -> MemoryPlan:
 
 @pytest.mark.parametrize(
     "fit",
-    [changed(rows=1), changed(rows=3), changed(checkpoint_activations=True)],
-    ids=["one", "three", "checkpointed"],
+    [
+        changed(rows=1),
+        changed(rows=3),
+        *(changed(checkpoint_activations=True, stored_layers=n) for n in (0, 1)),
+    ],
+    ids=["one", "three", "checkpointed", "partly checkpointed"],
 )
 def test_memory_plan_does_not_change_the_result(
     steps: Callable[[MemoryPlan], tuple[float, Tensor]], fit: MemoryPlan
@@ -136,10 +140,12 @@ def test_dense_targets_have_a_fixed_shape() -> None:
 
 def test_activation_checkpointing_saves_memory() -> None:
     spec = GptSpec(layers=8, width=32, heads=2, context=64)
-    models = [GPT(spec, torch.Generator().manual_seed(0)) for _ in range(2)]
+    models = [GPT(spec, torch.Generator().manual_seed(0)) for _ in range(3)]
     checkpoint_layers(models[1])
+    checkpoint_layers(models[2], stored_layers=6)
     tokens = torch.randint(256, (4, 64), generator=torch.Generator().manual_seed(1))
-    saved, checkpointed = (saved_bytes(model, tokens) for model in models)
+    saved, checkpointed, partly = (saved_bytes(model, tokens) for model in models)
     assert checkpointed < saved / 3
+    assert saved - partly == pytest.approx((saved - checkpointed) * 2 / 8, rel=0.01)
     for whole, recomputed in zip(models[0].parameters(), models[1].parameters(), strict=True):
         assert torch.allclose(whole.grad, recomputed.grad, atol=1e-6)

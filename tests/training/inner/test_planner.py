@@ -148,9 +148,7 @@ def test_a_gpu_stores_the_base_in_bf16_if_fp32_does_not_fit(machine: DeviceCapab
     ],
 )
 def test_out_of_memory_advice_is_a_saving_that_is_not_yet_in_use(machine, work, remedy: str) -> None:
-    assert "checkpoint_activations = on" in out_of_memory_remedy(machine.device, plan(machine, work("135M")))
-    saving = plan(machine, work("135M"), checkpoint_activations="on")
-    assert remedy in out_of_memory_remedy(machine.device, saving)
+    assert remedy in out_of_memory_remedy(machine.device, plan(machine, work("135M")))
 
 
 def test_full_fine_tuning_ignores_the_settings_for_a_frozen_base() -> None:
@@ -162,7 +160,20 @@ def test_low_memory_uses_micro_batches_then_checkpointing() -> None:
     long = replace(adapted("135M"), context=2048, batch=16)
     fits = [plan(card(memory), long) for memory in (140, 12, 4, 1.3)]
     seen = [(fit.rows, fit.checkpoint_activations) for fit in fits]
-    assert seen == [(16, False), (4, False), (1, False), (1, True)]
+    assert seen == [(16, False), (8, False), (2, False), (1, True)]
+
+
+@pytest.mark.parametrize("memory_gib", [19, 20, 21])
+def test_only_as_many_layers_are_checkpointed_as_memory_requires(memory_gib: int) -> None:
+    machine, work = card(memory_gib), replace(adapted("8B"), context=1024)
+    fit = plan(machine, work)
+    one_more = replace(fit, stored_layers=fit.stored_layers + 1)
+    budget = MEMORY_SHARE * machine.memory
+    assert memory_needed(machine, work, fit) <= budget < memory_needed(machine, work, one_more)
+    assert f"activation checkpointing in {32 - fit.stored_layers} of 32 layers" in fit.summary
+    assert plan(machine, work, checkpoint_activations="on").stored_layers == 0
+    for without_fast_paths in ({"fast_paths": False}, {"compile": True}):
+        assert plan(machine, work, **without_fast_paths).stored_layers < fit.stored_layers
 
 
 def test_cpu_micro_batches_are_no_larger_than_useful() -> None:

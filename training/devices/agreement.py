@@ -1,0 +1,47 @@
+"""Compares a fast computation with the plain one, on the device that will run it."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Sequence
+from typing import TypeAlias
+
+import torch
+from torch import Tensor
+
+from gossamer.common.out_of_memory import is_out_of_memory
+
+TOLERANCES = {torch.float32: 1e-3, torch.float16: 1e-2, torch.bfloat16: 4e-2}
+"""Relative errors, by the dtype of the computation. Rounding gives a fifth of these at most, and a fault far more."""
+
+Computation: TypeAlias = Callable[[], Sequence[Tensor]]
+
+
+def disagreement(fast: Computation, plain: Computation, dtype: torch.dtype) -> str | None:
+    """Return why ``fast`` cannot replace ``plain``, or None if it can. Running out of memory is raised."""
+    try:
+        pairs = [
+            (ours.cpu().float(), theirs.cpu().float()) for ours, theirs in zip(fast(), plain(), strict=True)
+        ]
+        errors = [float((ours - theirs).norm() / theirs.norm()) for ours, theirs in pairs]
+    except Exception as error:  # A missing or faulty kernel can raise anything.
+        return reason_of(error)
+    wrong = [error for error in errors if not error <= TOLERANCES[dtype]]
+    return f"its results differ by {wrong[0]:.1%}" if wrong else None
+
+
+def reason_of(error: Exception) -> str:
+    """Describe the failure of a fast path in one line. Raises ``error`` if it is a lack of memory."""
+    if is_out_of_memory(error):
+        raise error
+    return f"{type(error).__name__}: {str(error).strip()}".splitlines()[0][:200]
+
+
+def sample(*shape: int, seed: int) -> Tensor:
+    """Return normally distributed values on the CPU, without touching the global generator."""
+    return torch.randn(shape, generator=torch.Generator().manual_seed(seed), device="cpu")
+
+
+def with_gradients(outputs: Tensor, inputs: Sequence[Tensor]) -> list[Tensor]:
+    """Return ``outputs``, and the gradients of ``inputs`` for a fixed random gradient of them."""
+    gradient = sample(*outputs.shape, seed=0).to(outputs.device, outputs.dtype)
+    return [outputs.detach(), *torch.autograd.grad(outputs, inputs, gradient)]

@@ -1,0 +1,92 @@
+"""Switches a Hugging Face model to faster layers, after checking each against the plain one on the model's device.
+
+The layers are checked in a small model with random weights. In the real one the adapters start at zero, which would
+hide faults, and the weights may be streamed.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from dataclasses import dataclass
+from functools import partial
+from typing import Any
+
+import structlog
+import torch
+from torch import Tensor, nn
+
+from gossamer.training.devices import agreement
+from gossamer.training.inner.precision import HALF_DTYPES, MixedPrecision
+from gossamer.training.models import fused_layers, huggingface, lora
+from gossamer.training.models.packed_inputs import probe_unmasked_attention
+from gossamer.training.spec.models import LoraSpec
+
+WIDTH, INNER_WIDTH, TOKENS = 64, 160, 24
+
+log = structlog.get_logger()
+
+
+@dataclass(frozen=True, slots=True)
+class FastLayer:
+    name: str
+    suits: Callable[[nn.Module], bool]
+    forward: Callable[[Any, Tensor], Tensor]
+
+    def install(self, model: nn.Module) -> None:
+        for module in filter(self.suits, model.modules()):
+            module.forward = partial(self.forward, module)
+
+
+FAST_LAYERS = (
+    FastLayer("adapters", fused_layers.is_adapted, fused_layers.adapted_forward),
+    FastLayer("gated MLPs", fused_layers.is_gated_mlp, fused_layers.gated_mlp_forward),
+    FastLayer("RMS normalization", fused_layers.is_rms_norm, fused_layers.rms_norm_forward),
+)
+
+
+def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
+    """Install the fast paths that suit ``model`` and pass their self-tests. Report those that fail."""
+    with precision.autocast():
+        if reason := probe_unmasked_attention(model):
+            log.info("this architecture needs a dense attention mask, which is slower", reason=reason)
+    if not any(map(fused_layers.is_adapted, model.modules())):
+        return
+    weight = model.get_input_embeddings().weight
+    dtype = HALF_DTYPES[precision.dtype] if precision.dtype else weight.dtype
+    for layer in FAST_LAYERS:
+        if any(map(layer.suits, model.modules())):
+            fast, plain = (partial(_small_step, each, weight, precision) for each in (layer, None))
+            if reason := agreement.disagreement(fast, plain, dtype):
+                log.warning(
+                    f"the fast path for {layer.name} failed its self-test: training without it", reason=reason
+                )
+            else:
+                layer.install(model)
+
+
+def _small_step(layer: FastLayer | None, like: Tensor, precision: MixedPrecision) -> list[Tensor]:
+    """Return the outputs and gradients of a small model whose frozen weights have the dtype and device of ``like``."""
+    model = _small_model(like)
+    if layer is not None:
+        layer.install(model)
+    inputs = agreement.sample(2, TOKENS, WIDTH, seed=1).to(like).requires_grad_()
+    with precision.autocast():
+        outputs = model(inputs)
+    return agreement.with_gradients(
+        outputs, [inputs, *(each for each in model.parameters() if each.requires_grad)]
+    )
+
+
+def _small_model(like: Tensor) -> nn.Module:
+    llama = huggingface.llama_layers()
+    config = llama.LlamaConfig(hidden_size=WIDTH, intermediate_size=INNER_WIDTH, num_attention_heads=1)
+    with torch.device("meta"):
+        model = nn.Sequential(llama.LlamaRMSNorm(WIDTH), llama.LlamaMLP(config))
+        linear = {path: each for path, each in model.named_modules() if isinstance(each, nn.Linear)}
+        lora.inject_adapters(model, LoraSpec(), linear)
+    for seed, (name, each) in enumerate(list(model.named_parameters()), start=2):
+        values = agreement.sample(*each.shape, seed=seed) * (each.shape[-1] ** -0.5 if each.dim() == 2 else 1)
+        values = values.to(like.device, torch.float32 if each.requires_grad else like.dtype)
+        path, _, attribute = name.rpartition(".")
+        setattr(model.get_submodule(path), attribute, nn.Parameter(values, each.requires_grad))
+    return model

@@ -1,0 +1,116 @@
+"""Versions of three layers that move and save less data in a LoRA step than those of peft and transformers.
+
+Between the matrix products, a GPU spends its time reading and writing activations. These versions consist of ordinary
+PyTorch operators, so they need no compiler. Each replaces the ``forward`` of a module, and calls the original when
+gradients are off or the dtypes do not suit it. ``training.inner.fast_paths`` checks and installs them.
+
+Shape suffixes: N tokens, I inputs, O outputs, R rank.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from typing import Any
+
+import torch
+from torch import Tensor, nn
+from torch.autograd.function import once_differentiable
+from torch.nn import functional as F
+from torch.utils.checkpoint import checkpoint
+
+from gossamer.training.models.huggingface import llama_layers
+from gossamer.training.models.lora import ADAPTER
+
+
+def is_adapted(module: nn.Module) -> bool:
+    return hasattr(module, "lora_A")
+
+
+def adapted_forward(layer: Any, inputs: Tensor) -> Tensor:
+    """peft casts the input to fp32, only for autocast to cast it back, and scales and adds in separate passes."""
+    if not _can_fuse(layer, inputs):
+        return _original(layer, inputs)
+    inputs_NI = inputs.reshape(-1, inputs.shape[-1])
+    outputs_NO = _with_update(layer, inputs_NI, _reduced(layer, inputs_NI))
+    return outputs_NO.view(*inputs.shape[:-1], outputs_NO.shape[-1])
+
+
+def is_gated_mlp(module: nn.Module) -> bool:
+    return _has_same_code(type(module).forward, llama_layers().LlamaMLP.forward)
+
+
+def gated_mlp_forward(mlp: Any, inputs: Tensor) -> Tensor:
+    """Recompute the activation function and the product in the backward pass. They are half of what an MLP saves."""
+    down = mlp.down_proj
+    if not torch.is_grad_enabled() or (is_adapted(down) and not _can_fuse(down, inputs)):
+        return _original(mlp, inputs)
+
+    def product(gate: Tensor, up: Tensor) -> tuple[Tensor, Tensor | None]:
+        hidden_NI = (mlp.act_fn(gate) * up).flatten(0, -2)
+        return hidden_NI, _reduced(down, hidden_NI) if is_adapted(down) else None
+
+    hidden_NI, reduced_NR = checkpoint(
+        product, mlp.gate_proj(inputs), mlp.up_proj(inputs), use_reentrant=False, preserve_rng_state=False
+    )
+    outputs_NO: Tensor = down(hidden_NI) if reduced_NR is None else _with_update(down, hidden_NI, reduced_NR)
+    return outputs_NO.view(*inputs.shape[:-1], outputs_NO.shape[-1])
+
+
+def is_rms_norm(module: nn.Module) -> bool:
+    return _has_same_code(type(module).forward, llama_layers().LlamaRMSNorm.forward)
+
+
+def rms_norm_forward(norm: Any, inputs: Tensor) -> Tensor:
+    """transformers makes several fp32 copies of the input, and saves one. Here only the sums are in fp32."""
+    if not torch.is_grad_enabled() or norm.weight.requires_grad or norm.weight.dtype != inputs.dtype:
+        return _original(norm, inputs)
+    outputs: Tensor = _FrozenRmsNorm.apply(inputs, norm.weight, norm.variance_epsilon)  # type: ignore[no-untyped-call]
+    return outputs
+
+
+class _FrozenRmsNorm(torch.autograd.Function):
+    @staticmethod
+    def forward(ctx: Any, inputs: Tensor, weight: Tensor, epsilon: float) -> Tensor:
+        length = torch.linalg.vector_norm(inputs, dim=-1, keepdim=True, dtype=torch.float32)
+        scale = length.square_().div_(inputs.shape[-1]).add_(epsilon).rsqrt_()
+        normalized = torch.mul(inputs, scale, out=torch.empty_like(inputs))
+        ctx.save_for_backward(normalized, scale, weight)
+        return normalized * weight
+
+    @staticmethod
+    @once_differentiable
+    def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, None, None]:
+        normalized, scale, weight = ctx.saved_tensors
+        gradient = gradient * weight
+        projection = (gradient * normalized).mean(-1, keepdim=True)
+        return gradient.addcmul_(normalized, projection, value=-1).mul_(scale), None, None
+
+
+def _can_fuse(layer: Any, inputs: Tensor) -> bool:
+    """Without autocast, the adapters of a 16-bit model compute in fp32, and need the cast."""
+    has_same_dtype = inputs.dtype == layer.lora_A[ADAPTER].weight.dtype
+    return torch.is_grad_enabled() and (has_same_dtype or torch.is_autocast_enabled(inputs.device.type))
+
+
+def _reduced(layer: Any, inputs_NI: Tensor) -> Tensor:
+    return F.linear(inputs_NI, layer.lora_A[ADAPTER].weight)
+
+
+def _with_update(layer: Any, inputs_NI: Tensor, reduced_NR: Tensor) -> Tensor:
+    outputs_NO: Tensor = layer.base_layer(inputs_NI)
+    b_RO = layer.lora_B[ADAPTER].weight.to(outputs_NO.dtype).T
+    return outputs_NO.addmm_(reduced_NR.to(outputs_NO.dtype), b_RO, alpha=layer.scaling[ADAPTER])
+
+
+def _original(module: nn.Module, inputs: Tensor) -> Tensor:
+    outputs: Tensor = type(module).forward(module, inputs)
+    return outputs
+
+
+def _has_same_code(first: Callable[..., Any], second: Callable[..., Any]) -> bool:
+    """transformers copies Llama's layers into other architectures, and gives the same names to layers that differ."""
+    codes = getattr(first, "__code__", None), second.__code__
+    return all(
+        getattr(codes[0], part, None) == getattr(codes[1], part)
+        for part in ("co_code", "co_names", "co_consts")
+    )

@@ -1,0 +1,229 @@
+"""Causal attention within the documents of packed rows, without a dense mask.
+
+Given a mask, PyTorch cannot use FlashAttention, and computes the scores of every pair of tokens in a row. The kernels
+here take the documents' lengths instead. Each is compared with masked attention before its first use.
+
+This wraps the two functions that transformers registers as ``sdpa``. Inside ``attending_within``, the one that builds
+masks returns ``Documents``, which the model passes to the other like any mask. Elsewhere both behave as before.
+
+Shape suffixes: N tokens of all rows, H heads, D head size, B rows, T tokens in a row.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+from collections.abc import Callable, Iterator, Sequence
+from contextvars import ContextVar
+from dataclasses import dataclass
+from itertools import accumulate
+from typing import Any, TypeAlias
+
+import structlog
+import torch
+from torch import Tensor
+from torch.nn import functional as F
+
+from gossamer.training.devices import agreement
+from gossamer.training.models.huggingface import attention_registries
+
+CHECKED_LENGTHS = (70, 1, 150, 35)
+"""The documents with which kernels are checked. They start and end inside the kernels' tiles."""
+
+log = structlog.get_logger()
+
+_positions: ContextVar[Tensor | None] = ContextVar("positions", default=None)
+
+
+@dataclass(frozen=True, slots=True)
+class Documents:
+    lengths: Sequence[int]
+    offsets: Tensor
+    """The index of each document's first token, followed by the number of tokens. In int32, on the device."""
+    dense_mask: Callable[[], Tensor | None]
+
+    @classmethod
+    def of(
+        cls, lengths: Sequence[int], device: torch.device, dense_mask: Callable[[], Tensor | None]
+    ) -> Documents:
+        offsets = torch.tensor([0, *accumulate(lengths)], dtype=torch.int32, device=device)
+        return cls(lengths, offsets, functools.cache(dense_mask))
+
+
+Kernel: TypeAlias = Callable[[Tensor, Tensor, Tensor, Documents, float | None], Tensor]
+"""Maps queries, keys and values (N, H, D) and a scale to outputs (N, H, D). Keys and values may have fewer heads."""
+
+
+def flash_attention(
+    query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
+) -> Tensor:
+    """Needs 16 bits, an Ampere GPU or later, and a recent build of PyTorch with FlashAttention."""
+    from torch.nn.attention.varlen import varlen_attn
+
+    offsets, longest = documents.offsets, max(documents.lengths)
+    outputs = varlen_attn(
+        query,
+        key,
+        value,
+        offsets,
+        offsets,
+        longest,
+        longest,
+        scale=scale,
+        window_size=(-1, 0),
+        enable_gqa=True,
+    )
+    assert isinstance(outputs, Tensor)
+    return outputs
+
+
+def efficient_attention(
+    query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
+) -> Tensor:
+    """The kernel that PyTorch uses for nested tensors on older GPUs, in fp32, and on Windows."""
+    offsets, longest = documents.offsets, max(documents.lengths)
+    outputs: Tensor = torch.ops.aten._efficient_attention_forward(
+        *(_with_heads(each, query.shape[1])[None] for each in (query, key, value)),
+        bias=None,
+        cu_seqlens_q=offsets,
+        cu_seqlens_k=offsets,
+        max_seqlen_q=longest,
+        max_seqlen_k=longest,
+        dropout_p=0.0,
+        custom_mask_type=1,  # Causal.
+        compute_log_sumexp=True,
+        scale=scale,
+    )[0]
+    return outputs.squeeze(0)
+
+
+def attention_by_document(
+    query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
+) -> Tensor:
+    """One call for each document. On a GPU, launching so many kernels would cost more than it saves."""
+    outputs = [
+        _attend(*parts, is_causal=True, scale=scale, enable_gqa=True)
+        for parts in zip(
+            *(torch.split(each, list(documents.lengths)) for each in (query, key, value)), strict=True
+        )
+    ]
+    return torch.cat(outputs)
+
+
+def kernels_for(device: torch.device) -> list[Kernel]:
+    """Return the kernels to try, fastest first. An Apple GPU would compile and keep a graph for every length."""
+    by_type: dict[str, list[Kernel]] = {"cuda": [flash_attention, efficient_attention], "mps": []}
+    return by_type.get(device.type, [attention_by_document])
+
+
+@contextlib.contextmanager
+def attending_within(positions_BT: Tensor) -> Iterator[None]:
+    """Use the kernels for a model that this thread calls in the block with these position ids."""
+    _register()
+    token = _positions.set(positions_BT)
+    try:
+        yield
+    finally:
+        _positions.reset(token)
+
+
+def document_lengths(positions_BT: Tensor) -> list[int]:
+    """As in transformers, a document ends with its row, or where the next position is not its own plus one."""
+    positions_BT = positions_BT.cpu()
+    is_start = positions_BT.diff(prepend=positions_BT[:, :1]) != 1
+    starts = is_start.flatten().nonzero()[:, 0]
+    return starts.diff(append=torch.tensor([is_start.numel()])).tolist()
+
+
+@functools.cache
+def _register() -> None:
+    for registry, wrapper in zip(attention_registries(), (_mask, _attention), strict=True):
+        registry.register("sdpa", functools.partial(wrapper, registry["sdpa"]))
+
+
+def _mask(original: Callable[..., Tensor | None], *args: Any, **options: Any) -> Documents | Tensor | None:
+    dense_mask = functools.partial(original, *args, **options)
+    positions_BT = _positions.get()
+    has_own_pattern = options.get("use_vmap") or "allow_is_bidirectional_skip" in options
+    if positions_BT is None or has_own_pattern or options.get("attention_mask") is not None:
+        return dense_mask()
+    lengths, window = document_lengths(positions_BT), options.get("local_size")
+    if window and window < max(lengths):
+        return dense_mask()
+    return Documents.of(lengths, positions_BT.device, dense_mask)
+
+
+def _attention(
+    original: Callable[..., Any],
+    module: Any,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Any,
+    *args: Any,
+    **options: Any,
+) -> Any:
+    """Queries, keys and values have the shape (B, H, T, D), and outputs (B, T, H, D)."""
+    if not isinstance(attention_mask, Documents):
+        return original(module, query, key, value, attention_mask, *args, **options)
+    device, tensors = query.device, (query, key, value)
+    dtype = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else query.dtype
+    changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
+    is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
+    heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
+    if not is_plain or (kernel := checked_kernel(device, dtype, heads)) is None:
+        return original(module, query, key, value, attention_mask.dense_mask(), *args, **options)
+    query_NHD, key_NHD, value_NHD = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in tensors)
+    outputs_NHD = kernel(query_NHD, key_NHD, value_NHD, attention_mask, options.get("scaling"))
+    return outputs_NHD.view(len(query), -1, *outputs_NHD.shape[1:]), None
+
+
+@functools.cache
+def checked_kernel(
+    device: torch.device, dtype: torch.dtype, heads: tuple[tuple[int, int], ...]
+) -> Kernel | None:
+    """Return the first kernel that agrees with masked attention, if any.
+
+    ``heads`` has the number and the size of the heads of the queries, the keys and the values.
+    """
+    documents = Documents.of(CHECKED_LENGTHS, device, lambda: None)
+
+    def run(kernel: Kernel) -> list[Tensor]:
+        samples = (agreement.sample(sum(CHECKED_LENGTHS), *each, seed=n + 1) for n, each in enumerate(heads))
+        query, key, value = inputs = [each.to(device, dtype).requires_grad_() for each in samples]
+        # The caller may be a checkpointed layer, whose hooks must not see these tensors.
+        with (
+            torch.enable_grad(),
+            torch.autograd.graph.saved_tensors_hooks(Tensor.detach, lambda saved: saved),
+        ):
+            return agreement.with_gradients(kernel(query, key, value, documents, 0.1), inputs)
+
+    reasons: dict[str, str] = {}
+    for kernel in kernels_for(device):
+        reason = agreement.disagreement(functools.partial(run, kernel), lambda: run(_masked_attention), dtype)
+        if reason is None:
+            log.info("packed rows attend without a mask", kernel=kernel.__name__, **reasons)
+            return kernel
+        reasons[kernel.__name__] = reason
+    log.warning(
+        "no kernel for packed attention passed its self-test: training with a mask, which is slower",
+        **reasons,
+    )
+    return None
+
+
+def _masked_attention(
+    query: Tensor, key: Tensor, value: Tensor, documents: Documents, scale: float | None
+) -> Tensor:
+    mask = torch.block_diag(*(torch.ones(length, length) for length in documents.lengths)).tril().bool()  # type: ignore[no-untyped-call]
+    tensors = (_with_heads(each, query.shape[1]) for each in (query, key, value))
+    return _attend(*tensors, attn_mask=mask.to(query.device), scale=scale)
+
+
+def _attend(*tensors_NHD: Tensor, **options: Any) -> Tensor:
+    query, key, value = (each[None].transpose(1, 2) for each in tensors_NHD)
+    return F.scaled_dot_product_attention(query, key, value, **options).transpose(1, 2).squeeze(0)
+
+
+def _with_heads(tensor_NHD: Tensor, heads: int) -> Tensor:
+    return tensor_NHD[:, :, None].expand(-1, -1, heads // tensor_NHD.shape[1], -1).flatten(1, 2)
