@@ -20,8 +20,8 @@ RUN case "$ACCELERATOR" in \
 
 # The compiler is only for the merge kernels. scripts/requirements.py avoids compiling any dependency.
 RUN apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev
-COPY pyproject.toml setup.py README.md LICENSE ./
-COPY scripts/requirements.py scripts/build_backend.py scripts/
+COPY pyproject.toml README.md LICENSE ./
+COPY scripts/requirements.py scripts/build_backend.py scripts/kernel_build.py scripts/
 RUN python scripts/requirements.py huggingface > requirements.txt \
     && pip install -c constraints.txt -r requirements.txt
 COPY gossamer gossamer

@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install demo docs compare test test-system test-slow test-gpu test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install wheels demo docs compare test test-system test-slow test-gpu test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -12,6 +12,7 @@ VENV := .venv
 BIN := $(VENV)/bin
 READY := $(VENV)/.ready
 DOCS_VENV ?= .venv-docs
+WHEELS_VENV := .venv-wheels
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
 # One thread per process, because the tests already run in parallel.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q
@@ -23,6 +24,9 @@ UNIT := -n $(WORKERS) --dist worksteal tests --ignore tests/benchmarks -m "not s
 SYSTEM_FILES = tests/benchmarks $(sort $(shell grep -rl --include 'test_*.py' mark.system tests))
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
+
+wheels: $(WHEELS_VENV)/.ready  ## wheels with the C kernels for Linux, macOS and Windows, in dist/. For one: PLATFORMS=win_amd64
+	$(WHEELS_VENV)/bin/python scripts/build_wheels.py $(PLATFORMS)
 
 demo: $(READY)  ## train four nodes and a single-node baseline on this machine (about two minutes)
 	$(BIN)/gossamer testnet up --run examples/demo.toml --nodes 4 --alone 1 --fresh --dir demo
@@ -46,6 +50,10 @@ test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours
 
 test-gpu: $(READY)  ## the device tests and a speed comparison on this machine's GPU, as a report to send us
 	@$(BIN)/python -m benchmarks.throughput.gpu_report $(WITH_DEVICES)
+
+test-cpus: PLATFORMS := manylinux_2_28_x86_64 manylinux_2_28_aarch64
+test-cpus: wheels  ## the kernels of the Linux wheels give equal results on ARM and older x86 CPUs, under qemu
+	PYTHON=$(PYTHON) bash scripts/emulate_cpus.sh
 
 # Run the unit tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
 # torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0
@@ -114,7 +122,7 @@ homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-docs site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-docs $(WHEELS_VENV) build dist site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(DOCS_VENV)/bin/python || $(PYTHON) -m venv $(DOCS_VENV)
@@ -122,12 +130,17 @@ $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	$(DOCS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt -r $(DOCS_VENV)/requirements.txt
 	touch $@
 
+$(WHEELS_VENV)/.ready: constraints.txt
+	test -x $(WHEELS_VENV)/bin/python || $(PYTHON) -m venv $(WHEELS_VENV)
+	$(WHEELS_VENV)/bin/python -m pip install --quiet --disable-pip-version-check -c constraints.txt packaging 'setuptools>=77' ziglang
+	touch $@
+
 # pip is upgraded first, because the version bundled with Python resolves three times more slowly.
 # torch is installed separately, in the build for this machine's GPU and driver; without a GPU, pip's configuration decides.
 # Dependencies take three steps so that none needs a C compiler (see scripts/requirements.py).
 # Bytecode is compiled on all cores instead of serially by pip, skipping rarely imported modules and ignoring files that are
 # not valid Python. Our own modules are included, or every start would recompile them under PYTHONDONTWRITEBYTECODE.
-$(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py setup.py training/kernels.c training/kernels_avx2.h
+$(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requirements.py scripts/kernel_build.py training/kernels.c training/kernels_avx2.h
 	PYTHON=$(PYTHON) bash scripts/preflight.sh
 	test -x $(BIN)/python || $(PYTHON) -m venv $(VENV)
 	$(PIP) $$(grep '^pip==' constraints.txt)

@@ -1,19 +1,29 @@
-"""Build backend that wraps setuptools and adds a .pth file for old systemd units.
+"""Build backend that wraps setuptools, and adds the C kernels and a .pth file to its wheels.
 
-Before 0.1 the command line was the module ``cli``, and units written by ``gossamer service install`` at that
-time start nodes with ``python -m cli``. That name is no longer installed, because it clashes with other
-projects. Python runs the .pth file at startup, and the file redirects ``-m cli`` to Gossamer's command line.
+The kernels are optional: if they cannot be compiled, the wheel is built without them. They are plain shared libraries,
+so a wheel depends on the platform but not on the version of Python.
+
+The .pth file is for old systemd units. Before 0.1 the command line was the module ``cli``, and units written by
+``gossamer service install`` at that time start nodes with ``python -m cli``. That name is no longer installed, because
+it clashes with other projects. Python runs the .pth file at startup, and it redirects ``-m cli`` to the command line.
 """
 
 from __future__ import annotations
 
 import base64
 import hashlib
-from collections.abc import Mapping
+import shutil
+import stat
+import sys
+from collections.abc import Mapping, Sequence
 from pathlib import Path
+from subprocess import CalledProcessError
+from tempfile import TemporaryDirectory
 from typing import Any
-from zipfile import ZIP_DEFLATED, ZipFile
+from zipfile import ZIP_DEFLATED, ZipFile, ZipInfo
 
+import kernel_build
+from packaging.tags import platform_tags
 from setuptools import build_meta
 from setuptools.build_meta import *  # noqa: F403 - the other hooks are its own
 
@@ -25,28 +35,76 @@ PTH_LINE = (
 Settings = Mapping[str, Any] | None
 
 
+def get_requires_for_build_wheel(config_settings: Settings = None) -> list[str]:
+    """Ask for zig if this machine has no suitable compiler."""
+    return list(kernel_build.native(list(platform_tags())).requirements)
+
+
+get_requires_for_build_editable = get_requires_for_build_wheel
+
+
 def build_wheel(folder: str, config_settings: Settings = None, metadata_directory: str | None = None) -> str:
-    """Build a wheel with setuptools and add the .pth file."""
-    return _add_pth_file(folder, build_meta.build_wheel(folder, config_settings, metadata_directory))
+    """Build a wheel for this machine."""
+    with TemporaryDirectory() as scratch:
+        pure = build_pure_wheel(Path(scratch), config_settings, metadata_directory)
+        libraries = _native_kernels(Path(scratch))
+        return complete_wheel(
+            pure, Path(folder), libraries, next(platform_tags()) if libraries else "any"
+        ).name
 
 
 def build_editable(
     folder: str, config_settings: Settings = None, metadata_directory: str | None = None
 ) -> str:
-    """Build an editable wheel with setuptools and add the .pth file."""
-    return _add_pth_file(folder, build_meta.build_editable(folder, config_settings, metadata_directory))
+    """Build an editable wheel, and put the kernels next to their source."""
+    with TemporaryDirectory() as scratch:
+        pure = Path(scratch, build_meta.build_editable(scratch, config_settings, metadata_directory))
+        for library in _native_kernels(Path(scratch)):
+            installed = kernel_build.SOURCE.with_name(library.name)
+            installed.unlink(missing_ok=True)  # Overwriting it would crash the nodes that have it mapped.
+            shutil.copy(library, installed)
+        return complete_wheel(pure, Path(folder), [], "any").name
 
 
-def _add_pth_file(folder: str, name: str) -> str:
-    wheel = Path(folder, name)
-    original = wheel.rename(wheel.with_suffix(".without"))
-    digest = base64.urlsafe_b64encode(hashlib.sha256(PTH_LINE).digest()).rstrip(b"=")
-    with ZipFile(original) as old, ZipFile(wheel, "w", ZIP_DEFLATED) as new:
-        new.writestr(PTH_NAME, PTH_LINE)
-        for entry in old.infolist():
-            content = old.read(entry)
-            if entry.filename.endswith(".dist-info/RECORD"):
-                content += b"%s,sha256=%s,%d\n" % (PTH_NAME.encode(), digest, len(PTH_LINE))
-            new.writestr(entry, content)
-    original.unlink()
-    return name
+def build_pure_wheel(folder: Path, settings: Settings = None, metadata_directory: str | None = None) -> Path:
+    """Build a wheel with only what setuptools collects."""
+    shutil.rmtree(
+        "build/lib", ignore_errors=True
+    )  # setuptools would include modules that have since been deleted.
+    return folder / build_meta.build_wheel(str(folder), settings, metadata_directory)
+
+
+def complete_wheel(pure: Path, folder: Path, libraries: Sequence[Path], platform: str) -> Path:
+    """Copy a pure wheel into ``folder``, with the .pth file, the kernels' ``libraries`` and a ``platform`` tag."""
+    with ZipFile(pure) as archive:
+        files = {name: archive.read(name) for name in archive.namelist()}
+    (info,) = (name.removesuffix("/RECORD") for name in files if name.endswith(".dist-info/RECORD"))
+    del files[f"{info}/RECORD"]
+    added = {f"gossamer/training/{library.name}": library.read_bytes() for library in libraries}
+    files = {PTH_NAME: PTH_LINE, **added, **files}
+    if libraries:
+        description = files[f"{info}/WHEEL"].replace(b"Purelib: true", b"Purelib: false")
+        files[f"{info}/WHEEL"] = description.replace(b"py3-none-any", f"py3-none-{platform}".encode())
+    record = [_record_line(name, content) for name, content in files.items()]
+    files[f"{info}/RECORD"] = "\n".join([*record, f"{info}/RECORD,,\n"]).encode()
+    folder.mkdir(parents=True, exist_ok=True)
+    wheel = folder / pure.name.replace("-any.whl", f"-{platform}.whl")
+    with ZipFile(wheel, "w") as archive:
+        for name, content in files.items():
+            entry = ZipInfo(name)
+            entry.external_attr = (stat.S_IFREG | 0o644) << 16
+            archive.writestr(entry, content, ZIP_DEFLATED)
+    return wheel
+
+
+def _record_line(name: str, content: bytes) -> str:
+    digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).rstrip(b"=")
+    return f"{name},sha256={digest.decode()},{len(content)}"
+
+
+def _native_kernels(folder: Path) -> list[Path]:
+    try:
+        return kernel_build.native(list(platform_tags())).build(folder)
+    except (OSError, CalledProcessError) as error:
+        print(f"warning: the C kernels were not compiled: {error}", file=sys.stderr)  # noqa: T201
+        return []

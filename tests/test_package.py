@@ -1,4 +1,4 @@
-"""Packaging: the wheel installs one package, plus a shim for services that still run ``python -m cli``."""
+"""Packaging: any checkout builds a wheel with one package, its kernels, and a shim for ``python -m cli``."""
 
 import ast
 import base64
@@ -7,50 +7,85 @@ import os
 import shutil
 import subprocess
 import sys
-from importlib.util import module_from_spec, spec_from_file_location
+from importlib import import_module
 from pathlib import Path
 from types import ModuleType
 from zipfile import ZipFile
 
 import pytest
 import setuptools  # noqa: F401 - its import fails once another test has imported pip or distutils
+from packaging.requirements import Requirement
+from packaging.tags import sys_tags
+from packaging.utils import parse_wheel_filename
 
 from tests.sources import FOLDERS, ROOT
 
 
 @pytest.fixture
-def backend() -> ModuleType:
+def backend(monkeypatch: pytest.MonkeyPatch) -> ModuleType:
     """The build backend, imported from scripts/."""
-    spec = spec_from_file_location("build_backend", ROOT / "scripts" / "build_backend.py")
-    assert spec is not None
-    assert spec.loader is not None
-    module = module_from_spec(spec)
-    spec.loader.exec_module(module)
-    return module
+    monkeypatch.syspath_prepend(ROOT / "scripts")
+    return import_module("build_backend")
 
 
-def test_wheel_contains_and_lists_the_legacy_pth_file(
-    backend: ModuleType, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
+@pytest.mark.parametrize("hook", ["build_wheel", "build_editable"])
+def test_build_adds_the_kernels_and_the_legacy_pth_file(
+    backend: ModuleType, hook: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    def build(folder: str, *_: object) -> str:
-        with ZipFile(Path(folder, "x.whl"), "w") as wheel:
-            wheel.writestr("gossamer/__init__.py", "")
-            wheel.writestr("gossamer-1.dist-info/RECORD", "gossamer/__init__.py,,\n")
-        return "x.whl"
+    def build_pure(folder: str, *_: object) -> str:
+        with ZipFile(Path(folder, "gossamer-1-py3-none-any.whl"), "w") as wheel:
+            wheel.writestr("gossamer-1.dist-info/WHEEL", "Root-Is-Purelib: true\nTag: py3-none-any\n")
+            wheel.writestr("gossamer-1.dist-info/RECORD", "")
+        return "gossamer-1-py3-none-any.whl"
 
-    monkeypatch.setattr(backend.build_meta, "build_wheel", build)
-    monkeypatch.setattr(backend.build_meta, "build_editable", build)
-    for hook in (backend.build_wheel, backend.build_editable):
-        with ZipFile(tmp_path / hook(str(tmp_path))) as wheel:
-            line = wheel.read("gossamer-old-units.pth")
-            record = wheel.read("gossamer-1.dist-info/RECORD").decode().splitlines()
-        digest = base64.urlsafe_b64encode(hashlib.sha256(line).digest()).decode().rstrip("=")
-        assert record == [
-            "gossamer/__init__.py,,",
-            f"gossamer-old-units.pth,sha256={digest},{len(line)}",
-        ]
-        assert isinstance(ast.parse(line).body[0], ast.Import), "site runs lines that begin with import"
-    assert [file.name for file in tmp_path.iterdir()] == ["x.whl"]
+    def compile_kernels(_: object, folder: Path) -> list[Path]:
+        (folder / "_kernels_portable.so").write_text("code")
+        return [folder / "_kernels_portable.so"]
+
+    monkeypatch.chdir(tmp_path)
+    monkeypatch.setattr(backend.build_meta, hook, build_pure)
+    monkeypatch.setattr(backend.kernel_build.Compiler, "build", compile_kernels)
+    monkeypatch.setattr(backend.kernel_build, "SOURCE", tmp_path / "kernels.c")
+    name = getattr(backend, hook)("dist")
+    with ZipFile(tmp_path / "dist" / name) as wheel:
+        files = {name: wheel.read(name) for name in wheel.namelist()}
+
+    (tag,) = parse_wheel_filename(name)[-1]
+    assert tag in set(sys_tags())
+    assert f"Tag: {tag}\n".encode() in files["gossamer-1.dist-info/WHEEL"]
+    if hook == "build_wheel":
+        assert tag.platform != "any"
+        assert files["gossamer/training/_kernels_portable.so"] == b"code"
+    else:
+        assert (tmp_path / "_kernels_portable.so").read_text() == "code"
+    assert isinstance(ast.parse(files["gossamer-old-units.pth"]).body[0], ast.Import), (
+        "site runs only imports"
+    )
+    *record, last = files.pop("gossamer-1.dist-info/RECORD").decode().splitlines()
+    assert last == "gossamer-1.dist-info/RECORD,,"
+    for line, (path, content) in zip(record, files.items(), strict=True):
+        digest = base64.urlsafe_b64encode(hashlib.sha256(content).digest()).decode().rstrip("=")
+        assert line == f"{path},sha256={digest},{len(content)}"
+
+
+@pytest.mark.parametrize(
+    ("tag", "has_cc", "target"),
+    [
+        ("manylinux_2_28_x86_64", True, None),
+        ("manylinux_2_28_aarch64", False, "aarch64-linux-gnu.2.28"),
+        ("win_amd64", True, "x86_64-windows-gnu"),
+        ("linux_ppc64le", False, None),
+    ],
+)
+def test_zig_is_requested_only_where_it_is_needed_and_works(
+    backend: ModuleType, monkeypatch: pytest.MonkeyPatch, tag: str, has_cc: bool, target: str | None
+) -> None:
+    monkeypatch.delenv("CC", raising=False)
+    monkeypatch.setattr(shutil, "which", lambda name: name if has_cc else None)
+    monkeypatch.setattr(backend, "platform_tags", lambda: iter([tag]))
+    requested = [Requirement(each).name for each in backend.get_requires_for_build_wheel()]
+    assert requested == (["ziglang"] if target else [])
+    assert (target or "cc") in backend.kernel_build.native([tag]).compile
 
 
 def test_pth_line_only_affects_the_legacy_command(backend: ModuleType, tmp_path: Path) -> None:
@@ -83,7 +118,7 @@ def checkout(tmp_path_factory: pytest.TempPathFactory) -> Path:
         shutil.copytree(ROOT / folder, copy / folder, ignore=shutil.ignore_patterns(*skipped))
     for name in links:
         (copy / "gossamer" / name).write_text(f"../{name}")
-    for name in ("pyproject.toml", "setup.py", "MANIFEST.in", "README.md", "LICENSE"):
+    for name in ("pyproject.toml", "MANIFEST.in", "README.md", "LICENSE"):
         shutil.copy(ROOT / name, copy)
     return copy
 
@@ -106,8 +141,11 @@ def test_checkout_without_symlinks_runs(checkout: Path) -> None:
 
 def test_checkout_without_symlinks_builds_a_complete_wheel(checkout: Path, tmp_path: Path) -> None:
     code = "import sys; sys.path[0] = 'scripts'; import build_backend; build_backend.build_wheel(sys.argv[1])"
-    python("-c", code, tmp_path, folder=checkout, CC="false")
-    (wheel,) = tmp_path.glob("*.whl")
+    stale = checkout / "build" / "lib" / "gossamer" / "deleted_module.py"
+    stale.parent.mkdir(parents=True)
+    stale.touch()
+    assert "kernels were not compiled" in python("-c", code, tmp_path, folder=checkout, CC="false")
+    (wheel,) = tmp_path.glob("*-any.whl")
     expected = {
         "/".join([*package.split("."), *file.relative_to(checkout / folder).parts])
         for package, folder in FOLDERS.items()

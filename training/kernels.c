@@ -2,27 +2,41 @@
  *
  * Every function has a torch equivalent with bit-identical results. Each operation must therefore be rounded separately
  * (compile with -ffp-contract=off), and blocks are summed pairwise, in the same order on every CPU.
+ *
+ * On x86-64, scripts/kernel_build.py compiles this file three times: for any CPU, for AVX2 and for AVX-512.
  */
 
 #include <math.h>
 #include <stdint.h>
 #include <string.h>
 
-/* With glibc, the loader picks the best variant for the CPU. Elsewhere the compiler flags decide. */
-#if !defined(__x86_64__) || !defined(__GNUC__) || defined(__clang__) || !defined(__GLIBC__)
-#define PORTABLE 1
-#endif
-#ifdef PORTABLE
-#define WIDE
-#elif __GNUC__ >= 12
-#define WIDE __attribute__((target_clones("arch=x86-64-v4", "avx2", "default")))
+#ifdef _WIN32
+#define EXPORT __declspec(dllexport)
 #else
-#define WIDE __attribute__((target_clones("avx2", "default")))
+#define EXPORT
 #endif
 #define INLINE static inline __attribute__((always_inline))
 #define ALIGNED _Alignas(64)
 
-const int interface_version = 2; /* Raise it when the arguments of a kernel change. */
+EXPORT const int interface_version = 3; /* Raise it when the arguments of a kernel change. */
+
+#ifdef __x86_64__
+#include <cpuid.h>
+
+/* Return the best variant that the CPU and the operating system support: 0 is portable, 1 AVX2 and 2 AVX-512. */
+EXPORT int best_variant(void) {
+    const unsigned avx512 = bit_AVX512F | bit_AVX512VL | bit_AVX512BW | bit_AVX512DQ;
+    const unsigned ymm_state = 0x06, zmm_state = 0xe6;
+    unsigned eax, ebx, ecx, edx, saved_state;
+    if (!__get_cpuid(1, &eax, &ebx, &ecx, &edx) || !(ecx & bit_OSXSAVE)) return 0;
+    if (!__get_cpuid_count(7, 0, &eax, &ebx, &ecx, &edx) || !(ebx & bit_AVX2)) return 0;
+    __asm__ volatile("xgetbv" : "=a"(saved_state), "=d"(edx) : "c"(0));
+    if ((saved_state & ymm_state) != ymm_state) return 0;
+    return (ebx & avx512) == avx512 && (saved_state & zmm_state) == zmm_state ? 2 : 1;
+}
+#else
+EXPORT int best_variant(void) { return 0; }
+#endif
 
 enum { BLOCK = 256, TILE = 1024, AHEAD = 512, LANES = 16, SIGNS = 64 };
 
@@ -199,12 +213,12 @@ INLINE int are_nf2(const struct input *inputs, int inputs_count) {
     return 1;
 }
 
-/* TRY_AVX2(call) makes the call and is true if the CPU has AVX2. Otherwise it is false. */
-#ifdef PORTABLE
-#define TRY_AVX2(call) 0
-#else
+/* TRY_AVX2(call) makes the call and is true in the variants that have AVX2. Otherwise it is false. */
+#ifdef __AVX2__
 #include "kernels_avx2.h"
-#define TRY_AVX2(call) (__builtin_cpu_supports("avx2") && ((call), 1))
+#define TRY_AVX2(call) ((call), 1)
+#else
+#define TRY_AVX2(call) 0
 #endif
 
 /* Count the large-magnitude codes in a whole NF2 block. */
@@ -242,9 +256,9 @@ INLINE int count_nonzero(const float *values) {
 
 /* Encode `values`, minus `subtrahend` if it is not NULL, as NF2. Accumulate the subtrahend into `tally` if that is not
  * NULL. Unless `ternary_limit` is 0, blocks that contain zeros are ternary. Return 0 if a value is not finite. */
-WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, struct tally *tally, float small,
-                  float large, float limit, float large_square, float small_square, float scale_max,
-                  float ternary_limit, float *scales, uint8_t *packed) {
+EXPORT int nf2_pack(const float *values, int64_t count, const float *subtrahend, struct tally *tally, float small,
+                    float large, float limit, float large_square, float small_square, float scale_max,
+                    float ternary_limit, float *scales, uint8_t *packed) {
     ALIGNED float buffer[BLOCK], sizes[BLOCK], squares[BLOCK], larges[BLOCK];
     uint8_t quads[BLOCK / 4];
     for (int64_t start = 0; start < count; start += BLOCK) {
@@ -280,7 +294,7 @@ WIDE int nf2_pack(const float *values, int64_t count, const float *subtrahend, s
 }
 
 /* Encode `values` as E3M0. Return 0 if a value is not finite. */
-WIDE int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
+EXPORT int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
     ALIGNED float buffer[BLOCK];
     uint8_t codes[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
@@ -367,7 +381,7 @@ INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, fl
 }
 
 /* Decode `ranges` and concatenate them. */
-WIDE void unpack(const struct input *from, const int64_t (*ranges)[2], int64_t ranges_count, float *values) {
+EXPORT void unpack(const struct input *from, const int64_t (*ranges)[2], int64_t ranges_count, float *values) {
     for (int64_t row = 0; row < ranges_count; row++) {
         int64_t count = ranges[row][1] - ranges[row][0];
         unpack_at(from, ranges[row][0], count, values);
@@ -394,9 +408,9 @@ INLINE void average_of(const float *const *inputs, const double *weights, int in
 
 /* Compute the weighted average. With `factors`, also add to `dots` each input's dot product with the factor-weighted
  * sum of all inputs, and return that sum's squared norm. `buffers` holds a tile per input, and `pointers` a pointer. */
-WIDE double average(const struct input *inputs, const double *weights, const float *factors, int inputs_count,
-                    double weight_sum, int64_t count, float *buffers, const float **pointers, float *out,
-                    double *dots) {
+EXPORT double average(const struct input *inputs, const double *weights, const float *factors, int inputs_count,
+                      double weight_sum, int64_t count, float *buffers, const float **pointers, float *out,
+                      double *dots) {
     double square = 0.0;
     int64_t start = 0;
     if (!factors && are_nf2(inputs, inputs_count))
@@ -438,9 +452,9 @@ INLINE void add_squares(const float *const *vectors, int columns, int from, int 
 
 /* For each of the ascending `ranges`, sum the squares of every input and of their average into a row of `sums`.
  * `buffers` holds a tile per input and one more, and `pointers` as many pointers. */
-WIDE void ordered_squares(const struct input *inputs, const double *weights, int inputs_count, double weight_sum,
-                          int64_t count, const int64_t (*ranges)[2], int64_t ranges_count, float *buffers,
-                          const float **pointers, double *sums) {
+EXPORT void ordered_squares(const struct input *inputs, const double *weights, int inputs_count, double weight_sum,
+                            int64_t count, const int64_t (*ranges)[2], int64_t ranges_count, float *buffers,
+                            const float **pointers, double *sums) {
     float *mean = buffers + (int64_t)inputs_count * TILE;
     pointers[inputs_count] = mean;
     for (int64_t start = 0, row = 0; start < count && row < ranges_count; start += BLOCK) {
@@ -472,9 +486,9 @@ INLINE float stepped(float parent, float delta, float momentum, float mu, float 
 }
 
 /* Take a Nesterov step, and accumulate the new global weights into `tally` if it is not NULL. */
-WIDE void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
-                   float rest, float pull, float *restrict next_parent, float *restrict next_momentum,
-                   struct tally *tally) {
+EXPORT void nesterov(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
+                     float rest, float pull, float *restrict next_parent, float *restrict next_momentum,
+                     struct tally *tally) {
     ALIGNED float buffer[BLOCK];
     for (int64_t start = 0; start < count; start += BLOCK) {
         int here = at_most(count - start, BLOCK);
@@ -489,9 +503,9 @@ WIDE void nesterov(const float *parent, const struct input *delta, const float *
 
 /* live <- live - (base - subtrahend) + the global weights that `nesterov` would produce. With `from_zero`, the old
  * values of `live` count as zero and are not read. */
-WIDE void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
-                 float rest, float pull, const float *base, const struct input *subtrahend, int from_zero,
-                 float *live) {
+EXPORT void rebase(const float *parent, const struct input *delta, const float *momentum, int64_t count, float mu,
+                   float rest, float pull, const float *base, const struct input *subtrahend, int from_zero,
+                   float *live) {
     static const float zeros[BLOCK];
     ALIGNED float buffer[BLOCK], subtrahend_buffer[BLOCK], result[BLOCK], next_momentum;
     int may_stream = from_zero && (uintptr_t)live % 32 == 0;
@@ -514,7 +528,7 @@ WIDE void rebase(const float *parent, const struct input *delta, const float *mo
 }
 
 /* Accumulate `values`, minus `subtrahend` if it is not NULL. Return the subtrahend's squared norm. */
-WIDE double count_values(const float *values, const struct input *subtrahend, int64_t count, struct tally *tally) {
+EXPORT double count_values(const float *values, const struct input *subtrahend, int64_t count, struct tally *tally) {
     ALIGNED float buffer[TILE], apart[TILE];
     double subtrahend_square = 0.0;
     for (int64_t start = 0; start < count; start += TILE) {
@@ -531,7 +545,7 @@ WIDE double count_values(const float *values, const struct input *subtrahend, in
 }
 
 /* out <- values - subtrahend. `out` may alias `values`. */
-WIDE void subtract(const float *values, const struct input *subtrahend, int64_t count, float *out) {
+EXPORT void subtract(const float *values, const struct input *subtrahend, int64_t count, float *out) {
     ALIGNED float buffer[TILE];
     for (int64_t start = 0; start < count; start += TILE) {
         int here = at_most(count - start, TILE);
@@ -541,7 +555,7 @@ WIDE void subtract(const float *values, const struct input *subtrahend, int64_t 
 }
 
 /* Compute each quantized block's sum of squares. */
-WIDE void squares(const struct input *from, int64_t count, double *sums) {
+EXPORT void squares(const struct input *from, int64_t count, double *sums) {
     double of_byte[256] = {0.0};
     for (int byte = 0; byte < 256; byte++)
         for (int i = 0; i < from->each; i++) {
@@ -591,7 +605,7 @@ INLINE void minus_signs(uint64_t word, uint8_t *minus) {
 }
 
 /* out <- weights + step * direction, where `weights` starts at word `first` of the direction. */
-WIDE void perturb(const float *weights, const uint64_t *key, int64_t first, int64_t count, float step, float *out) {
+EXPORT void perturb(const float *weights, const uint64_t *key, int64_t first, int64_t count, float step, float *out) {
     for (int64_t word = 0; word < count / SIGNS; word++, weights += SIGNS, out += SIGNS) {
         uint8_t minus[SIGNS];
         minus_signs(direction_word(key, (uint64_t)(first + word)), minus);
@@ -600,8 +614,8 @@ WIDE void perturb(const float *weights, const uint64_t *key, int64_t first, int6
 }
 
 /* Add each direction times its coefficient to `numbers`, which starts at word `first`. */
-WIDE void move(uint32_t *numbers, const uint64_t *keys, const uint32_t *coefficients, int64_t moves, int64_t first,
-               int64_t count) {
+EXPORT void move(uint32_t *numbers, const uint64_t *keys, const uint32_t *coefficients, int64_t moves, int64_t first,
+                 int64_t count) {
     uint32_t all = 0;
     for (int64_t i = 0; i < moves; i++) all += coefficients[i];
     for (int64_t word = 0; word < count / SIGNS; word++, numbers += SIGNS) {

@@ -1,8 +1,8 @@
 """ctypes bindings for ``kernels.c``: fused CPU kernels for merges and one-byte mode.
 
-The kernels are 4 to 10 times faster than torch, which makes one pass over memory per operation. They are
-compiled at install time. Without a compiler, ``available`` returns False and callers fall back to torch, with
-bit-identical results. All tensors are flat CPU tensors, fp32 unless stated otherwise.
+The kernels are 4 to 10 times faster than torch, which makes one pass over memory per operation. If they are missing or
+fail their known-answer tests, ``available`` returns False and callers fall back to torch, with bit-identical results.
+All tensors are flat CPU tensors, fp32 unless stated otherwise.
 
 A plain C library is 80 KB and loads instantly. Numba is equally fast but costs 200 MB and a second per
 process, and a torch extension needs a minute to recompile for each torch version.
@@ -11,66 +11,27 @@ process, and a torch extension needs a minute to recompile for each torch versio
 from __future__ import annotations
 
 import ctypes
-import sysconfig
+import logging
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
-from pathlib import Path
+from functools import cache
 from typing import Any
 
 import torch
 from torch import Tensor
 
-BLOCK = 256
-"""Quantization block size: the number of values that share a scale."""
-
-_FILE = Path(__file__).with_name(f"_kernels{sysconfig.get_config_var('EXT_SUFFIX')}")
-_INTERFACE_VERSION = 2
-"""Must equal ``interface_version`` in ``kernels.c``. A checkout may hold a library built from older sources."""
-_TILE = 1024
-"""Values that a kernel processes at a time, sized for the L1 cache. Must equal ``TILE`` in ``kernels.c``."""
-_POINTER, _COUNT, _FLOAT, _DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_float, ctypes.c_double
-
-
-class _Input(ctypes.Structure):
-    values: int
-    scales: int
-    packed: int
-    _fields_ = (
-        ("values", _POINTER),
-        ("scales", _POINTER),
-        ("packed", _POINTER),
-        ("levels", _POINTER),
-        ("each", _COUNT),
-    )
-
-    def advance(self, count: int) -> None:
-        """Skip ``count`` values, a multiple of ``BLOCK``."""
-        if self.each:
-            self.scales += 4 * (count // BLOCK)
-            self.packed += count // self.each
-        else:
-            self.values += 4 * count
-
-
-class _Tally(ctypes.Structure):
-    _fields_ = (("spans", _POINTER), ("parts", _POINTER), ("tensors", _COUNT), ("start", _COUNT))
-
-
-_INPUTS, _TALLY = ctypes.POINTER(_Input), ctypes.POINTER(_Tally)
-_ARGUMENTS = {
-    "nf2_pack": (_POINTER, _COUNT, _POINTER, _TALLY, *[_FLOAT] * 7, _POINTER, _POINTER),
-    "e3m0_pack": (_POINTER, _COUNT, _POINTER, _POINTER),
-    "unpack": (_INPUTS, _POINTER, _COUNT, _POINTER),
-    "average": (_INPUTS, _POINTER, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, *[_POINTER] * 4),
-    "ordered_squares": (_INPUTS, _POINTER, ctypes.c_int, _DOUBLE, _COUNT, _POINTER, _COUNT, *[_POINTER] * 3),
-    "nesterov": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _POINTER, _TALLY),
-    "rebase": (_POINTER, _INPUTS, _POINTER, _COUNT, *[_FLOAT] * 3, _POINTER, _INPUTS, ctypes.c_int, _POINTER),
-    "count_values": (_POINTER, _INPUTS, _COUNT, _TALLY),
-    "subtract": (_POINTER, _INPUTS, _COUNT, _POINTER),
-    "squares": (_INPUTS, _COUNT, _POINTER),
-    "perturb": (_POINTER, _POINTER, _COUNT, _COUNT, _FLOAT, _POINTER),
-    "move": (_POINTER, _POINTER, _POINTER, _COUNT, _COUNT, _COUNT),
-}
+from gossamer.training.kernel_answers import CONSEQUENCE, REMEDY, load_checked
+from gossamer.training.kernel_library import BLOCK as BLOCK
+from gossamer.training.kernel_library import (
+    COUNT,
+    DOUBLE,
+    FLOAT,
+    POINTER,
+    TILE,
+    Input,
+    KernelsUnavailable,
+    Tally,
+)
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -128,25 +89,29 @@ def subtract(values: Tensor, subtrahend: Values, *, out: Tensor | None = None) -
     return out
 
 
-def _load() -> ctypes.CDLL | None:
+def _load() -> tuple[ctypes.CDLL | None, str]:
+    """Return the library, or None and the reason."""
     try:
-        library = ctypes.CDLL(str(_FILE))
-        for name, arguments in _ARGUMENTS.items():
-            getattr(library, name).argtypes = arguments
-        if ctypes.c_int.in_dll(library, "interface_version").value != _INTERFACE_VERSION:
-            return None
-        library.average.restype = library.count_values.restype = _DOUBLE
-    except (OSError, AttributeError, ValueError):  # The library was not compiled, or is from another version.
-        return None
-    return library
+        return load_checked()[1], ""
+    except KernelsUnavailable as error:
+        return None, str(error)
 
 
-_library: Any = _load()
-"""None if the kernels are not available."""
+_library: Any
+_library, _problem = _load()
 
 
 def available() -> bool:
+    """Return whether the kernels can be used. If not, the first call logs the reason."""
+    if _problem:
+        _warn_once(_problem)
     return _library is not None
+
+
+@cache
+def _warn_once(problem: str) -> None:
+    # Where logging is not set up, structlog would write to standard output, which may hold JSON.
+    logging.getLogger(__name__).warning("%s, so %s; %s", problem, CONSEQUENCE, REMEDY)
 
 
 def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_bytes: int) -> bytes | None:
@@ -155,7 +120,7 @@ def encode(kernel: str, values: Tensor, *extra: float | Tensor | None, size_byte
     return bytes(out) if encode_into(out, kernel, values, *extra) else None
 
 
-def encode_into(out: memoryview, kernel: str, values: Tensor, *extra: float | Tensor | _Tally | None) -> bool:
+def encode_into(out: memoryview, kernel: str, values: Tensor, *extra: float | Tensor | Tally | None) -> bool:
     """Like ``encode``, but write to a buffer of the encoded size. Return whether all values are finite."""
     values, scales = values.contiguous(), ctypes.addressof((ctypes.c_char * 0).from_buffer(out))
     packed = scales + 4 * -(-len(values) // BLOCK)
@@ -172,11 +137,11 @@ def average(
     that sum's squared norm. The last digits of these statistics depend on the CPU.
     """
     count, inputs_count = count_of(inputs[0][0]), len(inputs)
-    structs = (_Input * inputs_count)(*[_input(values) for values, _ in inputs])
-    weights = (_DOUBLE * inputs_count)(*[weight for _, weight in inputs])
-    buffers, pointers = torch.empty(inputs_count * _TILE), (_POINTER * inputs_count)()
-    out, dots = torch.empty(count), (_DOUBLE * inputs_count)()
-    scaling = (_FLOAT * inputs_count)(*factors) if factors else None
+    structs = (Input * inputs_count)(*[_input(values) for values, _ in inputs])
+    weights = (DOUBLE * inputs_count)(*[weight for _, weight in inputs])
+    buffers, pointers = torch.empty(inputs_count * TILE), (POINTER * inputs_count)()
+    out, dots = torch.empty(count), (DOUBLE * inputs_count)()
+    scaling = (FLOAT * inputs_count)(*factors) if factors else None
     outputs = buffers.data_ptr(), pointers, out.data_ptr(), dots
     square = _library.average(structs, weights, scaling, inputs_count, weight_sum, count, *outputs)
     return out, list(dots), square
@@ -185,12 +150,12 @@ def average(
 def ordered_squares(inputs: Sequence[tuple[Values, int]], ranges: Sequence[slice]) -> Tensor:
     """Kernel for ``training.outer.variance_correction.ordered_squares``."""
     count, columns = count_of(inputs[0][0]), len(inputs) + 1
-    structs = (_Input * len(inputs))(*[_input(values) for values, _ in inputs])
+    structs = (Input * len(inputs))(*[_input(values) for values, _ in inputs])
     weights = [weight for _, weight in inputs]
     ends = _ranges(ranges)
-    buffers, pointers = torch.empty(columns * _TILE), (_POINTER * columns)()
+    buffers, pointers = torch.empty(columns * TILE), (POINTER * columns)()
     sums = torch.zeros(len(ranges), columns, dtype=torch.float64)
-    averaged = structs, (_DOUBLE * len(inputs))(*weights), len(inputs), sum(weights), count
+    averaged = structs, (DOUBLE * len(inputs))(*weights), len(inputs), sum(weights), count
     _library.ordered_squares(*averaged, ends, len(ranges), buffers.data_ptr(), pointers, sums.data_ptr())
     return sums
 
@@ -199,9 +164,9 @@ class MomentCounter:
     """Accumulates the moments of the tensors at ``spans`` (ascending offsets). The last digits depend on the CPU."""
 
     def __init__(self, spans: Sequence[tuple[int, int]]) -> None:
-        self._spans = (_COUNT * (2 * len(spans)))(*[end for span in spans for end in span])
-        self._parts = (_DOUBLE * 3 * len(spans))()
-        self.tally = _Tally(ctypes.addressof(self._spans), ctypes.addressof(self._parts), len(spans), 0)
+        self._spans = (COUNT * (2 * len(spans)))(*[end for span in spans for end in span])
+        self._parts = (DOUBLE * 3 * len(spans))()
+        self.tally = Tally(ctypes.addressof(self._spans), ctypes.addressof(self._parts), len(spans), 0)
 
     def add(self, values: Tensor, subtrahend: Values | None) -> float:
         """Accumulate ``values - subtrahend``, and return the subtrahend's squared norm (0 if it is None)."""
@@ -268,26 +233,26 @@ def _arguments(step: OuterStep) -> tuple[Any, ...]:
 
 def perturb(weights: Tensor, key: tuple[int, int], first: int, step: float, *, out: Tensor) -> None:
     """Write ``weights + step * direction`` to ``out``. ``weights`` covers whole 64-element words from ``first``."""
-    _library.perturb(weights.data_ptr(), (_COUNT * 2)(*key), first, len(weights), step, out.data_ptr())
+    _library.perturb(weights.data_ptr(), (COUNT * 2)(*key), first, len(weights), step, out.data_ptr())
 
 
 def move(numbers: Tensor, keys: Sequence[tuple[int, int]], coefficients: Sequence[int], first: int) -> None:
     """Add each direction times its coefficient to the int32 ``numbers``, modulo 2^32, starting at word ``first``."""
-    halves = (_COUNT * (2 * len(keys)))(*[half for key in keys for half in key])
+    halves = (COUNT * (2 * len(keys)))(*[half for key in keys for half in key])
     wrapped = (ctypes.c_uint32 * len(keys))(*[coefficient % (1 << 32) for coefficient in coefficients])
     _library.move(numbers.data_ptr(), halves, wrapped, len(keys), first, len(numbers))
 
 
 def _ranges(ranges: Sequence[slice]) -> ctypes.Array[ctypes.c_int64]:
-    return (_COUNT * (2 * len(ranges)))(*[end for at in ranges for end in (at.start, at.stop)])
+    return (COUNT * (2 * len(ranges)))(*[end for at in ranges for end in (at.start, at.stop)])
 
 
-def _input(values: Values) -> _Input:
+def _input(values: Values) -> Input:
     """Describe ``values`` to a kernel. The caller must keep them alive until the kernel returns."""
     if isinstance(values, PackedValues):
         per_byte = values.levels.numel() // 256
         scales = values.scales.data_ptr() + 4 * (values.start // BLOCK)
         codes = values.codes.data_ptr() + values.start // per_byte
-        return _Input(None, scales, codes, values.levels.data_ptr(), per_byte)
+        return Input(None, scales, codes, values.levels.data_ptr(), per_byte)
     assert values.is_contiguous()
-    return _Input(values.data_ptr(), None, None, None, 0)
+    return Input(values.data_ptr(), None, None, None, 0)

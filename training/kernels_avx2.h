@@ -6,7 +6,7 @@
 
 #include <immintrin.h>
 
-#define AVX2 static inline __attribute__((target("avx2")))
+#define AVX2 static inline
 
 AVX2 void classify_avx2(const float *values, const float *sizes, float threshold, float *larges, uint8_t *packed) {
     for (int at = 0; at < BLOCK; at += 16) {

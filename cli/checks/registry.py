@@ -10,12 +10,13 @@ from gossamer.cli.checks.fine_tuning import check_fine_tuning
 from gossamer.cli.checks.home import check_disk, check_key, check_settings
 from gossamer.cli.checks.network import check_addresses, check_key_use, check_peers, check_port
 from gossamer.cli.checks.running import check_node
-from gossamer.cli.checks.software import check_modules, check_packages, check_python
+from gossamer.cli.checks.software import check_kernels, check_modules, check_packages, check_python
 
 CHECKS: Mapping[str, Check] = {
     "python": in_thread(check_python),
     "packages": in_thread(check_packages),
     "modules": in_thread(check_modules),
+    "kernels": in_thread(check_kernels),
     "key": in_thread(check_key),
     "key use": check_key_use,
     "settings": in_thread(check_settings),

@@ -1,4 +1,4 @@
-"""Checks of the installation: the Python version, the dependencies and the package location."""
+"""Checks of the installation: the Python version, the dependencies, the package location and the kernels."""
 
 from __future__ import annotations
 
@@ -15,6 +15,8 @@ from packaging.utils import canonicalize_name
 
 import gossamer
 from gossamer.cli.checks.finding import CheckContext, Finding
+from gossamer.training import kernel_answers
+from gossamer.training.kernel_library import KernelsUnavailable
 
 DISTRIBUTION = "gossamer"
 _ALSO_FINE = {("libp2p", "fastecdsa"): Requirement("fastecdsa>=2.3.2")}
@@ -67,6 +69,16 @@ def check_modules(_: CheckContext) -> Sequence[Finding]:
     """Report which installation is running."""
     folder = Path(gossamer.__file__).resolve().parents[1]
     return [Finding(check="modules", level="ok", found=f"all from {folder}")]
+
+
+def check_kernels(_: CheckContext) -> Sequence[Finding]:
+    """Check that the C kernels load and give their known answers."""
+    try:
+        variant, _library = kernel_answers.load_checked()
+    except KernelsUnavailable as error:
+        why, fix = kernel_answers.CONSEQUENCE, kernel_answers.REMEDY
+        return [Finding(check="kernels", level="warn", found=str(error), why=why, fix=fix)]
+    return [Finding(check="kernels", level="ok", found=f"the {variant} C kernels give the known answers")]
 
 
 def _requirements() -> Iterator[tuple[str, Requirement, str | None]]:

@@ -3,11 +3,8 @@
 from __future__ import annotations
 
 import math
-import shutil
-import subprocess
 from collections.abc import Callable
 from itertools import pairwise
-from pathlib import Path
 from typing import TypeVar
 
 import pytest
@@ -22,6 +19,7 @@ from gossamer.training.codecs.codec import Codec, NotFinite
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, encode_difference
+from gossamer.training.kernel_library import VARIANTS, open_variant, supported_variants
 from gossamer.training.layout import TensorSpan
 from gossamer.training.moments import MomentAccumulator, moments_of_each
 from gossamer.training.one_byte.byte_code import rate_units
@@ -42,30 +40,19 @@ from gossamer.training.outer.variance_correction import ordered_squares
 
 T = TypeVar("T")
 
-pytestmark = pytest.mark.skipif(not kernels.available(), reason="the C kernels were not compiled")
-
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
 NF2Z = NF2(keeps_zeros=True)
 CODECS = [NF2(), NF2Z, E3M0()]
 
 
-@pytest.fixture(scope="module", autouse=True, params=["installed", "portable"])
-def library(request, tmp_path_factory):
-    """Run each test again without the loops for x86, as on an ARM machine."""
+@pytest.fixture(scope="module", autouse=True, params=VARIANTS)
+def library(request):
+    """Run each test with every variant. The portable one has the loops that an ARM machine runs."""
+    if request.param not in supported_variants():
+        pytest.skip("this CPU cannot run the variant")
     with pytest.MonkeyPatch.context() as patch:
-        if request.param == "portable":
-            if not (compiler := shutil.which("cc")):
-                pytest.skip("there is no C compiler")
-            built, source = (
-                tmp_path_factory.mktemp("kernels") / "portable.so",
-                Path(kernels.__file__).with_suffix(".c"),
-            )
-            flags = "-DPORTABLE", "-shared", "-fPIC", "-O3", "-ffp-contract=off"
-            subprocess.run([compiler, *flags, source, "-o", built], check=True)
-            patch.setattr(kernels, "_FILE", built)
-            patch.setattr(kernels, "_library", kernels._load())
-        assert kernels.available()
+        patch.setattr(kernels, "_library", open_variant(request.param))
         yield
 
 
@@ -270,11 +257,6 @@ def test_blocks_of_a_lazy_state_make_up_its_encoding(wire):
 
     check()
     by_torch(check)
-
-
-def test_library_with_another_interface_is_not_used(monkeypatch):
-    monkeypatch.setattr(kernels, "_INTERFACE_VERSION", 0)
-    assert kernels._load() is None
 
 
 def test_strided_views_are_read_correctly() -> None:
