@@ -76,6 +76,9 @@ class _FakeReader:
     def read(self, parameters: Sequence[nn.Parameter], allocate: object = None) -> dict[nn.Parameter, Tensor]:
         return {each: torch.empty(each.shape, dtype=each.dtype) for each in parameters}
 
+    def unpack(self, weights: dict[nn.Parameter, Tensor]) -> dict[nn.Parameter, Tensor]:
+        return weights
+
 
 class _ImmediateExecutor:
     """Prefetches at once, which takes the most memory. Fake tensors cannot be shared between threads."""

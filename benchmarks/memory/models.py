@@ -47,6 +47,7 @@ MODELS = {
         num_local_experts=32,
         num_experts_per_tok=4,
         max_position_embeddings=131_072,
+        quantization_config={"quant_method": "mxfp4"},
     ),
     "Qwen3-30B-A3B": _config(
         ("qwen3_moe", "Qwen3MoeForCausalLM"),

@@ -31,7 +31,7 @@ from gossamer.cli.service.home import (
     sudo,
     user_name,
 )
-from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
+from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, NVIDIA_MODPROBE, Unit
 from gossamer.node.home.folder import Home
 from gossamer.node.run_options import read_options
 
@@ -112,7 +112,11 @@ def install(
     """Install a systemd unit for this home's node, and print the commands that start it."""
     service = _service(name, system)
     unit = Unit(
-        name=service.name, command=[], home=common.home.data_folder, systemd_version=_systemd_version()
+        name=service.name,
+        command=[],
+        home=common.home.data_folder,
+        systemd_version=_systemd_version(),
+        has_nvidia_driver=NVIDIA_MODPROBE.exists(),
     )
     unit = _as_system_unit(common, unit) if system else _as_user_unit(common, unit)
     if bootstrap_only:

@@ -23,6 +23,8 @@ STOP_S_MAX = 330
 START_S_MAX = 30 * 60
 """A node in one-byte mode may have to download the base weights before it reports that it is ready."""
 WATCHDOG_S = 120
+NVIDIA_MODPROBE = Path("/usr/bin/nvidia-modprobe")
+"""CUDA runs this setuid program to load its kernel modules, which the hardening below prevents."""
 
 HARDENING = (
     "NoNewPrivileges=yes",
@@ -73,6 +75,7 @@ class Unit:
     state_folder: bool = False
     environment: Mapping[str, str] = field(default_factory=dict)
     systemd_version: int
+    has_nvidia_driver: bool = False
 
     @property
     def bootstrap_only(self) -> bool:
@@ -108,6 +111,7 @@ class Unit:
             "[Service]",
             "Type=notify",
             *(f"Environment={_quoted(f'{key}={value}')}" for key, value in sorted(self.environment.items())),
+            *(self._load_nvidia_driver() if self.has_nvidia_driver and not self.bootstrap_only else []),
             f"ExecStart={' '.join(_quoted(word).replace('$', '$$') for word in self.command)}",
             "# Reopen the log file.",
             "ExecReload=/bin/kill -HUP $MAINPID",
@@ -129,6 +133,12 @@ class Unit:
             "",
             *HARDENING,
             *(self._system_service() if self.system else []),
+        ]
+
+    def _load_nvidia_driver(self) -> list[str]:
+        return [
+            "# The node may not load CUDA's kernel modules, and would train on the CPU without them.",
+            f"ExecStartPre=-+{NVIDIA_MODPROBE} --unified-memory --create-nvidia-device-file=0",
         ]
 
     def _system_service(self) -> list[str]:

@@ -8,8 +8,9 @@ from pathlib import Path
 import structlog
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.trainer.other_ranks import START_S, OtherRank, form_group, use_device
+from gossamer.node.trainer.other_ranks import OtherRank, choose_backend, form_group, use_device
 from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
+from gossamer.training.devices.process_group import START_S
 from gossamer.training.devices.several import candidate_devices, common_capabilities, is_busy
 from gossamer.training.inner.data_parallel import StepOrder, useful_ranks
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan
@@ -40,13 +41,16 @@ class DeviceTeam:
 
     def assemble(self, plan_for: Planner, folder: Path) -> MemoryPlan | None:
         """Settle ``others``, connect them, and return the plan of every rank. Raises GossamerError."""
-        plan = None
+        use_device(self._device)
+        plan, backend = None, None
         try:
             plan = self._plan_together(plan_for) if self.others else None
             if self.others:
-                form_group(self.others, self._device, folder)
+                backend = choose_backend([self._first, *(other.device for other in self.others)])
+                form_group(self.others, backend, self._device, folder)
         except GossamerError as error:
-            if not self._is_automatic:
+            # After NCCL has failed in this process, its GPU may wait for an all-reduce forever.
+            if not self._is_automatic or backend not in (None, "gloo"):
                 raise
             if not isinstance(error, FitError):
                 log.warning(f"training on one GPU: {error.what}", why=error.why, fix=error.fix)
@@ -60,7 +64,6 @@ class DeviceTeam:
             other.send(order)
 
     def _plan_together(self, plan_for: Planner) -> MemoryPlan | None:
-        use_device(self._device)
         first, found = detect_capabilities(self._device), {}
         for other in self.others:
             try:

@@ -16,7 +16,8 @@ from gossamer.node.trainer.other_ranks import Inspected, Joined, Loaded, Order, 
 from gossamer.node.trainer.process import exit_now, explained, forward_logs, freeze_heap
 from gossamer.node.trainer.protocol import Crash, Failure, Log
 from gossamer.training.devices.capabilities import detect_capabilities
-from gossamer.training.inner.data_parallel import RankTrainer, cannot_communicate, join_group
+from gossamer.training.devices.process_group import join_group
+from gossamer.training.inner.data_parallel import RankTrainer, cannot_communicate
 from gossamer.training.inner.tasks import data_digest
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.models.pretrained import Pretrained
@@ -56,7 +57,7 @@ class Follower:
 
         join, _ = self._orders.get()
         try:
-            join_group(join.rendezvous, device, join.rank, join.ranks)
+            join_group(join.backend, join.rendezvous, device, join.rank, join.ranks)
         except RuntimeError as error:
             raise cannot_communicate(error) from error
         self._send(Joined())

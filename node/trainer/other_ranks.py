@@ -21,19 +21,18 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.processes import module_command, module_environment
 from gossamer.node.trainer.channel import Channel, ChannelClosed, ChannelListener
 from gossamer.node.trainer.protocol import Crash, Log, Message, Prepare
+from gossamer.training.devices.allocator import limit_allocator
 from gossamer.training.devices.capabilities import DeviceCapabilities
+from gossamer.training.devices.process_group import Backend, gpu_backends, join_group, probe
 from gossamer.training.inner.data_parallel import (
     USE_ONE_DEVICE,
     RankError,
     StepOrder,
     cannot_communicate,
-    join_group,
 )
 from gossamer.training.inner.memory_plan import MemoryPlan
 
 COMMAND = [*module_command("gossamer.node.trainer.main"), "--follower"]
-START_S = 300.0
-"""The first import of torch can take minutes on a network file system."""
 JOIN_S = 120.0
 POLL_S = 0.05
 RENDEZVOUS_FILE = "ranks.rendezvous"
@@ -54,6 +53,7 @@ class Inspected(Message, frozen=True):
 class Join(Message, frozen=True):
     """-> Joined: join the process group."""
 
+    backend: Backend
     rendezvous: Path
     rank: int
     ranks: int
@@ -149,7 +149,28 @@ class OtherRank:
         )
 
 
-def form_group(others: Sequence[OtherRank], device: torch.device, folder: Path) -> None:
+def choose_backend(devices: Sequence[str]) -> Backend:
+    """Return the fastest backend that works between ``devices``. Raises RankError."""
+    if set(devices) == {"cpu"}:
+        return "gloo"
+    failures: list[str] = []
+    for backend in gpu_backends():
+        try:
+            reason = probe(backend, devices)
+        except OSError as error:
+            raise cannot_communicate(error) from error
+        if reason is None:
+            if failures:
+                fix = "to skip a test that hangs, set NCCL_P2P_DISABLE=1; in Docker, raise --shm-size"
+                log.warning(
+                    f"connecting the GPUs with {backend}, which is slower", why="; ".join(failures), fix=fix
+                )
+            return backend
+        failures.append(f"{backend}: {reason}")
+    raise cannot_communicate(RuntimeError("; ".join(failures)))
+
+
+def form_group(others: Sequence[OtherRank], backend: Backend, device: torch.device, folder: Path) -> None:
     """Make this process rank 0 of a group with ``others``. Raises GossamerError."""
     rendezvous, ranks = folder / RENDEZVOUS_FILE, 1 + len(others)
     outcome: list[Exception | None] = []
@@ -159,9 +180,9 @@ def form_group(others: Sequence[OtherRank], device: torch.device, folder: Path) 
             folder.mkdir(mode=0o700, parents=True, exist_ok=True)
             rendezvous.unlink(missing_ok=True)
             for rank, other in enumerate(others, 1):
-                other.send(Join(rendezvous, rank, ranks))
+                other.send(Join(backend, rendezvous, rank, ranks))
             use_device(device)
-            join_group(rendezvous, device, 0, ranks)
+            join_group(backend, rendezvous, device, 0, ranks)
             outcome.append(None)
         except Exception as error:
             outcome.append(error)
@@ -186,6 +207,7 @@ def raise_failure(others: Iterable[OtherRank]) -> None:
 
 
 def use_device(device: torch.device) -> None:
-    """Make ``device`` this thread's current GPU, so that no library creates a context on another rank's."""
+    """Limit the memory of ``device``, and make it current so that no library creates a context on another GPU."""
     if device.type == "cuda":
         torch.cuda.set_device(device.index or 0)
+    limit_allocator(device)

@@ -13,6 +13,7 @@ import trio
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.trainer import building, device_team, other_ranks
 from gossamer.node.trainer.protocol import Prepare
+from gossamer.training.devices import process_group
 from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
@@ -163,6 +164,48 @@ def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch, lo
     assert trainer.run_slice(1).steps == 1
     assert [entry["why"] for entry in log_entries if "one GPU" in entry["event"]] == ["no shared memory"]
     assert not [child for child in psutil.Process().children() if "--follower" in child.cmdline()]
+
+
+def test_a_backend_is_probed_in_processes_that_are_gone_afterwards(monkeypatch):
+    assert process_group.probe("gloo", ["cpu", "cpu"]) is None
+    hanging = (
+        f"import time, {process_group.__name__} as m; m.join_group = lambda *_: time.sleep(1000); m.main()"
+    )
+    monkeypatch.setattr(process_group, "COMMAND", [sys.executable, "-c", hanging])
+    monkeypatch.setattr(process_group, "TEST_S", 1.0)
+    assert process_group.probe("gloo", ["cpu"]) == "it hung for 1 s"
+    one_fails = "import sys, time; sys.exit('no P2P') if sys.argv[4] == '1' else time.sleep(1000)"
+    monkeypatch.setattr(process_group, "COMMAND", [sys.executable, "-c", one_fails])
+    assert process_group.probe("nccl", ["cpu", "cpu"]) == "no P2P"
+    assert not [child for child in psutil.Process().children() if one_fails in child.cmdline()]
+
+
+@pytest.mark.parametrize(
+    ("has_nccl", "working"), [(True, "nccl"), (True, "nccl without P2P"), (True, "gloo"), (False, "gloo")]
+)
+def test_gpus_use_the_first_backend_that_passes(monkeypatch, log_entries, has_nccl, working):
+    monkeypatch.setattr(dist, "is_nccl_available", lambda: has_nccl)
+    monkeypatch.setattr(other_ranks, "probe", lambda backend, _: None if backend == working else "it hung")
+    assert other_ranks.choose_backend(["cuda:0", "cuda:1"]) == working
+    assert ["NCCL_P2P_DISABLE=1" in entry["fix"] for entry in log_entries] == [True] * (
+        has_nccl and working != "nccl"
+    )
+    monkeypatch.setattr(other_ranks, "probe", lambda *_: "it hung")
+    with pytest.raises(RankError) as failed:
+        other_ranks.choose_backend(["cuda:0", "cuda:1"])
+    assert "gloo: it hung" in failed.value.why
+
+
+def test_a_process_in_which_nccl_has_failed_does_not_train(build, monkeypatch):
+    def hang(*_):
+        raise TimeoutError
+
+    monkeypatch.setattr(device_team, "candidate_devices", lambda _: (["cpu", "cpu"], {}))
+    monkeypatch.setattr(device_team, "is_busy", lambda *_: False)
+    monkeypatch.setattr(device_team, "choose_backend", lambda _: "nccl")
+    monkeypatch.setattr(other_ranks, "join_group", hang)
+    with pytest.raises(RankError):
+        build(parse_run_spec(GPT.format(train="batch = 2")), "auto")
 
 
 async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):

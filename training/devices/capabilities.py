@@ -41,29 +41,42 @@ class DeviceCapabilities:
     """True on an NVIDIA GPU if bitsandbytes is installed. Its kernels for other devices are slow or experimental."""
     host_memory: int = 0
     """Free system memory, in bytes."""
+    is_integrated: bool = False
+    """True for an NVIDIA GPU without memory of its own, as in DGX Spark and Jetson."""
 
     @property
     def shares_system_memory(self) -> bool:
-        return self.device in ("cpu", "mps")
+        return self.device in ("cpu", "mps") or self.is_integrated
 
 
 def detect_capabilities(device: torch.device) -> DeviceCapabilities:
     """Return the device's current capabilities. Free memory respects the cgroup limits of a container or service."""
     host = min([psutil.virtual_memory().available, *free_in_cgroups()])
     if device.type == "cpu":
-        return DeviceCapabilities("cpu", host, _cpu_multiplies_bf16(CPUINFO), host_memory=host)
+        fast_bf16 = (
+            _cpu_multiplies_bf16(CPUINFO) if CPUINFO.exists() else torch.cpu._is_avx512_bf16_supported()
+        )
+        return DeviceCapabilities("cpu", host, fast_bf16, host_memory=host)
     if device.type == "mps":
         free = min(host, torch.mps.recommended_max_memory() - torch.mps.driver_allocated_memory())
         return DeviceCapabilities("mps", free, fast_bf16=False, host_memory=host)
     is_nvidia = device.type == "cuda" and not torch.version.hip
+    integrated = is_integrated(device)  # Its driver counts the page cache as used.
     return DeviceCapabilities(
         device.type,
-        torch.get_device_module(device.type).mem_get_info(device)[0],
+        host if integrated else torch.get_device_module(device.type).mem_get_info(device)[0],
         fast_bf16=gpu_multiplies_bf16(device),
         fast_fp16=_gpu_multiplies_fp16(device),
         fast_4bit=is_nvidia and importlib.util.find_spec("bitsandbytes") is not None,
         host_memory=host,
+        is_integrated=integrated,
     )
+
+
+def is_integrated(device: torch.device) -> bool:
+    """AMD's integrated GPUs do not count, because the firmware sets their memory aside."""
+    is_nvidia = device.type == "cuda" and not torch.version.hip
+    return is_nvidia and bool(torch.cuda.get_device_properties(device).is_integrated)
 
 
 def is_thread_safe(device: torch.device) -> bool:

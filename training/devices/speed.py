@@ -14,6 +14,8 @@ from pathlib import Path
 
 import torch
 
+from gossamer.training.devices.pinning import HostMemory
+
 PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
 TIMED_LAYERS, TIMED_RANK = 4, 16
 UPLOAD_BYTES = 32 << 20
@@ -47,8 +49,8 @@ def layer_pass_s(device: torch.device, dtype: torch.dtype, *, tokens: int, width
 
 
 def upload_bytes_per_s(device: torch.device) -> float:
-    """Return the speed of a copy from ordinary host memory to ``device``."""
-    source = torch.ones(UPLOAD_BYTES, dtype=torch.uint8)
+    """Return the speed of a copy from host memory, pinned if possible, to ``device``."""
+    source = HostMemory(device).allocate(UPLOAD_BYTES).fill_(1)
     target = torch.empty_like(source, device=device)
     return UPLOAD_BYTES / median_s(lambda: target.copy_(source)[0].item(), BRIEF_S)
 

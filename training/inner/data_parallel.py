@@ -8,16 +8,12 @@ has changed, so all ranks apply a change at the same step. Results equal those o
 from __future__ import annotations
 
 import math
-import os
 from collections.abc import Callable, Sequence
-from datetime import timedelta
 from functools import partial
-from pathlib import Path
 from typing import Any, Literal
 
 import msgspec
 import numpy as np
-import psutil
 import torch
 import torch.distributed as dist
 from torch import Tensor
@@ -28,8 +24,6 @@ from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.trainer import Trainer
 
-COLLECTIVE_TIMEOUT = timedelta(hours=1)
-"""A rank waits for the slowest one's part of a step, which can take minutes with a streamed model."""
 USE_ONE_DEVICE = "train on one device, as with --device cuda:0"
 
 
@@ -71,20 +65,6 @@ def share_of(batches: Sequence[Batch], batch: int, rank: int, ranks: int) -> lis
     rows = _rows_per_part(batch, len(batches), ranks)
     parts = [part for each in batches for part in micro_batches(each, rows)]
     return parts[len(parts) * rank // ranks : len(parts) * (rank + 1) // ranks]
-
-
-def join_group(rendezvous: Path, device: torch.device, rank: int, ranks: int) -> None:
-    """Create the default process group, and test it. The ranks meet in a file, and listen only on loopback."""
-    interfaces = psutil.net_if_addrs().items()
-    loopback = next(name for name, found in interfaces if any(each.address == "127.0.0.1" for each in found))
-    os.environ.update(GLOO_SOCKET_IFNAME=loopback, NCCL_SOCKET_IFNAME=f"={loopback}")
-    backend = "nccl" if device.type == "cuda" and dist.is_nccl_available() else "gloo"
-    store = dist.FileStore(str(rendezvous), ranks)
-    dist.init_process_group(backend, store=store, rank=rank, world_size=ranks, timeout=COLLECTIVE_TIMEOUT)
-    ones = torch.ones(1024, device=device)
-    dist.all_reduce(ones)
-    if not bool((ones == ranks).all()):
-        raise RuntimeError("a test of all-reduce gave a wrong sum")
 
 
 class RankTrainer(Trainer):

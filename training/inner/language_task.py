@@ -9,12 +9,14 @@ from typing import Any, Literal
 
 import numpy as np
 import torch
+from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import functional_call
 
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
 from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
+from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.models.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import RESIDENT_FP32, FrozenBase
@@ -144,7 +146,7 @@ class LanguageTask(TunedModel):
         return text.encode()
 
     def _tensors(self, packed: PackedSequences) -> Batch:
-        mask = packed.targets != IGNORE_INDEX
+        mask = _rounded_up(packed.targets != IGNORE_INDEX, shape_multiple(self._device))
         targets, indices = packed.targets, None
         if mask.mean() < SPARSE_LOGITS_BELOW:
             targets = targets[mask]
@@ -156,6 +158,13 @@ class LanguageTask(TunedModel):
 def source_of(data: Any) -> Literal["stdlib", "text", "jsonl"]:
     source: Literal["stdlib", "text", "jsonl"] = data.__struct_config__.tag
     return source
+
+
+def _rounded_up(mask: NDArray[np.bool_], multiple: int) -> NDArray[np.bool_]:
+    """Select further tokens until each row has a multiple of ``multiple``, or all. Their targets are ignored."""
+    missing = -mask.sum(1, keepdims=True) % multiple
+    rounded: NDArray[np.bool_] = mask | ((~mask).cumsum(1) <= missing)
+    return rounded
 
 
 def _first_rows(batches: list[PackedSequences], share: float) -> Iterator[PackedSequences]:

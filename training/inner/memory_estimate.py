@@ -14,6 +14,7 @@ from gossamer.training.inner.workload import ParameterCount, Workload
 FOUR_BIT_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)
 """Each block of 64 values has an 8-bit scale, and every 256 of those have an fp32 scale."""
 FOUR_BIT_BYTES_WITH_FP32_SCALES = 0.5 + 4 / 64
+MXFP4_BYTES = 0.5 + 1 / 32
 
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
@@ -65,7 +66,15 @@ def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
 
 def streamed_bytes(workload: Workload, plan: MemoryPlan) -> int:
     """Return the size of the streamed layers. If layers differ in size, the largest ones are assumed."""
-    return sum(_layer_sizes(workload, plan)[: len(workload.layers) - plan.resident_layers])
+    sizes = sorted((_packed_bytes(layer, workload, plan) for layer in workload.layers), reverse=True)
+    return sum(sizes[: len(sizes) - plan.resident_layers])
+
+
+def _packed_bytes(count: ParameterCount, workload: Workload, plan: MemoryPlan) -> int:
+    """Return the size of a streamed layer before it is dequantized. Linear layers in NF4 are no longer in FP8."""
+    in_fp8 = max(0, count.in_fp8 - count.quantizable) if plan.base_dtype == "nf4" else count.in_fp8
+    rest = ParameterCount(count.total - count.in_mxfp4 - in_fp8, count.quantizable)
+    return _frozen_bytes(rest, workload, plan) + int(count.in_mxfp4 * MXFP4_BYTES) + in_fp8
 
 
 def _staging_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
@@ -104,6 +113,10 @@ def _weight_copies(workload: Workload, plan: MemoryPlan) -> int:
     copies = 2 * workload.trained if plan.autocast else 0
     if plan.stream_from:
         copies //= len(workload.layers)  # Each layer has its own autocast region.
+        if (
+            workload.has_experts and workload.layers[-1].in_fp8
+        ):  # They are dequantized and stacked on the device.
+            copies += int(FUSING_EXPERTS_LAYERS * _layer_sizes(workload, plan)[0])
     if plan.base_dtype == "nf4":
         return copies + workload.largest_matrix * (2 if plan.autocast else 4)
     if plan.autocast and plan.base_dtype == "fp32" and workload.frozen:

@@ -32,6 +32,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has_kernels_for
 from gossamer.training.inner.batch_runner import BatchRunner
@@ -220,6 +221,7 @@ class Trainer:
         rate_max = RATE_FACTOR_MAX * self.spec.optimizer.learning_rate
         self._optimizer.take_step(min(rate, rate_max), self.swarm_gain)
         self.step += 1
+        trim_cache(self.device, self.step)
         return loss, targets_count
 
     def _compute_gradient(self, batches: Sequence[Batch]) -> tuple[Tensor, Tensor]:

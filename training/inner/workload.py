@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import json
-from collections.abc import Collection, Iterable
-from dataclasses import dataclass
+from collections.abc import Collection, Iterable, Iterator
+from dataclasses import dataclass, replace
 from typing import Any
 
 from msgspec import UNSET
@@ -35,6 +35,9 @@ class ParameterCount:
     total: int
     quantizable: int = 0
     """Those that shrink in 4 bits. Embeddings, the output head and fused experts stay in 16 bits."""
+    in_mxfp4: int = 0
+    in_fp8: int = 0
+    """Those that the checkpoint stores in these formats. A streamed layer keeps them so until it is on the device."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +128,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         for is_fused in (False, True)
     )
     return Workload(
-        layers=tuple(_count(layer.parameters(), quantized) for layer in layers),
+        layers=tuple(_count_layers(skeleton, quantized, fields.get("quantization_config") or {})),
         other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
         trained=info.trained(model.lora, freeze_towers=model.freeze_towers),
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
@@ -187,6 +190,23 @@ def _comparable(path: str) -> str:
 def _count(parameters: Iterable[nn.Parameter], quantized: Collection[nn.Parameter]) -> ParameterCount:
     sizes = [(each.numel(), each in quantized) for each in parameters]
     return ParameterCount(sum(size for size, _ in sizes), sum(size for size, shrinks in sizes if shrinks))
+
+
+def _count_layers(
+    model: Any, quantized: Collection[nn.Parameter], stored: dict[str, Any]
+) -> Iterator[ParameterCount]:
+    """``stored`` is the checkpoint's ``quantization_config``."""
+    method = stored.get("quant_method")
+    linear = _quantized_weights(model, stored.get("modules_to_not_convert")) if method == "fp8" else set()
+    for layer in _decoder_layers(model):
+        experts = sum(
+            weight.numel() for name, weight in layer.named_parameters() if _is_experts(name, weight)
+        )
+        yield replace(
+            _count(layer.parameters(), quantized),
+            in_mxfp4=experts if method == "mxfp4" else 0,
+            in_fp8=experts + _count(layer.parameters(), linear).quantizable if method == "fp8" else 0,
+        )
 
 
 def _active_parameters(layer: nn.Module, routed: int) -> int:

@@ -17,8 +17,8 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from gossamer.training.models.dequantization import dequantize_fp8, dequantize_mxfp4, fp8_scales
 from gossamer.training.models.four_bit import STATE_SUFFIXES, StoredFourBit
-from gossamer.training.models.huggingface import dequantize_mxfp4
 from gossamer.training.models.pretrained_config import COPY_AGAIN, FP8_BLOCK, unreadable, unusable
 from gossamer.training.models.weight_files import StoredTensor, WeightFile
 
@@ -118,11 +118,14 @@ class _Mxfp4:
         return [experts, blocks * 2 * MXFP4_BLOCK_BYTES, outputs]
 
     def __getitem__(self, index: Any, /) -> Tensor:
-        values = torch.empty(self.get_shape(), dtype=torch.bfloat16)
-        for expert in range(len(values)):  # One at a time, because the conversion needs much memory.
-            part = slice(expert, expert + 1)
-            values[part] = dequantize_mxfp4(self.blocks[part], self.scales[part])
-        return values[index]
+        return self.dequantize(self.blocks[...], self.scales[...])[index]
+
+    @property
+    def parts(self) -> tuple[StoredTensor, StoredTensor]:
+        return _stored(self.blocks), _stored(self.scales)
+
+    def dequantize(self, blocks: Tensor, scales: Tensor) -> Tensor:
+        return dequantize_mxfp4(blocks, scales)
 
 
 @dataclass(frozen=True, slots=True)
@@ -146,11 +149,24 @@ class _Fp8:
         return self.values.get_shape()
 
     def __getitem__(self, index: Any, /) -> Tensor:
-        shape, scales = self.get_shape(), self.scales[...].float()
-        for dim in (-2, -1):
-            if scales.dim() >= 2 and scales.shape[dim] > 1:
-                scales = scales.repeat_interleave(FP8_BLOCK, dim).narrow(dim, 0, shape[dim])
-        return (self.values[index].float() * scales.expand(shape)[index]).bfloat16()
+        scales = fp8_scales(self.scales[...], self.get_shape())
+        return (self.values[index].float() * scales[index]).bfloat16()
+
+    @property
+    def parts(self) -> tuple[StoredTensor, StoredTensor]:
+        return _stored(self.values).as_bytes(), _stored(self.scales)
+
+    def dequantize(self, values: Tensor, scales: Tensor) -> Tensor:
+        return dequantize_fp8(values.view(self.get_shape()), scales)
+
+
+PackedTensor = _Mxfp4 | _Fp8
+"""Its ``parts`` can be read as they are stored, and ``dequantize`` takes their values on any device."""
+
+
+def _stored(tensor: LazyTensor) -> StoredTensor:
+    assert isinstance(tensor, StoredTensor)
+    return tensor
 
 
 def _bad_scales(name: str) -> Exception:

@@ -274,14 +274,6 @@ def attention_registries() -> tuple[Any, Any]:
     return AttentionMaskInterface(), AttentionInterface()
 
 
-def dequantize_mxfp4(blocks: torch.Tensor, scales: torch.Tensor) -> torch.Tensor:
-    """Return the bf16 weights (experts, inputs, outputs) of experts that are stored in mxfp4."""
-    from transformers.integrations.mxfp4 import convert_moe_packed_tensors
-
-    weights: torch.Tensor = convert_moe_packed_tensors(blocks, scales)
-    return weights
-
-
 def first_line(error: Exception) -> str:
     return f"{type(error).__name__}: {str(error).strip()}".splitlines()[0]
 

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.training.devices.agreement import reason_of
+from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.models.output_head import OutputHead, probe_output_head
 from gossamer.training.models.packed_attention import attending_within, kernels_for
 
@@ -188,7 +189,9 @@ class _PackedForward:
         if not len(wanted):
             return self._logits(PackedInputs(tokens, None, indices, skips_head))
         parts, order = [], []
-        for sources, logit_indices, places in _unpacked(positions.cpu(), wanted):
+        for sources, logit_indices, places in _unpacked(
+            positions.cpu(), wanted, shape_multiple(tokens.device)
+        ):
             rows = tokens.flatten()[sources.to(tokens.device)]
             parts.append(self._logits(PackedInputs(rows, None, logit_indices.to(tokens.device), skips_head)))
             order.append(places)
@@ -198,11 +201,11 @@ class _PackedForward:
         return logits.view(*tokens.shape, -1) if indices is None else logits
 
 
-def _unpacked(positions_BT: Tensor, wanted: Tensor) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
+def _unpacked(positions_BT: Tensor, wanted: Tensor, multiple: int) -> Iterator[tuple[Tensor, Tensor, Tensor]]:
     """Group the documents that contain ``wanted`` tokens by length, with one row per document.
 
     Yield each group's token indices (documents, length), its logit indices, and their places in ``wanted``.
-    Short rows are padded with the tokens that follow, which a causal model cannot see.
+    Rows are padded to a multiple of ``multiple`` with the tokens that follow, which a causal model cannot see.
     """
     total = positions_BT.numel()
     is_start = positions_BT == 0
@@ -215,6 +218,7 @@ def _unpacked(positions_BT: Tensor, wanted: Tensor) -> Iterator[tuple[Tensor, Te
         longest = int(lengths[left].max())
         is_long = lengths[left] >= FILL_MIN * longest
         group, left = left[is_long], left[~is_long]
+        longest = min(longest + -longest % multiple, positions_BT.shape[1])
         places = torch.isin(document, group).nonzero()[:, 0]
         rows = torch.searchsorted(group, document[places])
         sources = (starts[group, None] + torch.arange(longest)).clamp(max=total - 1)

@@ -158,6 +158,23 @@ def test_restart_backoff_depends_on_systemd_version(
     assert (unit["RestartSec"], unit["RestartSteps"], unit["StartLimitIntervalSec"]) == (["5"], steps, ["0"])
 
 
+@pytest.mark.parametrize("has_driver", [True, False])
+def test_the_modules_of_cuda_are_loaded_outside_the_sandbox(
+    gossamer: Gossamer,
+    systemd: Systemd,
+    ready: Home,
+    tmp_path: Path,
+    monkeypatch: pytest.MonkeyPatch,
+    has_driver: bool,
+) -> None:
+    monkeypatch.setattr(
+        "gossamer.cli.service.commands.NVIDIA_MODPROBE", tmp_path if has_driver else tmp_path / "no"
+    )
+    gossamer("service", "install")
+    (unit,) = tmp_path.rglob("gossamer.service")
+    assert ("\nExecStartPre=-+/usr/bin/nvidia-modprobe --unified-memory" in unit.read_text()) == has_driver
+
+
 def test_environment_settings_are_reported_as_ignored(
     gossamer: Gossamer, systemd: Systemd, ready: Home, monkeypatch: pytest.MonkeyPatch
 ) -> None:

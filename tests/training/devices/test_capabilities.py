@@ -66,3 +66,10 @@ def test_smallest_limit_applies(monkeypatch: pytest.MonkeyPatch) -> None:
 def test_cpu_bf16_support_comes_from_its_flags(tmp_path: Path, text: str, fast: bool) -> None:
     (tmp_path / "cpuinfo").write_text(text)
     assert capabilities._cpu_multiplies_bf16(tmp_path / "cpuinfo") is fast
+
+
+@pytest.mark.parametrize("fast", [True, False])
+def test_without_cpuinfo_torch_is_asked(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, fast: bool) -> None:
+    monkeypatch.setattr(capabilities, "CPUINFO", tmp_path / "absent")
+    monkeypatch.setattr(torch.cpu, "_is_avx512_bf16_supported", lambda: fast)
+    assert detect_capabilities(torch.device("cpu")).fast_bf16 is fast

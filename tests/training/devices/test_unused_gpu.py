@@ -50,7 +50,7 @@ def test_reason_and_fix(tmp_path, monkeypatch, found, installed, why, fix):
     assert bool(unused.fix) == bool(fix)
 
 
-def fake_torch(monkeypatch, installed, *, capability=None, gfx=""):
+def fake_torch(monkeypatch, installed, *, capability=None, gfx="", is_integrated=False):
     """Make torch behave like the ``installed`` build. Without ``capability``, it sees no GPU."""
     monkeypatch.setattr(torch.version, "cuda", installed.cuda and f"{installed.cuda}.0")
     monkeypatch.setattr(torch.version, "hip", "7.2" if installed.rocm else None)
@@ -60,7 +60,7 @@ def fake_torch(monkeypatch, installed, *, capability=None, gfx=""):
         "device_count": int(capability is not None),
         "get_arch_list": list(installed.architectures),
         "get_device_capability": capability,
-        "get_device_properties": SimpleNamespace(gcnArchName=gfx),
+        "get_device_properties": SimpleNamespace(gcnArchName=gfx, is_integrated=is_integrated),
         "mem_get_info": (1 << 30, 1 << 30),
     }.items():
         monkeypatch.setattr(torch.cuda, name, lambda *_, answer=answer: answer)
@@ -118,6 +118,14 @@ def test_nvidia_cards_are_judged_by_compute_capability(monkeypatch, capability, 
     fake_torch(monkeypatch, CU126, capability=capability)
     found = capabilities.detect_capabilities(torch.device("cuda"))
     assert (found.fast_bf16, found.fast_fp16) == (bf16, fp16)
+
+
+@pytest.mark.parametrize(("installed", "shares"), [(CU130, True), (ROCM, False)])
+def test_an_integrated_nvidia_gpu_has_the_free_system_memory(monkeypatch, installed, shares):
+    fake_torch(monkeypatch, installed, capability=(12, 1), is_integrated=True)
+    monkeypatch.setattr(capabilities, "free_in_cgroups", lambda: [12345])
+    found = capabilities.detect_capabilities(torch.device("cuda"))
+    assert (found.shares_system_memory, found.memory) == (shares, 12345 if shares else 1 << 30)
 
 
 def test_the_self_test_reports_it_to_the_doctor(tmp_path, monkeypatch, capsys):

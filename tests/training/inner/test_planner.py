@@ -11,7 +11,7 @@ import transformers
 
 from benchmarks.memory.models import FOUR_BIT, MODELS, spec_of, workload_for
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
+from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed, streamed_bytes
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.planner import MEMORY_SHARE, Preferences, plan_memory
 from gossamer.training.inner.workload import Workload, workload_of
@@ -215,6 +215,21 @@ def test_streaming_shares_one_pass_per_step_and_keeps_as_many_layers_as_fit() ->
     one_more = replace(fit, resident_layers=fit.resident_layers + 1)
     assert memory_needed(machine, work, one_more) > MEMORY_SHARE * machine.memory
     assert f"{32 - fit.resident_layers} of 32 layers streamed from RAM, 4,096 tokens per pass" in fit.summary
+
+
+@pytest.mark.parametrize(
+    ("name", "method", "share"), [("gpt-oss-20b", "mxfp4", 0.29), ("Qwen3-8B", "fp8", 0.5)]
+)
+def test_streamed_layers_are_as_small_as_in_their_checkpoint(name: str, method: str, share: float) -> None:
+    config, streamed = (
+        MODELS[name] | {"num_hidden_layers": 2},
+        MemoryPlan("bf16", "bf16", 1, stream_from="ram"),
+    )
+    packed, plain = (
+        streamed_bytes(workload_for(config | {"quantization_config": each}, spec_of()), streamed)
+        for each in ({"quant_method": method}, None)
+    )
+    assert packed / plain == pytest.approx(share, abs=0.01)
 
 
 def test_a_step_that_is_too_large_for_one_pass_is_divided_evenly() -> None:

@@ -64,7 +64,7 @@ def test_streamed_layers_hold_no_weights(run):
 
 
 def test_a_buffer_is_reused_only_when_nothing_refers_to_it():
-    pool, parameter = BufferPool(pinned=False), nn.Parameter(torch.empty(100))
+    pool, parameter = BufferPool(torch.device("cpu")), nn.Parameter(torch.empty(100))
     kept = pool.allocate([parameter])[parameter][50:]
     address = kept.untyped_storage().data_ptr()
     other = pool.allocate([parameter])[parameter]

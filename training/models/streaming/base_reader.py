@@ -1,4 +1,8 @@
-"""Reads a model's frozen parameters from its checkpoint on demand, in the form in which the model uses them."""
+"""Reads a model's frozen parameters from its checkpoint on demand, in the form in which the model uses them.
+
+Tensors in MXFP4 and FP8 are an exception. They are read, kept in RAM and uploaded as they are stored, and dequantized
+on the device.
+"""
 
 from __future__ import annotations
 
@@ -12,8 +16,9 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.training.models import four_bit, huggingface, lora, towers
-from gossamer.training.models.checkpoint import Checkpoint, LazyTensor
+from gossamer.training.models.checkpoint import Checkpoint, LazyTensor, PackedTensor
 from gossamer.training.models.checkpoint_keys import Renamed, Source, sources_of
+from gossamer.training.models.dequantization import dequantizes_on
 from gossamer.training.models.four_bit import FourBitFormat, Linear4bit, StoredFourBit
 from gossamer.training.models.weight_files import StoredTensor
 
@@ -38,6 +43,8 @@ class BaseReader:
         self._names: dict[nn.Parameter, str] = {}
         self._four_bit: dict[str, Linear4bit] = {}
         self._quantizing_device = torch.device("cpu")
+        self._packed: dict[Source, dict[str, tuple[PackedTensor, list[nn.Parameter]]]] = {}
+        """The packed tensors of sources by their keys, with parameters on ``meta`` that stand for their parts."""
 
     @cached_property
     def _sources(self) -> dict[str, Source]:
@@ -87,14 +94,29 @@ class BaseReader:
                 self._names |= {getattr(layer, part): f"{path}.weight" for part in layer.part_names}
         if device.type == "cuda":
             self._quantizing_device = device
+        stored = self.checkpoint.tensors
+        packed = {key: each for key, each in stored.items() if isinstance(each, PackedTensor)}
+        if packed and dequantizes_on(device):
+            self._packed = {
+                source: {key: (packed[key], list(map(_key_for, packed[key].parts))) for key in source.keys}
+                for source in dict.fromkeys(self._sources.values())
+                if packed.keys() >= set(source.keys) and self._four_bit.keys().isdisjoint(source.names)
+            }
 
     def readable_parameters(self, module: nn.Module) -> list[nn.Parameter]:
         return [each for each in module.parameters() if self._names.get(each) in self._sources]
 
     def read(self, parameters: Sequence[nn.Parameter], allocate: Allocate | None = None) -> Weights:
-        """Return the values of ``parameters`` in host memory, which is newly allocated by default."""
-        weights = (allocate or _allocate)(parameters)
-        for source in dict.fromkeys(self._sources[self._names[each]] for each in parameters):
+        """Return the values of ``parameters`` in host memory, which is newly allocated by default.
+
+        Pass them to ``unpack`` once they are on the device.
+        """
+        sources = {each: self._sources[self._names[each]] for each in parameters}
+        keys = [each for each, source in sources.items() if source not in self._packed]
+        for source in dict.fromkeys(sources.values()):
+            keys += [part for _, parts in self._packed.get(source, {}).values() for part in parts]
+        weights = (allocate or _allocate)(keys)
+        for source in dict.fromkeys(sources.values()):
             for parameter, value in self._values(source):
                 if (destination := weights.get(parameter)) is None:
                     continue
@@ -104,7 +126,29 @@ class BaseReader:
                     destination.copy_(value[...])
         return weights
 
+    def unpack(self, weights: Weights) -> Weights:
+        """Replace the parts of packed tensors in ``weights`` with the values of their parameters."""
+        unpacked = dict(weights)
+        for source, tensors in self._packed.items():
+            if next(iter(tensors.values()))[1][0] not in weights:
+                continue
+            with torch.inference_mode(
+                False
+            ):  # Weights that an evaluation unpacks may be used for training next.
+                stored: Any = {
+                    key: tensor.dequantize(*map(unpacked.pop, parts))
+                    for key, (tensor, parts) in tensors.items()
+                }
+                for name, values in source.loaded(stored).items():
+                    parameter = self._parameters[name]
+                    unpacked[parameter] = values[...].to(parameter.dtype).contiguous()
+        return unpacked
+
     def _values(self, source: Source) -> Iterator[tuple[nn.Parameter, LazyTensor | Tensor]]:
+        if source in self._packed:
+            for tensor, keys in self._packed[source].values():
+                yield from zip(keys, tensor.parts, strict=True)
+            return
         for name, value in source.loaded(self.checkpoint.tensors).items():
             if (layer := self._four_bit.get(name)) is None:
                 yield self._parameters[name], value
@@ -116,6 +160,10 @@ class BaseReader:
                 parts = layer.quantize(value[...].to(self._quantizing_device, torch.bfloat16))
             for part, values in parts.items():
                 yield self._parameters[f"{name.removesuffix('weight')}{part}"], values
+
+
+def _key_for(part: StoredTensor) -> nn.Parameter:
+    return nn.Parameter(torch.empty(part.shape, dtype=part.dtype, device="meta"), requires_grad=False)
 
 
 def _allocate(parameters: Sequence[nn.Parameter]) -> Weights:

@@ -24,7 +24,7 @@ import torch
 from torch import Tensor, nn
 from torch.utils.checkpoint import checkpoint
 
-from gossamer.training.devices.capabilities import free_in_cgroups
+from gossamer.training.devices.capabilities import free_in_cgroups, is_integrated
 from gossamer.training.models.streaming.base_reader import BaseReader, Weights
 from gossamer.training.models.streaming.transfer import BufferPool, Prefetcher, upload
 from gossamer.training.models.weight_files import RESTORE_BASE
@@ -62,10 +62,10 @@ class LayerStream:
         """The indices of the layers that are not resident, in ascending order."""
         self._parameters: dict[int, list[nn.Parameter]] = {}
         self._in_ram: dict[int, Weights] = {}
-        self._evicts_to_ram = device.type not in ("cpu", "mps")
+        self._evicts_to_ram = device.type not in ("cpu", "mps") and not is_integrated(device)
         self._eviction = threading.Lock()
-        self._pool = BufferPool(pinned=device.type == "cuda")
-        self.prefetcher = Prefetcher(self._read, device)
+        self._pool = BufferPool(device)
+        self.prefetcher = Prefetcher(self._read, reader.unpack, device)
         self._interceptor: Interceptor | None = None
         self._has_reported_missing_file = False
 
@@ -78,7 +78,9 @@ class LayerStream:
                 for parameter, values in self.fresh_weights(index).items():
                     parameter.data = values
             elif streaming is not None and streaming.source == "ram":
-                self._in_ram[index] = self.reader.read(self._parameters_of(index))
+                self._in_ram[index] = self.reader.read(
+                    self._parameters_of(index), self._pool.allocate_lasting
+                )
         if streaming is not None and streaming.source == "disk":
             self._evicts_to_ram = False
         self._add_streamed(streamed)
@@ -91,7 +93,8 @@ class LayerStream:
             parameters = self._parameters_of(index)
             with self._eviction:
                 if self._evicts_to_ram and _fits_in_host_memory(parameters):
-                    self._in_ram[index] = {each: each.detach().cpu() for each in parameters}
+                    copies = self._pool.allocate_lasting(parameters)
+                    self._in_ram[index] = {each: copies[each].copy_(each.detach()) for each in parameters}
                 placeholders = _placeholders(parameters, self.device)
                 for parameter in parameters:
                     parameter.data = placeholders[parameter]
@@ -141,7 +144,7 @@ class LayerStream:
 
     def fresh_weights(self, index: int) -> Weights:
         """Read a layer's weights from the checkpoint to the device, without shared buffers or prefetching."""
-        return upload(self.reader.read(self._parameters_of(index)), self.device)
+        return self.reader.unpack(upload(self.reader.read(self._parameters_of(index)), self.device))
 
     @contextlib.contextmanager
     def intercepting(self, interceptor: Interceptor) -> Iterator[None]:
@@ -162,7 +165,9 @@ class LayerStream:
         with self._eviction:
             is_resident = index not in self.streamed
             weights = {each: each.detach() for each in layer.parameters()} if is_resident else {}
-        with using_weights(layer, weights if is_resident else upload(self._read(index), self.device)):
+        if not is_resident:
+            weights = self.reader.unpack(upload(self._read(index), self.device))
+        with using_weights(layer, weights):
             return type(layer).forward(layer, *args, **kwargs)
 
     def _call(self, index: int, *args: Any, **kwargs: Any) -> Any:

@@ -58,7 +58,7 @@ def load_frozen(config: str, files: Sequence[Path], base: FrozenBase, device: to
     model.layer_stream = stream = LayerStream(model, reader, device)
     in_layers = {parameter for layer in stream.layers for parameter in layer.parameters()}
     others = [parameter for parameter in deferred if parameter not in in_layers]
-    for parameter, values in upload(reader.read(others), device).items():
+    for parameter, values in reader.unpack(upload(reader.read(others), device)).items():
         parameter.data = values
     stream.load(base.streaming)
     return model

@@ -16,6 +16,7 @@ from itertools import accumulate
 import torch
 from torch import Tensor, nn
 
+from gossamer.training.devices.pinning import HostMemory
 from gossamer.training.models.streaming.base_reader import Weights
 
 ALIGNMENT = 64
@@ -27,18 +28,17 @@ SPARE_BUFFERS_MAX = 2
 class BufferPool:
     """Host buffers for one layer each. Reusing them avoids page faults, which cost more than reading from the cache."""
 
-    def __init__(self, *, pinned: bool) -> None:
-        self._pinned = pinned
+    def __init__(self, device: torch.device) -> None:
+        self._memory = HostMemory(device)
         self._spare: deque[Tensor] = deque(maxlen=SPARE_BUFFERS_MAX)
         self._size = 0
 
     def allocate(self, parameters: Sequence[nn.Parameter]) -> Weights:
-        starts = [0, *accumulate(-(-each.nbytes // ALIGNMENT) * ALIGNMENT for each in parameters)]
-        buffer = self._take(starts.pop())
-        return {
-            each: buffer[start : start + each.nbytes].view(each.dtype).view(each.shape)
-            for each, start in zip(parameters, starts, strict=True)
-        }
+        return _in_one_buffer(parameters, self._take)
+
+    def allocate_lasting(self, parameters: Sequence[nn.Parameter]) -> Weights:
+        """For a layer that stays in host memory."""
+        return _in_one_buffer(parameters, self._memory.allocate)
 
     def clear(self) -> None:
         self._spare.clear()
@@ -50,11 +50,20 @@ class BufferPool:
         except IndexError:
             buffer = None
         if buffer is None or len(buffer) < size:
-            buffer = torch.empty(self._size, dtype=torch.uint8, device="cpu", pin_memory=self._pinned)
+            buffer = self._memory.allocate(self._size)
         # The array lives exactly as long as the tensors that are created from it.
         array = buffer.numpy()
         weakref.finalize(array, self._spare.append, buffer)
         return torch.from_numpy(array)
+
+
+def _in_one_buffer(parameters: Sequence[nn.Parameter], allocate: Callable[[int], Tensor]) -> Weights:
+    starts = [0, *accumulate(-(-each.nbytes // ALIGNMENT) * ALIGNMENT for each in parameters)]
+    buffer = allocate(starts.pop())
+    return {
+        each: buffer[start : start + each.nbytes].view(each.dtype).view(each.shape)
+        for each, start in zip(parameters, starts, strict=True)
+    }
 
 
 class Prefetcher:
@@ -64,11 +73,14 @@ class Prefetcher:
     their weights are uploaded when they are needed.
     """
 
-    def __init__(self, read: Callable[[int], Weights], device: torch.device) -> None:
+    def __init__(
+        self, read: Callable[[int], Weights], unpack: Callable[[Weights], Weights], device: torch.device
+    ) -> None:
         self.read_s = 0.0
         """The total time spent in ``read``."""
         self.read_bytes = 0
         self._read = read
+        self._unpack = unpack
         self._device = device
         self._executor = ThreadPoolExecutor(1, thread_name_prefix="prefetch")
         self._copy_stream = torch.cuda.Stream(device) if device.type == "cuda" else None  # type: ignore[no-untyped-call]
@@ -80,7 +92,7 @@ class Prefetcher:
         self._request(layer)
         weights = self._layers.pop(layer)
         if isinstance(weights, Future):
-            weights = self._on_device(weights.result())
+            weights = self._unpack(self._on_device(weights.result()))
         self._layers[layer] = weights
         if upcoming is not None:
             self._request(upcoming)
