@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs compare test test-system test-slow test-gpu test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install wheels demo docs compare test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -55,6 +55,16 @@ test-cpus: PLATFORMS := manylinux_2_28_x86_64 manylinux_2_28_aarch64
 test-cpus: wheels  ## the kernels of the Linux wheels give equal results on ARM and older x86 CPUs, under qemu
 	PYTHON=$(PYTHON) bash scripts/emulate_cpus.sh
 
+# The kernels' DLLs come from the Windows wheel. The tests run one at a time, because each starts several processes.
+test-windows: WINE_FOLDER ?= .venv-windows
+test-windows: PLATFORMS := win_amd64
+test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet and an own loop under Wine (docs/WINDOWS.md)
+	$(BIN)/python scripts/wine/install.py $(WINE_FOLDER)
+	rm -rf build/windows
+	$(BIN)/python -m zipfile -e "$$(ls -t dist/*-win_amd64.whl | sed -n 1p)" build/windows
+	cp build/windows/gossamer/training/*.dll training/
+	WINE_FOLDER=$(WINE_FOLDER) $(PYTEST) -rP tests/windows
+
 # Run the unit tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
 # torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0
 test-lowest: RESOLUTION := lowest-direct
@@ -84,6 +94,7 @@ check: $(READY)
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy
+	$(BIN)/python scripts/wine/check_types.py
 	$(BIN)/lint-imports --no-cache
 
 unit: $(READY)
@@ -122,7 +133,7 @@ homes: $(READY)  ## three homes behind NAT routers fine-tune a model, in network
 	$(BIN)/python -m benchmarks.homes.walkthrough $(ARGS)
 
 clean:
-	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-docs $(WHEELS_VENV) build dist site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
+	rm -rf $(VENV) .venv-lowest .venv-newest .venv-transformers .venv-windows .venv-docs $(WHEELS_VENV) build dist site demo swarm one-byte-learning *.egg-info .pytest_cache .mypy_cache .ruff_cache .import_linter_cache .hypothesis
 
 $(DOCS_VENV)/.ready: pyproject.toml constraints.txt
 	test -x $(DOCS_VENV)/bin/python || $(PYTHON) -m venv $(DOCS_VENV)

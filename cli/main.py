@@ -47,6 +47,7 @@ from gossamer.cli.views.advice import CommandTarget
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError, leaves
 from gossamer.common.out_of_memory import is_out_of_memory
+from gossamer.common.system.terminal import prepare_output
 from gossamer.node.heap import use_large_pages
 from gossamer.node.home.folder import Home
 
@@ -137,6 +138,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
     if arguments[:1] == ["--version"]:  # The conventional spelling.
         arguments[0] = "version"
     use_large_pages()
+    prepare_output()
     if isinstance(sys.stdout, io.TextIOWrapper):
         # On a Latin-1 terminal, replace characters such as progress bars instead of failing.
         sys.stdout.reconfigure(errors="replace")

@@ -12,6 +12,7 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from gossamer.cli.common import CommandContext
+from gossamer.common.system import shell
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, ask
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.folder import Home
@@ -85,7 +86,7 @@ def explain_unresponsive(home: Home) -> Iterator[None]:
         holder = home.lock_holder() if error.code == "Timeout" else None
         if holder is None:
             raise
-        fix = ["wait and check its log", f"or kill it without a checkpoint: kill -9 {holder}"]
+        fix = ["wait and check its log", f"or kill it without a checkpoint: {shell.kill(holder)}"]
         raise ControlError(error.code, error.what, why=error.why, fix=fix) from error
     except NoDaemon as error:
         holder = home.lock_holder()
@@ -94,5 +95,5 @@ def explain_unresponsive(home: Home) -> Iterator[None]:
         raise NoDaemon(
             f"the node in this home (process {holder}) is not responding",
             why="it is starting or stopping, or runs an older version with a different socket path",
-            fix=["try again in a minute", f"or stop it with a checkpoint: kill {holder}"],
+            fix=["try again in a minute", f"or stop it with a checkpoint: {shell.stop(holder)}"],
         ) from error

@@ -64,6 +64,8 @@ class MachinesSpec(_Section, frozen=True, kw_only=True):
     """Disk capacity. The default grows automatically for large models."""
     disk_s: Range = 0.0
     """The duration of each disk operation."""
+    windows_disks: bool = False
+    """Whether disks follow Windows' rules, under which files that are in use cannot be deleted."""
     runs_ahead: Share = 0.0
     """The share of machines whose trainer applies a merge only after its next steps, instead of pausing for it."""
     large_model: Share = 0.0

@@ -35,5 +35,5 @@ def keep_freed_memory() -> None:
 
 def trim_heap() -> None:
     """Return freed memory to the OS. Building a model leaves holes in the heap that are as large as the model."""
-    if (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
+    if sys.platform == "linux" and (trim := getattr(ctypes.CDLL(None), "malloc_trim", None)) is not None:
         trim(ctypes.c_size_t(0))

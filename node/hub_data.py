@@ -23,6 +23,8 @@ from urllib.parse import quote
 import structlog
 
 from gossamer.common.errors import Fix, GossamerError
+from gossamer.common.system import shell
+from gossamer.common.system.files import link_or_copy, replace
 from gossamer.node.home.config import format_bytes
 from gossamer.node.partial_downloads import without_partial_files
 from gossamer.training.models.extras import INSTALL
@@ -55,8 +57,8 @@ class HubName(NamedTuple):
     @classmethod
     def of(cls, path: Path) -> HubName | None:
         """Return the data set that ``path`` names, or None if it exists or looks like a mistyped path."""
-        prefix = _PREFIX.match(str(path))
-        match = _NAME.fullmatch(str(path)[prefix.end() if prefix else 0 :])
+        prefix = _PREFIX.match(path.as_posix())
+        match = _NAME.fullmatch(path.as_posix()[prefix.end() if prefix else 0 :])
         if match is None or (
             not prefix and (os.path.lexists(path.parts[0]) or _FILE_SUFFIX.search(match[1]))
         ):
@@ -253,11 +255,11 @@ def _link(files: Mapping[str, Path], folder: Path) -> None:
         unfinished = Path(scratch, folder.name)
         for link, file in files.items():
             (unfinished / link).parent.mkdir(parents=True, exist_ok=True)
-            (unfinished / link).symlink_to(file.absolute())
+            link_or_copy(file.absolute(), unfinished / link)
         if not _is_complete(folder):
             shutil.rmtree(folder, ignore_errors=True)
             with contextlib.suppress(OSError):  # Another process has just created it.
-                unfinished.rename(folder)
+                replace(unfinished, folder)
 
 
 def _explained(name: HubName, error: Exception) -> HubDataError:
@@ -266,7 +268,7 @@ def _explained(name: HubName, error: Exception) -> HubDataError:
     if isinstance(error, ImportError):
         return _not_found(name, f"the datasets library is not installed ({text})", f"install it: {INSTALL}")
     if kind == "OfflineModeIsEnabled":
-        return _not_found(name, "HF_HUB_OFFLINE is set", "unset HF_HUB_OFFLINE")
+        return _not_found(name, "HF_HUB_OFFLINE is set", shell.unset("HF_HUB_OFFLINE"))
     if kind == "GatedRepoError" or status == 403 or "gated dataset" in text:
         why = "you must accept its terms first, or your token lacks read access"
         fix: Fix = (

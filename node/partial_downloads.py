@@ -7,10 +7,10 @@ while a thread is still downloading.
 from __future__ import annotations
 
 import contextlib
-import fcntl
 from collections.abc import Iterator
 from pathlib import Path
 
+import filelock
 import psutil
 
 
@@ -36,5 +36,6 @@ def _delete_partial_files(repository: Path) -> None:
 
 def _check_unlocked(lock: Path) -> None:
     """Raise OSError if a download holds ``lock``."""
-    with contextlib.suppress(FileNotFoundError), lock.open("rb") as file:
-        fcntl.flock(file, fcntl.LOCK_SH | fcntl.LOCK_NB)
+    if lock.exists():
+        with filelock.FileLock(lock, timeout=0):  # huggingface_hub uses the same library.
+            pass

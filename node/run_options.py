@@ -7,13 +7,13 @@ remembered option, and any other setting.
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Mapping
 from pathlib import Path
 from typing import Any
 
 import msgspec
 
+from gossamer.common.system import shell
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.node.home.config_file import LoadedConfig, load_config
 from gossamer.node.home.folder import Home
@@ -47,7 +47,7 @@ class RunOptions(msgspec.Struct, frozen=True, kw_only=True):
 
     def as_flags(self) -> str:
         words = [word for key, option in self.settings.items() for word in _flag(key, option.value)]
-        return shlex.join([*words, *_flag("bootstrap", self.public_bootstrap)])
+        return shell.join([*words, *_flag("bootstrap", self.public_bootstrap)])
 
     def to_bytes(self) -> bytes:
         return msgspec.json.format(msgspec.json.encode(self)) + b"\n"
@@ -69,7 +69,7 @@ def read_options(home: Home, run: bytes | None) -> RunOptions:
         raise ConfigError(
             f"cannot read {file}: {error.what if isinstance(error, ConfigError) else error}",
             why="it holds the options that this run was last started with",
-            fix=f"remove it, and pass the options again: rm {shlex.quote(str(file))}",
+            fix=f"remove it, and pass the options again: {shell.remove_file(file)}",
         ) from error
     return msgspec.structs.replace(options, settings=known)
 
@@ -109,7 +109,7 @@ def load_run_config(home: Home, run: bytes | None, environ: Mapping[str, str]) -
 
 def fixed_path(path: Path) -> str:
     """Return ``path`` in a form that means the same in any working directory. It may name a data set on the Hub."""
-    return str(path) if HubName.of(path) else os.path.abspath(os.path.expanduser(path))
+    return path.as_posix() if HubName.of(path) else os.path.abspath(os.path.expanduser(path))
 
 
 def _explicit(configured: LoadedConfig, key: str) -> Any:

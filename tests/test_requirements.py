@@ -65,12 +65,14 @@ def test_every_import_is_a_declared_dependency() -> None:
             if isinstance(node, ast.ImportFrom) and node.module and not node.level:
                 names = [node.module]
             for name in {name.partition(".")[0] for name in names} - sys.stdlib_module_names - {"gossamer"}:
-                providers = {canonicalize_name(each) for each in distributions.get(name, [name])}
+                installed = ["pywin32"] if name.startswith(PYWIN32) else distributions.get(name, [name])
+                providers = {canonicalize_name(each) for each in installed}
                 if not providers & known and name not in OPTIONAL:
                     missing.add(f"{file.relative_to(ROOT)} imports {name}")
     assert not missing
 
 
+PYWIN32 = ("win32", "pywintypes", "pythoncom")
 OPTIONAL = {"bitsandbytes", "lightning", "pytorch_lightning"}
 """Packages that are imported only if installed, or only by programs that use them. Otherwise, an error names them."""
 
@@ -102,7 +104,11 @@ def test_versions_end_at_the_tested_ones() -> None:
         minor_breaks = line in EXTRAS["huggingface"] or tested.major == 0
         untested = f"{tested.major}.{tested.minor + 1}" if minor_breaks else f"{tested.major + 1}"
         assert tested in allowed.specifier, line
-        assert untested not in allowed.specifier or allowed.name in ("cryptography", "packaging"), line
+        assert untested not in allowed.specifier or allowed.name in (
+            "cryptography",
+            "packaging",
+            "pywin32",
+        ), line
 
 
 def test_an_own_loop_keeps_its_torch_and_transformers() -> None:

@@ -9,7 +9,9 @@ from collections.abc import Sequence
 import msgspec
 import trio
 
-from gossamer.cli.checks.finding import SEE_KERNEL_LOG, CheckContext, Finding
+from gossamer.cli.checks.finding import CheckContext, Finding
+from gossamer.common.system import shell
+from gossamer.common.system.processes import describe_exit_code
 
 TEST_S_MAX = 80.0
 ERROR_MAX = 1e-3
@@ -47,12 +49,14 @@ async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
             check=False,
         )
         return [_interpret(device, process)]
-    fix = f'{SEE_KERNEL_LOG}    or train on the CPU: device = "cpu" in config.toml'
+    fix = f'{shell.see_system_log()}    or train on the CPU: device = "cpu" in config.toml'
     return [_failed(f"{device} did not respond within {TEST_S_MAX:g} s", fix)]
 
 
 def describe_crash(process: subprocess.CompletedProcess[bytes]) -> str:
-    how = f"signal {-process.returncode}" if process.returncode < 0 else f"exit code {process.returncode}"
+    how = (
+        f"signal {-process.returncode}" if process.returncode < 0 else describe_exit_code(process.returncode)
+    )
     last = process.stderr.decode(errors="replace").strip().splitlines()[-1:]
     return f"crashed the test process ({how}): {' '.join(last)}"
 

@@ -19,6 +19,7 @@ import msgspec
 
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.access import create_private_file
 from gossamer.node.home.config import ConfigError
 from gossamer.node.run_options import load_run_config
 from gossamer.node.status import NodeStatus
@@ -39,10 +40,10 @@ _PRIVATE_KEY = re.compile(
 def write_bundle(
     file: Path, context: CheckContext, findings: Sequence[Finding], status: NodeStatus | None
 ) -> dict[str, str]:
-    """Create ``file`` with mode 0600, and return a description of each entry by name. The file must not exist."""
+    """Create the private ``file``, and return a description of each entry by name. The file must not exist."""
     contents: dict[str, str] = {}
     try:
-        descriptor = os.open(file, os.O_WRONLY | os.O_CREAT | os.O_EXCL, 0o600)
+        descriptor = create_private_file(file)
     except OSError as error:
         raise _write_error(file, error) from error
     with os.fdopen(descriptor, "wb") as out, zipfile.ZipFile(out, "w", zipfile.ZIP_DEFLATED) as archive:

@@ -14,15 +14,13 @@ import msgspec
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.p2p.identity.swarm_key import SwarmKey
 
 CHECK_S_MAX = 90.0
 """Mostly for importing torch from a slow disk and initializing a GPU."""
-
-SEE_KERNEL_LOG = "check the kernel log: sudo dmesg | tail"
-"""With sudo, because most current systems let only root read it."""
 
 Level = Literal["ok", "warn", "fail", "skip"]
 """``skip`` means that the check could not run; the finding says why."""
@@ -75,7 +73,7 @@ async def _run_check(name: str, check: Check, context: CheckContext, timeout_s: 
             return await check(context)
     except trio.TooSlowError:
         why = "a hanging disk, driver or network would block a node too"
-        error = GossamerError(f"no answer within {timeout_s:g} s", why=why, fix=SEE_KERNEL_LOG)
+        error = GossamerError(f"no answer within {timeout_s:g} s", why=why, fix=shell.see_system_log())
     except GossamerError as raised:
         error = raised
     except Exception as raised:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 import sys
 import tempfile
 from collections.abc import Sequence
@@ -15,6 +14,7 @@ from packaging.requirements import Requirement
 from gossamer.cli.checks.accelerator import TEST_S_MAX, describe_crash
 from gossamer.cli.checks.finding import CheckContext, Finding
 from gossamer.cli.checks.software import installed_version
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.models.extras import BITSANDBYTES, INSTALL, LIBRARIES, TORCH
 
@@ -43,7 +43,7 @@ async def check_fine_tuning(context: CheckContext) -> Sequence[Finding]:
 
 
 async def _take_step(config: NodeConfig) -> _Outcome:
-    with tempfile.TemporaryDirectory(prefix="gossamer-doctor-") as folder:
+    with tempfile.TemporaryDirectory(prefix="gossamer-doctor-", ignore_cleanup_errors=True) as folder:
         process = await trio.run_process(
             [sys.executable, "-P", "-m", "gossamer.node.trainer.trial_step", folder],
             stdin=msgspec.json.encode({"device": config.device, "base_precision": config.base_precision}),
@@ -69,7 +69,7 @@ def _interpret(outcome: _Outcome) -> Finding:
             level="warn",
             found=f"{found}; untested: {', '.join(untested.values())}",
             why="the built-in trainer may fail with these versions; your own training loop is not affected",
-            fix=shlex.join(["pip", "install", *untested]),
+            fix=shell.join(["pip", "install", *untested]),
         )
     if outcome.error:
         fix = 'repeat the installation    or try device = "cpu" or another base_precision in config.toml'

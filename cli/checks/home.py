@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import shutil
 import statistics
 import tempfile
@@ -13,8 +12,9 @@ from pathlib import Path
 
 from gossamer.cli.checks.finding import CheckContext, Finding, failure
 from gossamer.common.errors import AddressError
-from gossamer.common.fsync import sync
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.common.system import shell
+from gossamer.common.system.files import sync
 from gossamer.node.home.config import ConfigError, format_bytes
 from gossamer.node.home.folder import fix_for
 from gossamer.node.hub_data import HubName
@@ -115,7 +115,7 @@ def _check_folder(folder: Path) -> Finding:
             level="fail" if free < FREE_BYTES_MIN else "warn",
             found=found,
             why="on a full disk checkpoints fail, which puts the work since the last one at risk",
-            fix=f"free some space: df -h {shlex.quote(str(existing))}    or lower disk_bytes_max in config.toml",
+            fix=f"free some space: {shell.free_space(existing)}    or lower disk_bytes_max in config.toml",
         )
     if sync_s > SYNC_S_WANTED:
         return Finding(

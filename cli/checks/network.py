@@ -10,7 +10,6 @@ from __future__ import annotations
 import dataclasses
 import random
 import statistics
-import sys
 from collections.abc import Sequence
 from contextlib import AbstractAsyncContextManager
 from typing import TYPE_CHECKING, Any
@@ -27,6 +26,7 @@ from gossamer.common.errors import (
     SwarmKeyError,
 )
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.common.system import shell
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
@@ -337,11 +337,7 @@ def judge_clock(now_unix_s: float, incarnations: Sequence[int], own: int | None)
     This detects a clock that is behind, but not one that is ahead.
     """
     why = "with a slow clock, expired invites look valid, and peers may ignore a node that has lost its state"
-    fix = "turn on network time: " + (
-        "in the system settings, under date and time"
-        if sys.platform == "darwin"
-        else "sudo timedatectl set-ntp true"
-    )
+    fix = f"turn on network time: {shell.set_network_time()}"
     if own is not None and own - now_unix_s > CLOCK_TOLERANCE_S:
         found = f"{_duration(own - now_unix_s)} behind the time at which this node was started"
         return Finding(check="clock", level="fail", found=found, why=why, fix=fix)

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import platform
-import shlex
 import sys
 from collections.abc import Iterator, Sequence
 from importlib.metadata import PackageNotFoundError, metadata, requires
@@ -15,6 +14,7 @@ from packaging.utils import canonicalize_name
 
 import gossamer
 from gossamer.cli.checks.finding import CheckContext, Finding
+from gossamer.common.system import shell
 from gossamer.training import kernel_answers
 from gossamer.training.kernel_library import KernelsUnavailable
 
@@ -61,7 +61,7 @@ def check_packages(_: CheckContext) -> Sequence[Finding]:
         for needed_by, requirement, version in wrong
     ]
     install = sorted({f"{requirement.name}{requirement.specifier}" for _, requirement, _ in wrong})
-    fix = shlex.join(["pip", "install", *install])
+    fix = shell.join(["pip", "install", *install])
     return [Finding(check="packages", level="fail", found="; ".join(mismatches), why=_WHY_PACKAGES, fix=fix)]
 
 

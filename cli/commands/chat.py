@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 import sys
 from collections.abc import Callable, Iterator
 from dataclasses import dataclass
@@ -18,10 +17,11 @@ from msgspec.structs import replace
 from gossamer.cli.commands.control import WEIGHTS_NAMES
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
-from gossamer.cli.inputs.chat_input import checked_text, enable_line_editing, read_piped, read_typed
+from gossamer.cli.inputs.chat_input import checked_text, read_piped, read_typed, read_unedited
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell, terminal
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.config_file import load_config
 from gossamer.node.model.chat_request import (
@@ -165,7 +165,7 @@ def _check_arguments(message: str, source: ModelOptions) -> None:
         names = ("config.json", "adapter_config.json")
         if message and any(os.path.isfile(os.path.join(message, name)) for name in names):
             raise typer.BadParameter(
-                f"{message} is a model's folder; pass it as --model {shlex.quote(message)}"
+                f"{message} is a model's folder; pass it as --model {shell.quote(message)}"
             )
     elif not source.model.strip():
         raise typer.BadParameter("--model is empty; is a shell variable unset?")
@@ -179,7 +179,7 @@ def _check_arguments(message: str, source: ModelOptions) -> None:
 
 def _single_question(message: str) -> str | None:
     """Return the question from the command line and standard input, or None for an interactive session."""
-    is_terminal = sys.stdin is not None and sys.stdin.isatty()
+    is_terminal = terminal.is_terminal(sys.stdin)
     if is_terminal and not message:
         return None
     piped = "" if is_terminal or sys.stdin is None else read_piped()
@@ -305,12 +305,10 @@ class _Session:
         """Shows that the model is working, until the first text arrives."""
 
     def interact(self) -> None:
-        edit = sys.stdout.isatty()
-        if edit:
-            enable_line_editing()
+        read_line = terminal.line_editor() if terminal.is_terminal(sys.stdout) else read_unedited
         while True:
             try:
-                if not self._handle(checked_text(read_typed(edit=edit))):
+                if not self._handle(checked_text(read_typed(read_line))):
                     return
             except EOFError:
                 sys.stderr.write("\n")

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import os
 import threading
 from typing import TYPE_CHECKING, Annotated, Any, Literal
 
@@ -19,6 +18,7 @@ from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import status_text
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.status import FinishVotes, MergePreview, MergeReport, NodeStatus, pluralize
 
 if TYPE_CHECKING:
@@ -308,7 +308,7 @@ def _hand_over(common: CommandContext) -> None:
         raise GossamerError(
             f"the node (process {before.pid}) has not exited within {exit_s_max:g} s",
             why="a new node cannot start in this home until it exits",
-            fix=[f"kill it: kill -9 {before.pid}", "the next node resumes from the last checkpoint"],
+            fix=[f"kill it: {shell.kill(before.pid)}", "the next node resumes from the last checkpoint"],
         )
     end = (
         "no merge was interrupted"
@@ -327,11 +327,11 @@ def _wait_for_exit(pid: int, timeout_s: float) -> bool:
 
     The control socket is no substitute: it closes earlier, while the process still holds the home's lock.
     """
+    from gossamer.common.system.processes import is_running
+
     pause = threading.Event()
     for _ in range(round(timeout_s / POLL_S)):
-        try:
-            os.kill(pid, 0)
-        except ProcessLookupError:
+        if not is_running(pid):
             return True
         pause.wait(POLL_S)
     return False

@@ -43,6 +43,6 @@ def show_page(common: CommandContext, url: str, control_url: str | None = None) 
 
 def has_browser(environment: Mapping[str, str], platform: str) -> bool:
     """Return whether there is a display. Without one, ``webbrowser`` would start a text-mode browser."""
-    if platform == "darwin":
+    if platform in ("darwin", "win32"):
         return "SSH_CONNECTION" not in environment
     return bool(environment.get("DISPLAY") or environment.get("WAYLAND_DISPLAY"))

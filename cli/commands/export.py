@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 import threading
 from collections.abc import Iterator, Sequence
 from pathlib import Path
@@ -20,6 +19,8 @@ from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.advice import display_path
 from gossamer.common.coverage import apart_text, coverage_text
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
+from gossamer.common.system.files import allocated_bytes
 from gossamer.node.home.config import format_bytes
 
 if TYPE_CHECKING:
@@ -116,7 +117,7 @@ def export(
         raise GossamerError(
             f"the node wrote {out}, but not as GGUF",
             why="it runs an earlier release of gossamer",
-            fix=f"remove {shlex.quote(str(out))}, stop the node and export again: gossamer stop",
+            fix=f"remove {shell.quote(str(out))}, stop the node and export again: gossamer stop",
         )
     common.print(answer, escape("\n".join(_summary(answer, which))))
     for note in (*answer.get("notes", ()), *_format_notes(Path(answer["path"]))):
@@ -155,11 +156,13 @@ def _summary(answer: dict[str, Any], which: str) -> Iterator[str]:
     program = (
         ["llama-cli"] if answer["chats"] else ["llama-completion", "-p", "Once upon a time", "-n", "100"]
     )
-    yield f"run it   with llama.cpp: {shlex.join([*program, '-m', display_path(model)])}"
+    yield f"run it   with llama.cpp: {shell.join([*program, '-m', display_path(model)])}"
     if answer["modelfile"] is not None:
         name = re.sub(r"[^a-z0-9_.-]+", "-", model.stem.lower()).strip(".-")[:80] or "model"
-        modelfile = shlex.quote(display_path(Path(answer["modelfile"])))
-        yield f"         with Ollama:    ollama create {name} -f {modelfile} && ollama run {name}"
+        modelfile = shell.quote(display_path(Path(answer["modelfile"])))
+        yield "         with Ollama:    " + shell.in_order(
+            f"ollama create {name} -f {modelfile}", f"ollama run {name}"
+        )
 
 
 def _format_notes(path: Path) -> Iterator[str]:
@@ -196,7 +199,7 @@ def _warn_of_other_weights(
 
 
 def _export_command(which: str, flags: Sequence[str], out: Path) -> str:
-    return shlex.join(["gossamer", "export", "--which", which, *flags, "--out", str(out)])
+    return shell.join(["gossamer", "export", "--which", which, *flags, "--out", str(out)])
 
 
 @contextlib.contextmanager
@@ -228,9 +231,8 @@ def written_so_far(out: Path) -> str:
         if out.is_dir():
             return format_bytes(sum(file.stat().st_size for file in (out / STAGING).iterdir()))
         status = partial_path(out).stat()
-        return (
-            f"{format_bytes(min(512 * status.st_blocks, status.st_size))} of {format_bytes(status.st_size)}"
-        )
+        written, size = allocated_bytes(status), format_bytes(status.st_size)
+        return size if written is None else f"{format_bytes(written)} of {size}"
     return ""
 
 

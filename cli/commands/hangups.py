@@ -8,11 +8,12 @@ import threading
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from gossamer.common.system.signals import on_hangup, terminate_when_window_closes
+
 if TYPE_CHECKING:
     from gossamer.node.daemon.monitoring.logs import LogSink
 
 
-PARENT_CHECK_S = 0.5
 STDERR_FILENO = 2
 
 
@@ -27,16 +28,12 @@ def handle_sighup(sink: LogSink, log_file: Path | None) -> None:
         else:
             sink.reopen()
 
-    signal.signal(signal.SIGHUP, handle)
+    on_hangup(handle)
+    terminate_when_window_closes()
 
 
 def exit_with_parent(parent: int) -> None:
     """Kill this process as soon as process ``parent`` dies, so that a testnet leaves no orphans."""
+    from gossamer.common.system.processes import die_with_parent
 
-    def watch() -> None:
-        pause = threading.Event()
-        while os.getppid() == parent:
-            pause.wait(PARENT_CHECK_S)
-        os.kill(os.getpid(), signal.SIGKILL)
-
-    threading.Thread(target=watch, name="parent watch", daemon=True).start()
+    threading.Thread(target=die_with_parent, args=(parent,), name="parent watch", daemon=True).start()

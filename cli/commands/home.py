@@ -15,6 +15,8 @@ from gossamer.cli.common import CommandContext, command
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.views.status import plain_table
 from gossamer.common.limits import Limits
+from gossamer.common.system import files
+from gossamer.common.system.access import PRIVATE
 from gossamer.node.home.config import ConfigError, describe_settings, setting_as_toml
 from gossamer.node.home.config_file import load_config
 from gossamer.node.run_options import load_run_config
@@ -151,11 +153,11 @@ def keys_renew(common: CommandContext) -> None:
     with home.lock(), home.translate_errors():
         former = Identity.load(file).peer
         backup = file.with_name(f"identity-{former[-8:]}.key")
-        file.replace(backup)
+        files.replace(file, backup)
         peer = Identity.create(file).peer
     common.print(
         {"peer": peer, "file": str(file), "former": {"peer": former, "file": str(backup)}},
-        f"peer    {peer}  {escape(str(file))} (new, mode 0600: back it up)\n"
+        f"peer    {peer}  {escape(str(file))} (new, {PRIVATE}: back it up)\n"
         f"former  {former}  {escape(str(backup))} (do not use it while another node does)",
     )
     common.hint("next    resume the same run: gossamer run")

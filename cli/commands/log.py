@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
-
 import typer
 from rich.markup import escape
 
@@ -11,6 +9,7 @@ from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.run_ids import RunningRun, check_is_current
 from gossamer.cli.views.status import logs_table
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.status import LogStatus, LogVerification
 
 WORK_TIMEOUT_S = 600.0
@@ -62,8 +61,8 @@ def log_verify(common: CommandContext, run: RunningRun = None) -> None:
             why="this machine's memory or disk has corrupted them, or this is a bug",
             fix=[
                 "stop the node: gossamer stop",
-                "then, once it has exited, replay the logs:"
-                f" rm -r {shlex.quote(str(checkpoints))} && gossamer run",
+                "then, once it has exited, replay the logs: "
+                + shell.in_order(shell.remove_folder(checkpoints), "gossamer run"),
             ],
         )
     if result.damaged:

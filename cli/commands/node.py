@@ -39,6 +39,7 @@ from gossamer.cli.length.options import LengthOptions
 from gossamer.common.errors import GossamerError
 from gossamer.common.imports import large_imports
 from gossamer.common.private_file import create_private
+from gossamer.common.system.access import PRIVATE
 from gossamer.node.home.config import NodeConfig, default_config_text
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.run_options import RunOptions, read_options
@@ -65,7 +66,7 @@ def init(common: CommandContext) -> None:
     home = common.home
     peer, new_key, new_config = prepare_home(home)
     lines = [
-        f"identity  {peer}  {home.identity_file} ({'created, ' if new_key else 'kept, '}mode 0600: back it up)",
+        f"identity  {peer}  {home.identity_file} ({'created, ' if new_key else 'kept, '}{PRIVATE}: back it up)",
         f"config    {home.config_file} ({'created: defaults, commented' if new_config else 'kept'})",
         common.target.adapt(
             "next      try it on this machine: gossamer testnet up    join others: gossamer join 'INVITE'"
@@ -496,7 +497,7 @@ def _set_privacy(common: CommandContext, spec: RunSpec | None, run: bytes | None
         if SwarmKey.load(file) is not None:
             return
         SwarmKey.generate().store(file)
-    common.hint(f"private   {file} (new, mode 0600)")
+    common.hint(f"private   {file} (new, {PRIVATE})")
     common.hint("next      invite others while this node runs: gossamer invite")
 
 
@@ -514,7 +515,7 @@ def _store_swarm_key(home: Home, invite: Invite) -> str | None:
     if stored == invite.swarm_key:
         return f"{file} matches the key in the invite"
     invite.swarm_key.store(file)
-    return f"{file} ({'new' if stored is None else 'replaced'}, mode 0600), from the invite: both are secret"
+    return f"{file} ({'new' if stored is None else 'replaced'}, {PRIVATE}), from the invite: both are secret"
 
 
 def _serve(

@@ -9,7 +9,6 @@ import contextlib
 import itertools
 import os
 import re
-import shlex
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -27,6 +26,7 @@ from gossamer.cli.inputs.data_options import DataOptions
 from gossamer.cli.length.options import LengthOptions
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import module_command, module_environment
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.run_options import fixed_path
@@ -153,7 +153,7 @@ def write_spec_file(common: CommandContext, request: Request, config: NodeConfig
     if others:
         common.warn(
             f"new run  the options differ from those of {others[0].stem}, so this run starts at step 0\n"
-            f"         to return to that one, stop, and: gossamer run --run {shlex.quote(others[0].stem)}"
+            f"         to return to that one, stop, and: gossamer run --run {shell.quote(others[0].stem)}"
         )
     return file
 
@@ -206,7 +206,12 @@ def _train_new(common: CommandContext, arguments: list[str]) -> list[str]:
     ]
     command += [] if common.home_path is None else ["--home", str(common.home_path)]
     done = subprocess.run(  # noqa: S603
-        command, stdout=subprocess.PIPE, env=module_environment(), text=True, errors="replace", check=False
+        command,
+        stdout=subprocess.PIPE,
+        env=module_environment(),
+        encoding="utf-8",
+        errors="replace",
+        check=False,
     )
     if done.returncode < 0:
         raise GossamerError(

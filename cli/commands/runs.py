@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import shutil
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated
 
@@ -16,6 +15,7 @@ from gossamer.cli.inputs.confirmation import can_ask, confirm
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.files import delete_tree
 from gossamer.node.home.config import format_bytes
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec, describe_model
@@ -97,7 +97,7 @@ def remove(
     with contextlib.nullcontext() if is_running else home.lock(), home.translate_errors():
         if summary.is_last:
             home.forget_run()
-        shutil.rmtree(folder)
+        delete_tree(folder)
     common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 from collections.abc import Sequence
 from typing import Annotated, Any
 
@@ -15,6 +14,7 @@ from gossamer.cli.common import CommandContext, command, parse_duration_s
 from gossamer.cli.inputs.swarm_lists import From, collect_adverts, find_listed, find_swarm, read_swarm
 from gossamer.cli.views.status import one_line
 from gossamer.cli.views.swarms import adverts_table, live_table, preview_text
+from gossamer.common.system import shell
 from gossamer.node.home.config_file import load_config
 
 EXPIRES_DEFAULT = "30d"
@@ -103,7 +103,7 @@ def _options(source: Sequence[str] | None, public: bool | None, bootstrap: Seque
     words = [word for origin in source or () for word in ("--from", origin)]
     words += ["--public"] if public else []
     words += [word for address in bootstrap or () for word in ("--bootstrap", address)]
-    return "".join(f" {shlex.quote(word)}" for word in words)
+    return "".join(f" {shell.quote(word)}" for word in words)
 
 
 def advertise(

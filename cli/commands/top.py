@@ -7,11 +7,7 @@ and keeps polling, so that the user sees the node come back.
 from __future__ import annotations
 
 import contextlib
-import os
 import sys
-import termios
-import tty
-from collections.abc import Iterator
 from typing import TYPE_CHECKING
 
 from rich.console import Console
@@ -21,6 +17,7 @@ from rich.markup import escape
 from gossamer.cli.common import CommandContext
 from gossamer.cli.views.top import TopHistory, screen, snapshot_line
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.terminal import hidden_keys, is_terminal, read_keys
 from gossamer.node.status import NodeStatus
 
 if TYPE_CHECKING:
@@ -29,7 +26,7 @@ if TYPE_CHECKING:
 
 REFRESH_S = 1.0
 STATUS_TIMEOUT_S = 5.0
-KEYS_READ_MAX = 64
+KEYS_EVERY_S = 0.05
 
 
 def top(common: CommandContext) -> None:
@@ -68,9 +65,12 @@ async def _draw(common: CommandContext, out: Console) -> None:
     history = TopHistory()
     snapshot = history.add(await _fetch_status(common))
     remark = ""
-    with _cbreak_mode(), Live(console=out, screen=True, auto_refresh=False) as live:
+    has_keyboard = is_terminal(sys.stdin)
+    keys = hidden_keys(discard_unread=False) if has_keyboard else contextlib.nullcontext()
+    with keys, Live(console=out, screen=True, auto_refresh=False) as live:
         async with trio.open_nursery() as nursery:
-            nursery.start_soon(_quit_on_q, nursery.cancel_scope)
+            if has_keyboard:
+                nursery.start_soon(_quit_on_q, nursery.cancel_scope)
             while True:
                 shown = screen(snapshot, history, width=out.width, height=out.height, remark=remark)
                 live.update(shown, refresh=True)
@@ -84,26 +84,6 @@ async def _draw(common: CommandContext, out: Console) -> None:
 async def _quit_on_q(scope: trio.CancelScope) -> None:
     import trio
 
-    keyboard = sys.stdin.fileno()
-    if not os.isatty(keyboard):
-        return
-    while True:
-        await trio.lowlevel.wait_readable(keyboard)
-        keys = os.read(keyboard, KEYS_READ_MAX)
-        if not keys or b"q" in keys.lower():
-            scope.cancel()
-
-
-@contextlib.contextmanager
-def _cbreak_mode() -> Iterator[None]:
-    """Deliver key presses immediately and without echo. Ctrl-C still interrupts."""
-    keyboard = sys.stdin.fileno()
-    if not os.isatty(keyboard):
-        yield
-        return
-    before = termios.tcgetattr(keyboard)
-    tty.setcbreak(keyboard)
-    try:
-        yield
-    finally:
-        termios.tcsetattr(keyboard, termios.TCSADRAIN, before)
+    while (keys := read_keys(0)) != b"" and b"q" not in (keys or b"").lower():  # noqa: ASYNC110 - Windows has no event
+        await trio.sleep(KEYS_EVERY_S)
+    scope.cancel()

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-import contextlib
 import sys
+from collections.abc import Callable
 
 from gossamer.common.errors import GossamerError
 
@@ -12,32 +12,19 @@ QUOTES = '"""'
 MESSAGE_BYTES_MAX = 1 << 18
 
 
-def enable_line_editing() -> None:
-    """Give ``input`` editing keys and a history, and make a pasted text one message."""
-    with contextlib.suppress(ImportError):
-        import readline
-
-        if "libedit" not in (readline.__doc__ or ""):
-            readline.parse_and_bind("set enable-bracketed-paste on")
-
-
-def read_typed(*, edit: bool) -> str:
-    """Read one message: a line, or several between triple quotes. Raises EOFError on Ctrl-D.
-
-    Line editing writes to standard output. Without ``edit``, only standard error is used.
-    """
-    line = _read_line(PROMPT, edit)
+def read_typed(read_line: Callable[[str], str]) -> str:
+    """Read one message: a line, or several between triple quotes. Raises EOFError on Ctrl-D."""
+    line = read_line(PROMPT)
     if not line.lstrip().startswith(QUOTES):
         return line
     text = line.lstrip().removeprefix(QUOTES)
     while not text.rstrip().endswith(QUOTES):
-        text += "\n" + _read_line(CONTINUATION, edit)
+        text += "\n" + read_line(CONTINUATION)
     return text.rstrip().removesuffix(QUOTES).strip("\n")
 
 
-def _read_line(prompt: str, edit: bool) -> str:
-    if edit:
-        return input(prompt)
+def read_unedited(prompt: str) -> str:
+    """Read a line with the prompt on standard error. A line editor would write to standard output."""
     sys.stderr.write(prompt)
     sys.stderr.flush()
     return input()

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 import sys
 
+from gossamer.common.system.terminal import is_terminal
+
 
 def can_ask() -> bool:
-    return sys.stdin is not None and sys.stdin.isatty()
+    return is_terminal(sys.stdin)
 
 
 def confirm(question: str) -> bool:

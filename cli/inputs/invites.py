@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING
 
 from gossamer.cli.common import CommandContext
 from gossamer.common.errors import InviteError
+from gossamer.common.system.terminal import is_terminal
 
 if TYPE_CHECKING:
     from gossamer.p2p.identity.invite import Invite
@@ -42,7 +43,7 @@ def _pasted(common: CommandContext) -> str:
     from gossamer.cli.inputs.pasted import read_pasted
     from gossamer.p2p.identity.invite import find_invite
 
-    if sys.stdin.isatty():
+    if is_terminal(sys.stdin):
         common.err().print("paste the invite and press Enter (input is hidden):")
 
     def is_complete(text: str) -> bool:

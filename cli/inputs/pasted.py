@@ -10,11 +10,10 @@ from __future__ import annotations
 
 import contextlib
 import os
-import select
 import sys
-import termios
-import tty
 from collections.abc import Callable, Iterator
+
+from gossamer.common.system.terminal import HAS_BRACKETED_PASTE, hidden_keys, is_terminal, read_keys
 
 QUIET_S = 0.5
 READ_BYTES = 4096
@@ -28,7 +27,7 @@ CTRL_D = b"\x04"
 def read_pasted(is_complete: Callable[[str], bool]) -> str:
     """Read standard input until ``is_complete`` accepts it or it ends. On a terminal, read the entire paste."""
     source = sys.stdin.fileno()
-    if os.isatty(source):
+    if is_terminal(sys.stdin):
         return _from_terminal(source, is_complete)
     data = b""
     while len(data) < INPUT_BYTES_MAX and (chunk := os.read(source, READ_BYTES)):
@@ -49,9 +48,7 @@ def _from_terminal(keyboard: int, is_complete: Callable[[str], bool]) -> str:
             if enough and marked and not pasting:
                 break
             may_be_all = enough or (not pasting and last.endswith((b"\n", b"\r")))
-            if may_be_all and not select.select([keyboard], [], [], QUIET_S)[0]:
-                break
-            chunk = os.read(keyboard, READ_BYTES)
+            chunk = read_keys(QUIET_S if may_be_all else None)
             if not chunk:
                 break
             data = (data + chunk)[:INPUT_BYTES_MAX]
@@ -68,17 +65,15 @@ def _text(data: bytes) -> str:
 @contextlib.contextmanager
 def _hidden_input(keyboard: int) -> Iterator[None]:
     """Read characters immediately and without echo. Ctrl-C still interrupts. Unread input is discarded on exit."""
-    before = termios.tcgetattr(keyboard)
-    marks = os.environ.get("TERM", "dumb") != "dumb"
-    try:
-        tty.setcbreak(keyboard, termios.TCSADRAIN)  # Keep text that was pasted before the program started.
-        if marks:
-            _send(keyboard, BRACKETED_PASTE_ON)
-        yield
-    finally:
-        if marks:
-            _send(keyboard, BRACKETED_PASTE_OFF)
-        termios.tcsetattr(keyboard, termios.TCSAFLUSH, before)
+    marks = HAS_BRACKETED_PASTE and os.environ.get("TERM", "dumb") != "dumb"
+    with hidden_keys(discard_unread=True):
+        try:
+            if marks:
+                _send(keyboard, BRACKETED_PASTE_ON)
+            yield
+        finally:
+            if marks:
+                _send(keyboard, BRACKETED_PASTE_OFF)
 
 
 def _send(terminal: int, code: bytes) -> None:

@@ -11,7 +11,6 @@ import contextlib
 import datetime
 import os
 import re
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +25,7 @@ from gossamer.cli.inputs.public_network import find_public_members
 from gossamer.cli.views.status import one_line
 from gossamer.common.errors import AdvertError, MalformedMessage, TransportError
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.common.system import shell
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import Home
 
@@ -100,7 +100,7 @@ def find_listed(
     except AdvertError as error:
         lists = [word for origin in source or () for word in ("--from", origin)]
         lists += ["--public"] if public_peers else []
-        fix = error.fix.replace("gossamer swarms", shlex.join(["gossamer", "swarms", *lists]))
+        fix = error.fix.replace("gossamer swarms", shell.join(["gossamer", "swarms", *lists]))
         raise AdvertError(error.what, why=error.why, fix=fix) from error
     addresses = dict.fromkeys(address for claim in claims for address in claim.addresses)
     return FoundSwarm(bytes.fromhex(claims[0].run), list(addresses), about=claims[0].about, is_listed=True)

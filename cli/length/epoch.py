@@ -16,6 +16,7 @@ from pathlib import Path
 
 from blake3 import blake3
 
+from gossamer.common.system.files import write_text
 from gossamer.training.data.columns import NO_COLUMNS
 from gossamer.training.data.corpus import DataLocation, UserData, standard_library
 from gossamer.training.data.documents import Document, Text, document_bytes
@@ -92,7 +93,7 @@ def sample_in(folder: Path, spec: RunSpec) -> DataLocation:
 def save_sample(documents: Iterable[Document], folder: Path, spec: RunSpec) -> DataLocation:
     location = sample_in(folder, spec)
     assert location.path is not None
-    location.path.write_text("".join(json.dumps(record_of(document)) + "\n" for document in documents))
+    write_text(location.path, "".join(json.dumps(record_of(document)) + "\n" for document in documents))
     return location
 
 

@@ -220,7 +220,7 @@ def plan_length(
     """Apply ``options`` to ``spec``. Raises GossamerError if they need something that cannot be measured."""
     if options.patience is not None:
         spec = _with_patience(spec, options.patience)
-    with tempfile.TemporaryDirectory(prefix="gossamer-length-") as scratch:
+    with tempfile.TemporaryDirectory(prefix="gossamer-length-", ignore_cleanup_errors=True) as scratch:
         folder = Path(scratch)
         ACTIVITY.set("measuring the data")
         epoch = _epoch(spec, data, model, folder, read_all=read_all or options.epochs is not None)

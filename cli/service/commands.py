@@ -1,6 +1,7 @@
 """``gossamer service``: install, inspect and remove a systemd unit for a node.
 
 These commands start a unit only on request and never modify a home. ``cli.service.unit`` generates the unit file.
+On Windows, ``cli.service.sign_in`` does their work.
 """
 
 from __future__ import annotations
@@ -8,7 +9,6 @@ from __future__ import annotations
 import getpass
 import os
 import re
-import shlex
 import shutil
 import subprocess
 import sys
@@ -28,12 +28,14 @@ from gossamer.cli.service.home import (
     check_startable,
     command_line,
     program_path,
+    remembered_settings,
     sudo,
     user_name,
 )
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, NVIDIA_MODPROBE, Unit
+from gossamer.common.system import shell
+from gossamer.common.system.access import is_root
 from gossamer.node.home.folder import Home
-from gossamer.node.run_options import read_options
 
 BOOTED = Path("/run/systemd/system")
 """Exists if and only if the machine was booted with systemd (see sd_booted(3))."""
@@ -44,9 +46,7 @@ HIDDEN_FROM_SERVICES = ("/home/", "/root/", "/run/user/")
 SYSTEMCTL_S_MAX = 120.0
 PROPERTIES = ("ActiveState", "SubState", "UnitFileState", "NRestarts", "MainPID", "StatusText")
 
-service_app = typer.Typer(
-    help="Run this node as a systemd service that survives reboots.", no_args_is_help=True
-)
+service_app = typer.Typer(help="Run this node as a service that survives reboots.", no_args_is_help=True)
 
 System = Annotated[
     bool,
@@ -84,7 +84,7 @@ class _Service:
 
     def command_line(self, *words: str) -> str:
         """Return the ``systemctl`` command line that a user would type."""
-        return shlex.join([*(sudo() if self.system else []), *self.manager, *words])
+        return shell.join([*(sudo() if self.system else []), *self.manager, *words])
 
     def run(self, *words: str) -> str:
         """Run ``systemctl`` and return its output. Raises ServiceError."""
@@ -94,7 +94,7 @@ class _Service:
         if done.returncode:
             output = " ".join((done.stderr or done.stdout).split())
             raise ServiceError(
-                f"{shlex.join([*self.manager, *words])} failed: {output or f'exit code {done.returncode}'}",
+                f"{shell.join([*self.manager, *words])} failed: {output or f'exit code {done.returncode}'}",
                 why="the service did not reach the requested state",
                 fix=self.command_line("status", self.file.name),
             )
@@ -109,8 +109,15 @@ def install(
     now: Annotated[bool, typer.Option("--now", help="Also enable and start the service.")] = False,
     bootstrap_only: BootstrapOnly = False,
 ) -> None:
-    """Install a systemd unit for this home's node, and print the commands that start it."""
+    """Install a systemd unit for this home's node, and print the commands that start it.
+
+    On Windows, install a shortcut that starts the node whenever you sign in.
+    """
     service = _service(name, system)
+    if sys.platform == "win32":
+        from gossamer.cli.service import sign_in
+
+        return sign_in.install(common, service.name, now=now, bootstrap_only=bootstrap_only)
     unit = Unit(
         name=service.name,
         command=[],
@@ -132,7 +139,7 @@ def install(
         )
     _write(service, unit.text())
     start = [["daemon-reload"], ["enable", "--now", unit.file_name]]
-    linger = None if system else f"loginctl enable-linger {shlex.quote(getpass.getuser())}"
+    linger = None if system else f"loginctl enable-linger {shell.quote(getpass.getuser())}"
     if now:
         for words in start:
             service.run(*words)
@@ -144,12 +151,9 @@ def install(
     lines += [f"{'next' if number == 0 else '':<9} {text}" for number, text in enumerate(next_commands)]
     if linger:
         lines.append(f"also      {linger}    otherwise the service stops when you log out")
-    journal = shlex.join(["journalctl", *([] if system else ["--user"]), "-fu", unit.name])
+    journal = shell.join(["journalctl", *([] if system else ["--user"]), "-fu", unit.name])
     lines.append(f"then      gossamer service status{_flags(system, name)}    {journal}")
-    if options := read_options(home, home.remembered_run()).as_flags():
-        lines.append(f"options   as at the run's last start: {options}")
-    if ignored := sorted(key for key in os.environ if key.startswith("GOSSAMER_") and key != "GOSSAMER_HOME"):
-        lines.append(f"note      not in the unit: {', '.join(ignored)}; write them to {home.config_file}")
+    lines += remembered_settings(home)
     result = {
         "file": str(service.file),
         "unit": unit.file_name,
@@ -167,6 +171,13 @@ def status(common: CommandContext, system: System = False, name: Name = None) ->
     Exits with code 4 if the service is not active.
     """
     service = _service(name, system)
+    install_command = common.target.adapt(f"gossamer service install{_flags(system, name)}")
+    if sys.platform == "win32":
+        from gossamer.cli.service import sign_in
+
+        raise typer.Exit(
+            ExitCode.OK if sign_in.status(common, service.name, install_command) else ExitCode.NO_DAEMON
+        )
     _systemd_version()
     properties = dict.fromkeys(PROPERTIES, "")
     if service.file.exists():
@@ -185,7 +196,6 @@ def status(common: CommandContext, system: System = False, name: Name = None) ->
         "says": properties["StatusText"] if active else "",
     }
     if not service.file.exists():
-        install_command = common.target.adapt(f"gossamer service install{_flags(system, name)}")
         lines = [f"service   {service.file.name} is not installed", f"next      {install_command}"]
     else:
         enabled = "enabled" if result["enabled"] else "not enabled"
@@ -209,6 +219,10 @@ def uninstall(common: CommandContext, system: System = False, name: Name = None)
     The home, with its key and checkpoints, is kept.
     """
     service = _service(name, system)
+    if sys.platform == "win32":
+        from gossamer.cli.service import sign_in
+
+        return sign_in.uninstall(common, service.name)
     _systemd_version()
     if not service.file.exists():
         raise ServiceError(
@@ -227,6 +241,8 @@ def uninstall(common: CommandContext, system: System = False, name: Name = None)
 
 
 def _service(name: str | None, system: bool) -> _Service:
+    if system and sys.platform == "win32":
+        raise typer.BadParameter("--system needs systemd; on Windows, the node starts when you sign in")
     if name is None:
         return _Service("gossamer", system)
     if not re.fullmatch(r"[a-z0-9][a-z0-9-]{0,31}", name):
@@ -269,12 +285,12 @@ def _as_user_unit(common: CommandContext, unit: Unit) -> Unit:
 
 
 def _as_system_unit(common: CommandContext, unit: Unit) -> Unit:
-    if os.geteuid():
+    if not is_root():
         raise ServiceError(
             "only root can install a system unit",
             why=f"it is a file in {SYSTEM_UNITS}",
             fix=[
-                f"{shlex.join(['sudo', program_path(), *sys.argv[1:]])}",
+                f"{shell.join(['sudo', program_path(), *sys.argv[1:]])}",
                 "or install a user unit: gossamer service install",
             ],
         )
@@ -290,14 +306,14 @@ def _as_system_unit(common: CommandContext, unit: Unit) -> Unit:
             f"cannot access {home}: {error.strerror}",
             why="a service runs as the owner of its home",
             fix=f"create it for the user who will run the node: "
-            f"{shlex.join([*sudo(), 'install', '-d', '-m', '700', '-o'])} USER {shlex.quote(str(home))}",
+            f"{shell.join([*sudo(), 'install', '-d', '-m', '700', '-o'])} USER {shell.quote(str(home))}",
         ) from error
     if owner == 0:
         raise ServiceError(
             f"{home} belongs to root",
             why="a service runs as the owner of its home, and a node that talks to strangers must not run as root",
             fix=[
-                f"{shlex.join([*sudo(), 'chown', '-R'])} USER {shlex.quote(str(home))}",
+                f"{shell.join([*sudo(), 'chown', '-R'])} USER {shell.quote(str(home))}",
                 "or leave out --home, and systemd creates a user for it",
             ],
         )
@@ -333,13 +349,13 @@ def _write(service: _Service, text: str) -> None:
         _check_generated_by_us(service)
     service.folder.mkdir(parents=True, exist_ok=True)
     partial = service.file.with_suffix(".partial")
-    partial.write_text(text)
+    partial.write_text(text, "utf-8")
     partial.chmod(0o644)
     partial.replace(service.file)
 
 
 def _check_generated_by_us(service: _Service) -> None:
-    if not service.file.read_text(errors="replace").startswith(MARK):
+    if not service.file.read_text("utf-8", "replace").startswith(MARK):
         raise ServiceError(
             f"{service.file} was not written by gossamer",
             why="units from other sources are never overwritten or removed",

@@ -2,17 +2,18 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
-import pwd
-import shlex
 import sys
 from pathlib import Path
 
 from gossamer.cli.service.unit import Unit
 from gossamer.common.errors import GossamerError, IdentityError
+from gossamer.common.system import shell
+from gossamer.common.system.access import is_root
 from gossamer.node.home.folder import Home
 from gossamer.node.hub_data import HubName
-from gossamer.node.run_options import load_run_config
+from gossamer.node.run_options import load_run_config, read_options
 from gossamer.training.spec.sections import StdlibDataSpec
 
 HIDDEN = (Path("/home"), Path("/root"), Path("/run/user"), Path("/tmp"), Path("/var/tmp"))  # noqa: S108 - not written to
@@ -92,21 +93,33 @@ def _check_owner(home: Home, unit: Unit) -> None:
             raise ServiceError(
                 f"{path} belongs to {user_name(file_owner)}, but the home belongs to {user_name(owner)}",
                 why="the service could not open it, and would fail at every start",
-                fix=shlex.join([*sudo(), "chown", "-R", new_owner, str(folder)]),
+                fix=shell.join([*sudo(), "chown", "-R", new_owner, str(folder)]),
             )
+
+
+def remembered_settings(home: Home) -> list[str]:
+    """Return the lines that say which of the user's options a service has, and which it lacks."""
+    lines = []
+    if options := read_options(home, home.remembered_run()).as_flags():
+        lines.append(f"options   as at the run's last start: {options}")
+    if ignored := sorted(key for key in os.environ if key.startswith("GOSSAMER_") and key != "GOSSAMER_HOME"):
+        lines.append(f"note      not in the unit: {', '.join(ignored)}; write them to {home.config_file}")
+    return lines
 
 
 def user_name(uid: int) -> str:
     """Return the user name for ``uid``, or else the number, which systemd and chown also accept."""
-    try:
-        return pwd.getpwuid(uid).pw_name
-    except KeyError:
-        return str(uid)
+    if sys.platform != "win32":
+        import pwd
+
+        with contextlib.suppress(KeyError):
+            return pwd.getpwuid(uid).pw_name
+    return str(uid)
 
 
 def sudo() -> list[str]:
     """Return the prefix for suggested commands that need root. It is empty only in a real root shell."""
-    return [] if os.geteuid() == 0 and "SUDO_USER" not in os.environ else ["sudo"]
+    return [] if is_root() and "SUDO_USER" not in os.environ else ["sudo"]
 
 
 def command_line(verb: str, home: Home, unit: Unit) -> str:
@@ -114,8 +127,8 @@ def command_line(verb: str, home: Home, unit: Unit) -> str:
     default = Home.locate(None, {}).data_folder
     named = [] if home.data_folder == default else ["--home", str(home.data_folder)]
     if not unit.system:
-        return shlex.join(["gossamer", verb, *named])
-    return shlex.join([*(["sudo", "-u", unit.user] if unit.user else sudo()), program_path(), verb, *named])
+        return shell.join(["gossamer", verb, *named])
+    return shell.join([*(["sudo", "-u", unit.user] if unit.user else sudo()), program_path(), verb, *named])
 
 
 def program_path() -> str:

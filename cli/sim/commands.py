@@ -7,7 +7,6 @@ from __future__ import annotations
 
 import importlib
 import os
-import shlex
 from collections.abc import Sequence
 from dataclasses import dataclass
 from itertools import chain, count
@@ -19,6 +18,7 @@ import typer
 
 from gossamer.cli.common import CommandContext, command, parse_duration_s
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 
 if TYPE_CHECKING:
     from gossamer.netsim.results import SeedResult
@@ -99,7 +99,7 @@ class ScenarioRequest:
         words += ["--duration", self.duration] if self.duration is not None else []
         for setting in self.settings:
             words += ["--set", setting]
-        return shlex.join(words)
+        return shell.join(words)
 
 
 @command(sim_app, "run")
@@ -178,7 +178,7 @@ def run(
         common.out().print(figures_view(changed, results))
         common.out().print(seeds_view(results, request.replay_command), soft_wrap=True)
     common.err().print(f"results  {out}", markup=False, soft_wrap=True)
-    common.err().print(f"plot it  gossamer sim plot {shlex.quote(str(out))}", markup=False, soft_wrap=True)
+    common.err().print(f"plot it  gossamer sim plot {shell.quote(str(out))}", markup=False, soft_wrap=True)
     failed = [result for result in results if result.verdict == "failed"]
     if failed:
         raise SimulationFailed(

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import os
-import shlex
 import subprocess
 import sys
 import threading
@@ -31,10 +30,12 @@ from gossamer.cli.inputs.data_files import (
     resolve_data_path,
 )
 from gossamer.cli.length.options import PANEL, EpochsOption, LengthOptions
+from gossamer.cli.testnet.log_files import LogReader
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import final_error
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.status import pluralize
@@ -215,7 +216,7 @@ def up(
         raise KeyboardInterrupt
     check_weights(report)
     if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec) and not spec.one_byte:
-        common.hint(f"\ntalk to it: gossamer chat --home {shlex.quote(display_path(folder / 'node-1'))}")
+        common.hint(f"\ntalk to it: gossamer chat --home {shell.quote(display_path(folder / 'node-1'))}")
 
 
 def _finished_notice(folder: Path, data: Path | None) -> str:
@@ -226,7 +227,7 @@ def _finished_notice(folder: Path, data: Path | None) -> str:
     return (
         "warning  this testnet had already finished, so it takes no steps, and changes to the data are not trained\n"
         "again    start over: repeat the command with --fresh\n"
-        f"more     or build on its result: {shlex.join(['gossamer', 'train', 'continue', 'more.toml', *flags])}"
+        f"more     or build on its result: {shell.join(['gossamer', 'train', 'continue', 'more.toml', *flags])}"
     )
 
 
@@ -283,8 +284,13 @@ def logs(
             if others
             else ["start one: gossamer testnet up", "or name its folder: --dir FOLDER"],
         )
-    common.out().file.flush()
-    os.execvp("tail", ["tail", "-n", "+1", *(["-F"] if follow else []), *map(str, files)])  # noqa: S606, S607
+    reader, pause = LogReader(files), threading.Event()
+    while True:
+        sys.stdout.buffer.writelines(reader.read_new())
+        sys.stdout.buffer.flush()
+        if not follow:
+            return
+        pause.wait(POLL_S)
 
 
 @command(testnet_app, "kill")
@@ -409,6 +415,7 @@ def _length(
 def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:
     """Start ``testnet up`` in the background, and return once its nodes are running."""
     from gossamer.cli.testnet.folder import lock_folder, supervisor_home
+    from gossamer.common.system.processes import DETACHED
 
     home = supervisor_home(folder)
     with lock_folder(folder):
@@ -421,7 +428,7 @@ def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> N
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,
-            start_new_session=True,
+            **DETACHED,
         )
 
     def started() -> bool:
@@ -466,7 +473,7 @@ def _ask(folder: Path, method: str, params: Params | None = None, *, result_type
             raise NoDaemon(
                 f"the testnet in {display_path(folder)} is starting or stopping (process {holder})",
                 why="it responds once all of its nodes are running",
-                fix=["try again in a minute", f"or stop it: kill {holder}"],
+                fix=["try again in a minute", f"or stop it: {shell.stop(holder)}"],
             ) from error
         raise NoDaemon(
             f"no testnet is running in {display_path(folder)}",

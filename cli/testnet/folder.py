@@ -14,7 +14,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shutil
 from collections.abc import Iterator
 from dataclasses import dataclass
 from pathlib import Path
@@ -27,6 +26,7 @@ from gossamer.cli.testnet.memory import check_node_count, with_shares
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.files import delete_tree, write_text
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
@@ -76,7 +76,7 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     claim_folder(plan)
     ports = free_ports(plan.nodes + plan.alone)
     spec_file = plan.folder / "run.toml"
-    spec_file.write_text(spec_as_toml(plan.spec))
+    write_text(spec_file, spec_as_toml(plan.spec))
     swarm = [
         _node(plan, f"node-{number}", number, port, spec_file)
         for number, port in enumerate(ports[: plan.nodes], start=1)
@@ -137,7 +137,7 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
         plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=ScheduleSpec(preset="final-only")
     )
     spec_file = plan.folder / f"{name}.toml"
-    spec_file.write_text(spec_as_toml(spec))
+    write_text(spec_file, spec_as_toml(spec))
     node = _node(plan, name, number, port, spec_file, alone=True)
     if number == 1:
         node.measure = _losses_of_first_node(plan.spec)
@@ -150,7 +150,7 @@ def prepare_export_path(plan: LaunchPlan) -> Path:
         return plan.folder / "merged.safetensors"
     folder = plan.folder / "merged"
     if folder.exists() and not (folder / "README.md").exists():
-        shutil.rmtree(folder)
+        delete_tree(folder)
     return folder
 
 
@@ -211,19 +211,19 @@ def claim_folder(plan: LaunchPlan) -> None:
                     fix="name another folder for the testnet: --dir PATH",
                 )
         purge(plan.folder)
-    elif others and json.loads(marker.read_text()) != claim:
+    elif others and json.loads(marker.read_bytes()) != claim:
         raise TestnetError(
             f"{plan.folder} holds another testnet",
             why="its nodes cannot resume with this run spec and number of nodes",
             fix=["delete it and start over: --fresh", "or name another folder: --dir PATH"],
         )
-    marker.write_text(json.dumps(claim) + "\n")
+    write_text(marker, json.dumps(claim) + "\n")
 
 
 def purge(folder: Path) -> None:
     """Delete everything in ``folder`` except the supervisor's files, which are in use."""
     for path in folder.iterdir():
         if path.is_dir() and path.name != "supervisor":
-            shutil.rmtree(path)
+            delete_tree(path)
         elif not path.is_dir() and path.name != "testnet.log":
             path.unlink()

@@ -20,7 +20,8 @@ import psutil
 from gossamer.cli.commands.node import prepare_home
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.common.errors import GossamerError
-from gossamer.node.daemon.control.socket import ask
+from gossamer.common.system.processes import DETACHED
+from gossamer.node.daemon.control.socket import Stop, ask
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
@@ -97,14 +98,14 @@ class NodeProcess:
     def start(self, bootstrap: Sequence[str]) -> None:
         prepare_home(self.home)
         with self.log_file.open("ab") as log:
-            # Use a new session, so that Ctrl-C reaches only the supervisor, which stops the nodes cleanly.
+            # Ctrl-C must reach only the supervisor, which stops the nodes cleanly.
             self._process = subprocess.Popen(  # noqa: S603 - our own interpreter, our own arguments
                 self.command(bootstrap),
                 stdin=subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,
                 env=_node_environment(self.name, self.measure, self.settings),
-                start_new_session=True,
+                **DETACHED,
             )
         self.starts += 1
         self._killed = self._answered = False
@@ -124,16 +125,24 @@ class NodeProcess:
         return command
 
     def kill(self) -> None:
-        """Send SIGKILL. To the other nodes, this looks like a power cut."""
+        """End the process at once. To the other nodes, this looks like a power cut."""
         if self._process is not None and self.up:
             self._killed = True
             self._process.kill()
             self._process.wait()
 
     def terminate(self) -> None:
-        """Send SIGTERM, which makes the node notify its peers, write a checkpoint and exit."""
+        """Send SIGTERM, which makes the node notify its peers, write a checkpoint and exit. Windows kills it."""
         if self._process is not None and self.up:
             self._process.terminate()
+
+    async def stop(self) -> None:
+        """Ask the node to stop cleanly. If it does not answer, ``terminate`` it."""
+        if self.up:
+            try:
+                await ask(self.home.control_socket, "stop", Stop(), timeout_s=STATUS_TIMEOUT_S)
+            except GossamerError:
+                self.terminate()
 
     async def refresh(self) -> None:
         """Refresh ``status``. If the node does not respond, the previous status is retained."""
@@ -164,7 +173,7 @@ class NodeProcess:
         )
 
     def log_tail(self) -> str:
-        lines = self.log_file.read_text(errors="replace").splitlines() if self.log_file.exists() else []
+        lines = self.log_file.read_text("utf-8", "replace").splitlines() if self.log_file.exists() else []
         return " / ".join(line.strip() for line in lines[-LOG_LINES_SHOWN:]) or "its log is empty"
 
 

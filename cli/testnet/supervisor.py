@@ -7,7 +7,6 @@ another terminal while the nodes remain its child processes.
 from __future__ import annotations
 
 import contextlib
-import signal
 from collections.abc import AsyncIterator, Callable, Generator, Sequence
 from functools import partial
 from typing import Any
@@ -30,6 +29,7 @@ from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_l
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import final_error
+from gossamer.common.system.signals import HANGUP_SIGNALS, STOP_SIGNALS, terminate_when_window_closes
 from gossamer.node.daemon.control.socket import Evaluate, Sample, serve_control
 from gossamer.node.daemon.dashboard.samples import prompt_of, shown_text
 from gossamer.node.daemon.process.signals import StopSignals
@@ -271,8 +271,9 @@ class Supervisor:
         self._view.show_work("", trio.current_time() - self._began_s)
 
     async def _stop_all(self) -> None:
-        for node in self._nodes:
-            node.terminate()
+        async with trio.open_nursery() as nursery:
+            for node in self._nodes:
+                nursery.start_soon(node.stop)
         with trio.move_on_after(STOP_S_MAX):
             while any(node.up for node in self._nodes):  # noqa: ASYNC110 - there is no event to wait for
                 await trio.sleep(0.05)
@@ -281,7 +282,8 @@ class Supervisor:
 
     async def _handle_signals(self) -> None:
         """Stop the nodes cleanly on the first signal, and kill them on a repeated one."""
-        with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM, signal.SIGHUP) as signals:
+        terminate_when_window_closes()
+        with trio.open_signal_receiver(*STOP_SIGNALS, *HANGUP_SIGNALS) as signals:
             stop_signals = StopSignals()
             async for _ in signals:
                 action = stop_signals.classify(trio.current_time())

@@ -10,15 +10,16 @@ from __future__ import annotations
 import functools
 import os
 import re
-import shlex
 import shutil
 import sys
+import sysconfig
 from collections.abc import Sequence
 from dataclasses import dataclass
 from importlib.machinery import PathFinder
 from pathlib import Path
 
 import gossamer
+from gossamer.common.system import shell
 
 GROUPS = ("merge", "log", "config", "keys", "train", "data", "service", "testnet", "sim")
 """Commands that need a subcommand."""
@@ -91,6 +92,7 @@ class CommandTarget:
     def adapt(self, text: str) -> str:
         if self.testnet is not None:
             text = text.replace("--home PATH", "--dir FOLDER").replace(", or GOSSAMER_HOME", "")
+        text = text.replace("'INVITE'", shell.in_quotes("INVITE"))
         if self.settings is not None:
             text = _SETTINGS.sub(lambda _: str(self.settings), text)
         return _PIP.sub(lambda _: pip(), _COMMAND.sub(self._command, text))
@@ -110,7 +112,7 @@ class CommandTarget:
             self.home is not None and group not in WITHOUT_HOME and not {"--home", "--help"} & {*rest.split()}
         ):
             options = ["--home", self.home]
-        return " ".join([program(), name, *map(shlex.quote, options)]) + rest
+        return " ".join([program(), name, *map(shell.quote, options)]) + rest
 
 
 def display_path(folder: Path) -> str:
@@ -126,11 +128,11 @@ def program() -> str:
     on_path = shutil.which("gossamer")
     called = Path(sys.argv[0])
     is_module = called.name == "__main__.py" and called.parent == Path(gossamer.__file__).parent
-    if own is None or not (is_module or called.name == "gossamer"):
+    if own is None or not (is_module or called.stem == "gossamer"):
         return "gossamer"
     if on_path is not None and os.path.samefile(on_path, own):
         return "gossamer"
-    return shlex.quote(str(own if is_module else called))
+    return shell.program(str(own if is_module else called))
 
 
 @functools.cache
@@ -142,12 +144,12 @@ def pip() -> str:
     # Environments created by uv have no pip. importlib.util.find_spec would run an import hook of setuptools that
     # mistakes the lookup for the start of pip and unloads distutils.
     if PathFinder.find_spec("pip") is None:
-        return f"uv pip install --python {shlex.quote(sys.executable)}"
-    return f"{shlex.quote(sys.executable)} -m pip install"
+        return f"uv pip install --python {shell.quote(sys.executable)}"
+    return f"{shell.program(sys.executable)} -m pip install"
 
 
 def _next_to_python(name: str) -> Path | None:
-    path = Path(sys.executable).with_name(name)
+    path = Path(sys.executable).with_name(name + (sysconfig.get_config_var("EXE") or ""))
     return path if path.exists() else None
 
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gossamer.common.system import shell
 from gossamer.gossip.address_ranges import Scope, is_public_host, scope_of
 from gossamer.gossip.discovery.own_addresses import NO_HOST
 from gossamer.node.daemon.control.invites import NetworkFacts
@@ -37,7 +38,10 @@ def advice(
     if audience == "overlay":
         return [*lines, f"next     to invite anyone else, {_restart_with_relays(is_custom)}"]
     remedies = [f"- {remedy}" for remedy in _remedies(audience, network, is_custom)]
-    return lines + _labelled("next", ["to invite friends elsewhere, do one of these:", *remedies])
+    lines += _labelled("next", ["to invite friends elsewhere, do one of these:", *remedies])
+    if firewall := shell.open_firewall(network.port or DEFAULT_PORT):
+        lines.append(f"note     the firewall must allow it too; as an administrator: {firewall}")
+    return lines
 
 
 def _labelled(label: str, lines: Sequence[str]) -> list[str]:

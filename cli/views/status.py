@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections import Counter
 from collections.abc import Collection, Mapping, Sequence
 
@@ -13,6 +12,7 @@ from rich.text import Text
 
 from gossamer.cli.views.contributions import shares_text
 from gossamer.cli.views.curve import curve_text
+from gossamer.common.system import shell
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.home.config import format_bytes
 from gossamer.node.status import (
@@ -332,7 +332,7 @@ def _reading_text(reading: DataReading, unit: str) -> str:
 
 
 def _tensorboard_command(status: NodeStatus) -> str:
-    return escape(shlex.join(["tensorboard", "--logdir", status.tensorboard_dir]))
+    return escape(shell.join(["tensorboard", "--logdir", status.tensorboard_dir]))
 
 
 def _run_text(status: NodeStatus) -> str:

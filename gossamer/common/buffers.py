@@ -25,13 +25,14 @@ from pathlib import Path
 import numpy as np
 import structlog
 
+from gossamer.common.system.memory import anonymous_mapping, prefetch_mapping
+
 Data = bytes | memoryview
 
 REUSED_BYTES_MIN = 1 << 20  # Smaller buffers are allocated with malloc.
 LARGE_PAGE_BYTES = 2 << 20
 SPILLED_BYTES_MIN = 8 << 20
 """Smaller buffers, such as network frames, always stay in memory."""
-PREFETCHED_BYTES = 1 << 20
 BUDGET_BYTES_MIN = 1 << 30
 DISK_RESERVE_BYTES = 256 << 20
 """Free disk space that spilled buffers leave for merge records and logs."""
@@ -69,7 +70,7 @@ class BufferPool:
             if must_spill and (mapped := self._spill(self.scratch_folder, size)) is not None:
                 return memoryview(mapped)
         if memory is None:
-            memory = _with_large_pages(mmap.mmap(-1, rounded, flags=mmap.MAP_PRIVATE))
+            memory = _with_large_pages(anonymous_mapping(rounded))
             with self._growing:
                 self._in_memory.add(memory)
         array = np.frombuffer(memory, np.uint8, size)
@@ -129,9 +130,7 @@ def allocate_buffer(size: int, *, spill: bool = False) -> memoryview:
 def prefetch(buffer: memoryview) -> None:
     """Start reading a spilled buffer back into memory, if the system has evicted it."""
     if isinstance(mapping := buffer.obj, mmap.mmap):
-        # The system reads only so much ahead for one request.
-        for start in range(0, len(mapping), PREFETCHED_BYTES):
-            mapping.madvise(mmap.MADV_WILLNEED, start, PREFETCHED_BYTES)
+        prefetch_mapping(mapping)
 
 
 def release_unused() -> None:
@@ -152,7 +151,7 @@ def raise_memory_budget(size: int) -> None:
 def map_file(path: Path) -> Data:
     """Return the content of a file, as a copy-on-write mapping if it is large. Raises OSError.
 
-    The file may be deleted or replaced while the result is in use, but not modified in place.
+    The file must not be modified in place while the result is in use. Only Windows refuses to delete or replace it.
     """
     with path.open("rb", buffering=0) as file:
         if os.fstat(file.fileno()).st_size < MAPPED_FILE_BYTES_MIN:
@@ -183,6 +182,6 @@ def _map_scratch_file(folder: Path, size: int) -> mmap.mmap:
         raise OSError(errno.ENOSPC, os.strerror(errno.ENOSPC))
     with tempfile.TemporaryFile(dir=folder) as file:
         file.truncate(size)
-        if hasattr(os, "posix_fallocate"):  # macOS lacks it.
+        if hasattr(os, "posix_fallocate"):  # Only Linux has it.
             os.posix_fallocate(file.fileno(), 0, size)
         return _with_large_pages(mmap.mmap(file.fileno(), size))

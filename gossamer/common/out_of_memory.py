@@ -11,6 +11,7 @@ _MESSAGES = (
     "out of memory",  # MPS, and the CUDA and HIP runtimes
     "invalid buffer size",  # MPS, for a tensor larger than the GPU's largest buffer
     "can't allocate memory",  # torch's CPU allocator
+    "defaultcpuallocator: not enough memory",  # the same on Windows
     "cannot allocate memory",  # mmap
     "_status_alloc_failed",  # cuBLAS, cuDNN and hipBLAS
 )

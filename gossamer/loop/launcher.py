@@ -5,7 +5,6 @@ from __future__ import annotations
 import contextlib
 import os
 import re
-import shlex
 import socket
 import subprocess
 import time
@@ -19,6 +18,8 @@ import psutil
 
 from gossamer.common.errors import GossamerError, InviteError
 from gossamer.common.processes import final_error, module_command, module_environment
+from gossamer.common.system import shell
+from gossamer.common.system.processes import DETACHED
 from gossamer.loop.errors import log
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, Stop, call
 from gossamer.node.home.config_file import ENVIRONMENT_PREFIX, load_config
@@ -73,7 +74,7 @@ class NodeLauncher:
 
     def adapt_commands(self, text: str) -> str:
         """Make the commands that ``text`` suggests refer to this home."""
-        option = shlex.join(self._home_option)
+        option = shell.join(self._home_option)
         if option in text:
             return text
         return re.sub(r"(?<=: )gossamer(?= [a-z])", lambda _: f"gossamer {option}", text)
@@ -184,7 +185,7 @@ class NodeLauncher:
                     stdout=output,
                     stderr=output,
                     env=self._environment,
-                    start_new_session=True,  # Ctrl-C is for the program, which then leaves through its node.
+                    **DETACHED,  # Ctrl-C is for the program, which then leaves through its node.
                 )
         assert self._process.stdin is not None
         with contextlib.suppress(OSError), self._process.stdin as pipe:

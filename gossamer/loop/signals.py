@@ -1,4 +1,4 @@
-"""Lets a program hand its weights to the node on Ctrl-C or SIGTERM."""
+"""Lets a program hand its weights to the node on Ctrl-C or SIGTERM, or when Windows closes its window."""
 
 from __future__ import annotations
 
@@ -8,6 +8,8 @@ import os
 import signal
 import threading
 from collections.abc import Iterator
+
+from gossamer.common.system.signals import terminate_when_window_closes
 
 
 @contextlib.contextmanager
@@ -40,6 +42,7 @@ class Termination:
         self._was_received = False
         if _is_main_thread() and signal.getsignal(signal.SIGTERM) == signal.SIG_DFL:
             signal.signal(signal.SIGTERM, self._exit)
+            terminate_when_window_closes()
 
     def _exit(self, number: int, _: object) -> None:
         self._was_received = True

@@ -14,8 +14,7 @@ import os
 import signal
 import time
 from collections import deque
-from collections.abc import Callable, Iterator, Sequence
-from multiprocessing import resource_tracker
+from collections.abc import Callable, Sequence
 from multiprocessing.connection import Connection, wait
 from pathlib import Path
 from typing import Any, BinaryIO, Protocol, TypeAlias
@@ -23,6 +22,7 @@ from typing import Any, BinaryIO, Protocol, TypeAlias
 import msgspec
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.signals import children_ignoring_ctrl_c
 from gossamer.netsim.plan.registry import ScenarioError
 from gossamer.netsim.results import Event, Failure, Header, Sample, SeedResult, encode_line
 from gossamer.netsim.scenario import Scenario
@@ -212,7 +212,7 @@ class _Worker:
         context = multiprocessing.get_context("spawn")
         self.pipe, child_end = context.Pipe()
         self._process = context.Process(target=_work, args=(child_end, runner), daemon=True)
-        with _sigint_blocked():
+        with children_ignoring_ctrl_c():
             self._process.start()
         child_end.close()  # otherwise the worker's exit would not close the pipe
         self.job: Job | None = None
@@ -327,14 +327,3 @@ def _describe_exit(exit_code: int | None) -> str:
     if exit_code is not None and exit_code < 0:
         return f"the process was ended by {signal.Signals(-exit_code).name}"
     return f"the process exited with exit code {exit_code}"
-
-
-@contextlib.contextmanager
-def _sigint_blocked() -> Iterator[None]:
-    """Block SIGINT, so that children started in the block never receive it. The parent receives it afterwards."""
-    resource_tracker.ensure_running()  # otherwise the first child starts it, which unblocks SIGINT
-    before = signal.pthread_sigmask(signal.SIG_BLOCK, {signal.SIGINT})
-    try:
-        yield
-    finally:
-        signal.pthread_sigmask(signal.SIG_SETMASK, before)

@@ -230,6 +230,7 @@ class _Run:
         disk = SimDisk(
             capacity_bytes=scenario.disk_bytes,
             rng=draw.generator(self._seed, "disk", number),
+            windows_rules=scenario.machines.windows_disks,
         )
         disk.operation_s = own.disk_s
         machine = self._world.add_machine(

@@ -4,6 +4,9 @@ The disk tracks what a process sees and what would survive a power cut. As on a 
 write also makes the names in its folder durable, so earlier deletes stay deleted, but it does not sync the
 contents of other files. Nothing becomes durable with time alone. Killing a process does not change the disk,
 and a cancelled write leaves the old contents. Readers must detect corruption themselves.
+
+With Windows' rules, a file cannot be deleted, or replaced by other contents, while a view of it exists. A virus scanner
+keeps new files from being deleted for a while, and names must be valid on Windows and differ in more than case.
 """
 
 from __future__ import annotations
@@ -12,17 +15,26 @@ import errno
 import math
 import random
 import sys
+import weakref
+from collections import Counter
 from collections.abc import Callable
 from dataclasses import dataclass, field
 from enum import Enum
 
+import numpy as np
 import trio
 
+from gossamer.common.buffers import Data
+from gossamer.common.system.files import FileInUse
+from gossamer.common.system.names import are_distinct, is_portable_path
 from gossamer.gossip.disk import PartReader
 
 _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]
 """Called with (operation number, ``read`` | ``write`` | ``delete`` | ``list``, path). May cut the power."""
+
+SCANNED_S = 10.0
+"""How long the virus scanner holds a new file."""
 
 
 class _NoRollback(Enum):
@@ -89,7 +101,11 @@ class _Folder:
 class SimDisk:
     """One machine's disk. Implements ``gossip.disk.Disk``. ``rng`` decides what survives a power cut."""
 
-    def __init__(self, *, capacity_bytes: int = 1 << 30, rng: random.Random | None = None) -> None:
+    def __init__(
+        self, *, capacity_bytes: int = 1 << 30, rng: random.Random | None = None, windows_rules: bool = False
+    ) -> None:
+        self.windows_rules = windows_rules
+        self.refused_deletes = 0
         self.capacity_bytes = capacity_bytes
         """May be changed at any time. If it is below the space in use, all writes fail."""
         self.operation_s = 0.0
@@ -108,6 +124,8 @@ class SimDisk:
         self._used_bytes = 0
         self._free_at_s = -math.inf
         self._power_cuts = 0
+        self._views: Counter[str] = Counter()
+        self._scanned_until_s: dict[str, float] = {}
 
     @property
     def used_bytes(self) -> int:
@@ -116,8 +134,18 @@ class SimDisk:
     async def read(self, path: str) -> bytes:
         return await self.read_part(path, 0, sys.maxsize)
 
-    async def view(self, path: str) -> bytes:
-        return await self.read(path)
+    async def view(self, path: str) -> Data:
+        data = await self.read(path)
+        if not self.windows_rules:
+            return data
+        mapping = np.frombuffer(bytearray(data), np.uint8)
+        self._views[path] += 1
+        weakref.finalize(mapping, self._views.subtract, [path])
+        return mapping.data
+
+    def end_process(self) -> None:
+        """Forget the views of a process that has ended. Its objects may be collected much later."""
+        self._views = Counter()
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         files = self._folder(path).files
@@ -134,6 +162,9 @@ class SimDisk:
         if len(data) > self.capacity_bytes - self._used_bytes:
             raise OSError(errno.ENOSPC, "No space left on device", path)
         folder = self._folder(path)
+        if self.windows_rules:
+            self._check_windows_write(folder, path, data)
+            self._scanned_until_s[path] = trio.current_time() + SCANNED_S
         self._used_bytes += len(data) - len(folder.files.get(path, b""))
         folder.write(path, bytes(data), sync=sync)
         if sync:  # otherwise a power cut may restore the damaged contents
@@ -152,6 +183,8 @@ class SimDisk:
             number = await self._begin("delete", path, 0)
             folder = self._folder(path)
             if path in folder.files:
+                if self.windows_rules:
+                    self._check_windows_delete(path)
                 self._used_bytes -= len(folder.files[path])
                 folder.delete(path)
             await self._run_effect_hook(number, "delete", path)
@@ -207,6 +240,18 @@ class SimDisk:
         """Return whether a power cut now could change the current state of ``path``."""
         directory = self._folders.get(path.rpartition("/")[0])
         return directory is not None and path in directory.unsynced
+
+    def _check_windows_write(self, folder: _Folder, path: str, data: Data) -> None:
+        if not is_portable_path(path) or not (path in folder.files or are_distinct([*folder.files, path])):
+            raise OSError(errno.EINVAL, "The file name is not valid on Windows", path)
+        if self._views[path] and folder.files.get(path, data) != data:
+            raise FileInUse.at(path)
+
+    def _check_windows_delete(self, path: str) -> None:
+        if self._views[path] or trio.current_time() < self._scanned_until_s.get(path, -math.inf):
+            self.refused_deletes += 1
+            raise FileInUse.at(path)
+        self._scanned_until_s.pop(path, None)
 
     def _folder(self, path: str) -> _Folder:
         name = path.rpartition("/")[0]

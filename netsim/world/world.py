@@ -14,6 +14,7 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.gossip.disk import Disk
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
@@ -22,6 +23,7 @@ from gossamer.netsim.world.trainer import SimLauncher, SimTrainer, trainer_of
 from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.home.deferred_deletes import DeferredDeletes
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeState, begin_incarnation
@@ -316,7 +318,7 @@ class World:
         async with self.network.open_host(machine.peer) as transport:
             runtime = Runtime(
                 transport=transport,
-                disk=machine.disk,
+                disk=_disk_for_new_process(machine.disk),
                 compute=machine.compute,
                 signer=machine.identity,
                 rng=random.Random(f"{self.seed}/{machine.number}/{len(machine.starts_s)}"),
@@ -412,3 +414,10 @@ async def open_world(
             world.add_machine()
         yield world
         nursery.cancel_scope.cancel()
+
+
+def _disk_for_new_process(disk: SimDisk) -> Disk:
+    if not disk.windows_rules:
+        return disk
+    disk.end_process()
+    return DeferredDeletes(disk)

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import random
-import shlex
 import time
 from collections.abc import AsyncIterator, Awaitable, Callable, Collection, Iterator, Sequence
 from dataclasses import dataclass
@@ -23,6 +22,7 @@ from blake3 import blake3
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError, SwarmKeyError
 from gossamer.common.limits import Limits
+from gossamer.common.system import shell
 from gossamer.gossip.discovery.address_book import AddressBook, check_address
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.discovery.public.relay_watch import RelayWatch
@@ -265,7 +265,7 @@ def _swarm_key(file: Path) -> SwarmKey | None:
             why="this swarm is private, and running without its key would let any peer connect",
             fix=[
                 "restore it from a backup, or join again: gossamer join 'INVITE'",
-                f"or open the swarm: rm {shlex.quote(str(mark))}",
+                f"or open the swarm: {shell.remove_file(mark)}",
             ],
         )
     return key

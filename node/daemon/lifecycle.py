@@ -9,6 +9,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import structlog
 import trio
 
+from gossamer.common.system.signals import STOP_SIGNALS, on_hangup
 from gossamer.gossip.discovery.connection_manager import ConnectionManager
 from gossamer.node.contact import Contact, LocalPeer
 from gossamer.node.daemon.contact_handlers import ContactHandlers
@@ -126,8 +127,8 @@ def _attach_relays(contact: Contact, context: DaemonContext) -> None:
 
 
 async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope) -> None:
-    """Call ``stop`` on the first SIGINT or SIGTERM, and cancel ``scope`` on a later one."""
-    with trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals:
+    """Call ``stop`` on the first signal to stop, and cancel ``scope`` on a later one."""
+    with trio.open_signal_receiver(*STOP_SIGNALS) as signals:
         ending = StopSignals()
         async for _ in signals:
             match ending.classify(trio.current_time()):
@@ -136,7 +137,7 @@ async def handle_stop_signals(stop: Callable[[], None], scope: trio.CancelScope)
                 case "duplicate":
                     continue
             # A closing terminal may send several SIGHUPs, which must not interrupt the shutdown.
-            signal.signal(signal.SIGHUP, signal.SIG_IGN)
+            on_hangup(signal.SIG_IGN)
             log.info("stopping; press Ctrl-C again to stop immediately")
             stop()
 

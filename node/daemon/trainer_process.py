@@ -16,6 +16,7 @@ from gossamer.common.background import in_thread
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import module_command, module_environment
+from gossamer.common.system.processes import SHIELDED, describe_exit_code
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.trainer.channel import ChannelListener
 from gossamer.node.trainer.link import TrainerGone, TrainerLink
@@ -46,7 +47,7 @@ class TrainerProcess:
         self._ended = threading.Event()
         self._crash: GossamerError | None = None
         self._process = subprocess.Popen(  # noqa: S603
-            module_command(MODULE), stdin=subprocess.PIPE, env=module_environment()
+            module_command(MODULE), stdin=subprocess.PIPE, env=module_environment(), **SHIELDED
         )
 
     async def _connect(self) -> None:
@@ -96,7 +97,7 @@ class TrainerProcess:
                 fix=["close other programs", "or lower memory_bytes_max in config.toml"],
             )
         return GossamerError(
-            f"the trainer crashed ({signal.strsignal(-code) if code < 0 else f'exit code {code}'})",
+            f"the trainer crashed ({describe_exit_code(code)})",
             why="the device, its driver or the installation may be faulty",
             fix="test them: gossamer doctor",
         )

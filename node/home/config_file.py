@@ -11,6 +11,7 @@ from typing import get_args
 
 import msgspec
 
+from gossamer.common.system import shell
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.node.home.config import (
     SETTING_TYPES,
@@ -78,7 +79,7 @@ def _from_file(file: Path) -> list[tuple[str, str, object]]:
         return []
     except OSError as error:
         raise _unreadable(
-            file, error.strerror or str(error), f"check its owner and permissions: ls -l {file}"
+            file, error.strerror or str(error), f"check its owner and permissions: {shell.permissions(file)}"
         ) from error
     except UnreadableText as error:
         raise _unreadable(file, str(error), error.fix) from error

@@ -11,35 +11,41 @@ through the page cache costs more CPU time than the merge itself and doubles its
 from __future__ import annotations
 
 import errno
-import fcntl
 import os
 from collections.abc import Callable
-from contextlib import closing
+from contextlib import closing, suppress
 from functools import partial
-from pathlib import Path, PurePosixPath
+from pathlib import Path
 
 import numpy as np
 import trio
 
-from gossamer.common import fsync
-from gossamer.common.buffers import REUSED_BYTES_MIN, Data, allocate_buffer, map_file
+from gossamer.common.buffers import MAPPED_FILE_BYTES_MIN, REUSED_BYTES_MIN, Data, allocate_buffer, map_file
+from gossamer.common.system import files
+from gossamer.common.system.access import create_private_folder
+from gossamer.common.system.names import stays_inside
 from gossamer.gossip.disk import PartReader
+from gossamer.node.home.deferred_deletes import DeferredDeletes
 
 BLOCK_BYTES = 4096
 """Direct I/O requires whole blocks, written from block-aligned memory."""
 DIRECT_BYTES_MIN = 1 << 18
 WRITE_BYTES = 4 << 20
-_DIRECT = getattr(os, "O_DIRECT", 0)
 _TEMPORARY_SUFFIX = ".part"
 _Listing = list[tuple[str, int]]
 
 
-class LocalDisk:
-    """Files under ``root``, which is created with mode 0700. Implements gossip.disk.Disk."""
+class LocalDisk(DeferredDeletes):
+    """Files under ``root``, which is created as a private folder. Implements gossip.disk.Disk."""
 
     def __init__(self, root: Path) -> None:
+        super().__init__(_Folder(root))
+
+
+class _Folder:
+    def __init__(self, root: Path) -> None:
         self._root = root
-        root.mkdir(mode=0o700, parents=True, exist_ok=True)
+        create_private_folder(root)
 
     async def read(self, path: str) -> bytes:
         return await trio.to_thread.run_sync(self._inside(path).read_bytes)
@@ -72,10 +78,9 @@ class LocalDisk:
         return await trio.to_thread.run_sync(self._list, folder)
 
     def _inside(self, path: str) -> Path:
-        parts = PurePosixPath(path).parts
-        if not parts or any(part in ("..", "/") for part in parts):
+        if not stays_inside(path):
             raise ValueError(f"{path!r} is not a path inside the disk")
-        return self._root.joinpath(*parts)
+        return files.usable_path(self._root / path)
 
     def _list(self, folder: str) -> _Listing:
         listing = []
@@ -83,7 +88,8 @@ class LocalDisk:
             with os.scandir(self._inside(folder)) as entries:
                 for entry in entries:
                     if entry.name.endswith(_TEMPORARY_SUFFIX):
-                        _unlink(Path(entry.path))
+                        with suppress(files.FileInUse):
+                            files.delete(files.usable_path(Path(entry.path)))
                     elif entry.is_file(follow_symlinks=False):
                         listing.append((f"{folder}/{entry.name}", entry.stat().st_size))
         except FileNotFoundError:
@@ -97,9 +103,9 @@ class AtomicFile:
     def __init__(self, temporary: Path, *, sync: bool) -> None:
         temporary.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
         self._temporary: Path | None = temporary
-        self._descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC, 0o666)
+        self._descriptor = files.open_descriptor(temporary, os.O_WRONLY | os.O_CREAT | os.O_TRUNC)
         self._sync = sync
-        self._direct = sync and bool(_DIRECT)
+        self._direct = sync and bool(files.DIRECT_WRITES)
         self._size = 0
 
     def append(self, data: Data) -> None:
@@ -116,7 +122,7 @@ class AtomicFile:
         is_aligned = np.asarray(data).ctypes.data % BLOCK_BYTES == 0
         aligned = None if is_aligned else allocate_buffer(min(max(len(data), REUSED_BYTES_MIN), WRITE_BYTES))
         try:
-            fcntl.fcntl(self._descriptor, fcntl.F_SETFL, _DIRECT)
+            files.set_direct(self._descriptor, True)
             for start in range(0, len(data), WRITE_BYTES):
                 part = data[start : start + WRITE_BYTES]
                 if aligned is not None:
@@ -128,7 +134,7 @@ class AtomicFile:
             if error.errno != errno.EINVAL:
                 raise
             self._direct = False
-        fcntl.fcntl(self._descriptor, fcntl.F_SETFL, 0)
+        files.set_direct(self._descriptor, False)
 
     def _write(self, data: memoryview) -> None:
         while data:
@@ -140,23 +146,37 @@ class AtomicFile:
         """Rename the file to ``target``, which must be in the same folder."""
         assert self._temporary is not None, "the file was already renamed"
         if self._sync:
-            fsync.sync(self._descriptor)
-        os.replace(self._temporary, target)
-        self._temporary = None
-        if self._sync:
-            folder = os.open(target.parent, os.O_RDONLY | os.O_DIRECTORY)
-            try:
-                fsync.sync(folder)
-            finally:
-                os.close(folder)
+            files.sync(self._descriptor)
+        self._close_descriptor()
+        if not self._duplicates_mapped_file(self._temporary, target):
+            files.replace(self._temporary, target, durable=self._sync)
+            self._temporary = None
+        elif self._sync:
+            files.sync_file(target)
+
+    def _duplicates_mapped_file(self, temporary: Path, target: Path) -> bool:
+        """Windows cannot replace a mapped file. Large files are named by their hash, so it does not have to."""
+        if files.CAN_RENAME_OPEN_FILES or self._size < MAPPED_FILE_BYTES_MIN:
+            return False
+        with suppress(OSError), temporary.open("rb") as new, target.open("rb") as old:
+            while (block := new.read(WRITE_BYTES)) == old.read(WRITE_BYTES):
+                if not block:
+                    return True
+        return False
+
+    def _close_descriptor(self) -> None:
+        descriptor, self._descriptor = self._descriptor, -1
+        if descriptor >= 0:
+            os.close(descriptor)
 
     def close(self) -> None:
         """Close the file and delete it unless it was renamed, so that a failed write does not keep the disk full."""
         try:
-            os.close(self._descriptor)
+            self._close_descriptor()
         finally:
             if self._temporary is not None:
-                self._temporary.unlink(missing_ok=True)
+                with suppress(files.FileInUse):  # The next listing deletes it.
+                    files.delete(self._temporary)
 
 
 def _read_range(path: Path, start: int, size: int) -> bytes:
@@ -173,4 +193,4 @@ def _replace(target: Path, data: bytes | memoryview, sync: bool) -> None:
 
 def _unlink(*paths: Path) -> None:
     for path in paths:
-        path.unlink(missing_ok=True)
+        files.delete(path)

@@ -1,18 +1,16 @@
 """The home: the paths of a node's files, the lock that allows one daemon per home, and disk error messages.
 
 A home is a single folder if the user names one. Otherwise it consists of the platform's configuration, data
-and state folders. All folders have mode 0700. The lock is a flock, which the kernel releases however the
-process dies.
+and state folders. All folders are private. The system releases the lock however the process dies.
 """
 
 from __future__ import annotations
 
 import contextlib
 import errno
-import fcntl
 import hashlib
 import os
-import shlex
+import sys
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass, field
 from pathlib import Path
@@ -21,7 +19,8 @@ from typing import cast
 import platformdirs
 
 from gossamer.common.errors import GossamerError, leaves
-from gossamer.common.private_file import permission_fix
+from gossamer.common.system import files, locks, shell
+from gossamer.common.system.access import create_private_folder, permission_fix
 
 SOCKET_PATH_BYTES_MAX = 100
 """Unix socket paths are limited to 104 bytes on macOS and 108 on Linux, including the terminating zero."""
@@ -72,7 +71,7 @@ class Home:
 
     @property
     def identity_file(self) -> Path:
-        """The private key, mode 0600."""
+        """The private key."""
         return self.data_folder / "identity.key"
 
     @property
@@ -102,7 +101,10 @@ class Home:
         """The daemon's unix socket. It moves to SHORT_FOLDER if the home's path is too long for a socket.
 
         It is next to the lock file because the platform's runtime folder depends on the login session.
+        On Windows, it is a file that says how to reach the daemon (``node.daemon.control.endpoints``).
         """
+        if sys.platform == "win32":
+            return self.state_folder / "control.json"
         path = self.state_folder / "control.sock"
         if len(os.fsencode(path)) <= SOCKET_PATH_BYTES_MAX:
             return path
@@ -110,7 +112,7 @@ class Home:
         return SHORT_FOLDER / f"gossamer-{os.getuid()}-{digest}" / "control.sock"
 
     def swarm_key_file(self, run: bytes) -> Path:
-        """Return the path of a private swarm's key (mode 0600). An open swarm has no such file."""
+        """Return the path of a private swarm's key. An open swarm has no such file."""
         return self.run_folder(run) / "swarm.key"
 
     def run_folder(self, run: bytes) -> Path:
@@ -120,8 +122,8 @@ class Home:
         """Make ``run`` the one that ``gossamer run`` resumes by default."""
         self.create()
         partial = self.runs_folder / "current.partial"
-        partial.write_text(run.hex() + "\n")
-        partial.replace(self.runs_folder / "current")
+        files.write_text(partial, run.hex() + "\n")
+        files.replace(partial, self.runs_folder / "current")
 
     def forget_run(self) -> None:
         (self.runs_folder / "current").unlink(missing_ok=True)
@@ -129,7 +131,7 @@ class Home:
     def remembered_run(self) -> bytes | None:
         try:
             with self.translate_errors():
-                run = bytes.fromhex((self.runs_folder / "current").read_text())
+                run = bytes.fromhex((self.runs_folder / "current").read_text("ascii"))
         except (FileNotFoundError, ValueError):
             return None
         return run if len(run) == 32 else None
@@ -143,7 +145,8 @@ class Home:
                 fix=[
                     "join one: gossamer join 'INVITE'",
                     "or fine-tune a model: gossamer run --model NAME --data PATH",
-                    "or write one and start it: gossamer train new run.toml && gossamer run --run run.toml",
+                    "or write one and start it: "
+                    + shell.in_order("gossamer train new run.toml", "gossamer run --run run.toml"),
                 ],
             )
         return run
@@ -159,7 +162,7 @@ class Home:
         )
         for folder in folders:
             try:
-                folder.mkdir(mode=0o700, parents=True, exist_ok=True)
+                create_private_folder(folder)
             except OSError as error:
                 raise (DiskFull if error.errno in _FULL else HomeError)(
                     f"cannot create {folder}: {error.strerror}",
@@ -167,7 +170,7 @@ class Home:
                     fix="choose another folder: --home PATH, or GOSSAMER_HOME",
                 ) from error
         short = self.control_socket.parent
-        if short.parent == SHORT_FOLDER and short.stat().st_uid != os.getuid():
+        if sys.platform != "win32" and short.parent == SHORT_FOLDER and short.stat().st_uid != os.getuid():
             raise GossamerError(
                 f"{short} belongs to another user",
                 why="the control socket goes in this folder, and the folder's owner could impersonate the node",
@@ -176,16 +179,13 @@ class Home:
 
     def lock_holder(self) -> str | None:
         try:
-            descriptor = os.open(self.lock_file, os.O_RDONLY | os.O_CLOEXEC)
+            descriptor = files.open_descriptor(self.lock_file, os.O_RDONLY)
         except OSError:
             return None
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB)
-        except BlockingIOError:
-            return _read_pid(descriptor)
+            return _read_pid(descriptor) if locks.is_locked(descriptor) else None
         finally:
             os.close(descriptor)
-        return None
 
     @contextlib.contextmanager
     def translate_errors(self) -> Iterator[None]:
@@ -210,7 +210,7 @@ class Home:
         folders = (self.data_folder, self.state_folder, self.config_folder)
         home_folder = next((folder for folder in folders if path.is_relative_to(folder)), None)
         if home_folder is None and error.errno in _DENIED:
-            fix = f"check its owner and permissions: ls -ld {shlex.quote(str(path))}"
+            fix = f"check its owner and permissions: {shell.permissions(path)}"
         else:
             fix = fix_for(error, home_folder or path)
         return (DiskFull if error.errno in _FULL else HomeError)(
@@ -224,10 +224,10 @@ class Home:
         """Lock this home for the duration of the block. Raises AlreadyRunning or HomeError."""
         self.create()
         with self.translate_errors():
-            descriptor = os.open(self.lock_file, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
+            descriptor = files.open_descriptor(self.lock_file, os.O_RDWR | os.O_CREAT, 0o600)
         try:
             try:
-                fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+                locks.try_lock(descriptor)
             except BlockingIOError as error:
                 raise AlreadyRunning(
                     f"a node is already running in {self.data_folder} (process {_read_pid(descriptor)})",
@@ -240,18 +240,18 @@ class Home:
                 ) from error
             with self.translate_errors():
                 os.ftruncate(descriptor, 0)
-                os.pwrite(descriptor, f"{os.getpid()}\n".encode(), 0)
+                os.write(descriptor, f"{os.getpid()}\n".encode())
             yield
         finally:
             os.close(descriptor)
 
 
 def fix_for(error: OSError, path: Path) -> str:
-    quoted = shlex.quote(str(path))
+    quoted = shell.quote(str(path))
     move = "or move the home to another disk and always pass: --home PATH"
     fixes = {
-        errno.ENOSPC: f"free some space: df -h {quoted}    {move}",
-        errno.EDQUOT: f"free some of your quota: quota    df -h {quoted}",
+        errno.ENOSPC: f"free some space: {shell.free_space(path)}    {move}",
+        errno.EDQUOT: f"free some of your quota: quota    {shell.free_space(path)}",
         errno.EROFS: f"remount it read-write: findmnt -T {quoted}    {move}",
     }
     return fixes[error.errno] if error.errno in fixes else permission_fix(path)
@@ -272,4 +272,4 @@ def _is_disk_error(error: BaseException) -> bool:
 
 
 def _read_pid(lock: int) -> str:
-    return os.pread(lock, 32, 0).decode(errors="replace").strip() or "unknown"
+    return os.read(lock, 32).decode(errors="replace").strip() or "unknown"

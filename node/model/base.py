@@ -300,7 +300,7 @@ async def download_metadata(
             fix="choose the repository that contains the model itself",
         )
     folder = await hub.download(hub_model, {CONFIG})
-    text = await trio.Path(folder / CONFIG).read_text()
+    text = await trio.Path(folder / CONFIG).read_text("utf-8")
     await trio.to_thread.run_sync(check, text)
     if TOKENIZER not in hub_model.files:
         raise PretrainedError(

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 from functools import partial
 from pathlib import Path
@@ -11,6 +10,7 @@ from typing import Any
 import trio
 
 from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
@@ -149,7 +149,7 @@ def _locate_base(adapters: Path) -> Path:
         return trio.run(_from_hub, adapter.base, adapter.revision)
     if adapter.local_base is None:
         raise adapter.base_not_found(
-            f"pass its folder: gossamer chat --model {shlex.quote(str(adapters))} --base DIRECTORY"
+            f"pass its folder: gossamer chat --model {shell.quote(str(adapters))} --base DIRECTORY"
         )
     return adapter.local_base
 

@@ -10,7 +10,6 @@ Reading, hashing and writing run in threads, one segment at a time.
 
 from __future__ import annotations
 
-import contextlib
 import os
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
@@ -22,6 +21,7 @@ import structlog
 import trio
 from blake3 import blake3
 
+from gossamer.common.system.files import delete_when_free, link_or_copy, open_descriptor, replace
 from gossamer.gossip.blobs.manifests import Blob, ref_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.blobs.store import BlobStore
@@ -155,11 +155,15 @@ class SegmentFolder:
         """Keep the intact segments of an earlier download, or of the file ``copy_of``. Add the rest to ``missing``."""
         self._files[file.name] = file
         target, part = self.path / file.name, self._part(file)
+        # Most of a damaged file is still good. One with a hard link may also be the user's, which must not change.
+        is_damaged = target.is_file() and not target.is_symlink()
+        if copy_of is None and is_damaged and target.stat().st_nlink > 1:
+            copy_of = target
         if copy_of is not None:
             self._check_free_space(file.size)
             await trio.to_thread.run_sync(shutil.copyfile, copy_of, part)
-        elif target.is_file() and not target.is_symlink():
-            target.replace(part)  # Most of a damaged file is still good.
+        elif is_damaged:
+            replace(target, part)
         if (_size_of(part) or 0) > file.size:
             os.truncate(part, file.size)
         valid = await _valid_segments(part, segments_of(file), require_all=False)
@@ -188,7 +192,7 @@ class SegmentFolder:
 
     def _finish(self, file: HashedFile) -> None:
         del self._missing[file.name]
-        self._part(file).replace(self.path / file.name)
+        replace(self._part(file), self.path / file.name)
         self._store.rename_file(f"{self.path.name}/{self._part(file).name}", f"{self.path.name}/{file.name}")
 
     def _serve_from(self, manifests: Mapping[Segment, Manifest], path: Path) -> None:
@@ -287,27 +291,21 @@ def _write_texts(folder: Path, texts: Mapping[str, bytes]) -> None:
 
 
 def _write_at(path: Path, start: int, data: bytes, file_size: int) -> None:
-    descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o600)
-    try:
-        if os.fstat(descriptor).st_size != file_size:
-            os.ftruncate(descriptor, file_size)
-        view = memoryview(data)
-        while view:
-            written = os.pwrite(descriptor, view, start)
-            view, start = view[written:], start + written
-    finally:
-        os.close(descriptor)
+    with os.fdopen(open_descriptor(path, os.O_RDWR | os.O_CREAT, 0o600), "r+b") as file:
+        if os.fstat(file.fileno()).st_size != file_size:
+            file.truncate(file_size)
+        file.seek(start)
+        file.write(data)
 
 
 def _link(source: Path, target: Path) -> None:
     """Make ``source`` available at ``target``, copying only if the file system cannot link."""
-    target.unlink(missing_ok=True)
+    delete_when_free(target)
     source = source.resolve()
-    with contextlib.suppress(OSError):
-        if source.is_relative_to(target.parents[2].resolve()):
-            # The source is in another run's folder, which may be deleted at any time, so use a hard link.
-            os.link(source, target)
-        else:
-            target.symlink_to(source)
+    if not source.is_relative_to(target.parents[2].resolve()):
+        link_or_copy(source, target)
         return
-    shutil.copyfile(source, target)
+    try:
+        os.link(source, target)  # The source is in another run's folder, which may be deleted at any time.
+    except OSError:
+        shutil.copyfile(source, target)

@@ -20,6 +20,7 @@ import trio
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.home.config import format_bytes
 from gossamer.node.model.disk_space import warn_if_export_would_not_fit
 from gossamer.node.partial_downloads import without_partial_files
@@ -253,7 +254,7 @@ def _to_hub_error(name: str, error: Exception) -> HubError:
         return HubSilent(
             f"{name} is not on this machine, and access to the Hugging Face hub is disabled",
             why="HF_HUB_OFFLINE is set",
-            fix=["unset HF_HUB_OFFLINE", "or pass the model's directory: --base DIRECTORY"],
+            fix=[shell.unset("HF_HUB_OFFLINE"), "or pass the model's directory: --base DIRECTORY"],
         )
     if status == 401 and "Invalid credentials" in f"{getattr(error, 'server_message', '')} {error}":
         return HubError(
@@ -261,7 +262,7 @@ def _to_hub_error(name: str, error: Exception) -> HubError:
             why="it is wrong, or it has expired",
             fix=[
                 "log in again: hf auth login",
-                "or, if HF_TOKEN is set (it takes precedence): unset HF_TOKEN",
+                f"or, if HF_TOKEN is set (it takes precedence): {shell.unset('HF_TOKEN')}",
             ],
         )
     if status == 429:

@@ -72,6 +72,8 @@ def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:
             with contextlib.suppress(FileExistsError):
                 try:
                     os.link(source, blobs / source.name)
-                except PermissionError:  # The file system has no hard links.
+                except FileExistsError:
+                    raise
+                except OSError:  # The file system has no hard links.
                     shutil.copyfile(source, blobs / source.name)
             break

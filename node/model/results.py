@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import errno
-import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Any
@@ -14,6 +13,7 @@ from torch import Tensor
 
 from gossamer.common.coverage import WHOLE_RUN
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.data_text import shared_text
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
@@ -177,7 +177,7 @@ def _write_file(
     request: Export,
 ) -> int:
     if isinstance(model, TunedModel) and model.spec.lora is not UNSET:
-        folder = shlex.quote(str(out.with_suffix("")))
+        folder = shell.quote(str(out.with_suffix("")))
         raise ModelFolderError(
             "adapters cannot be exported as a single file",
             why="they are unusable without their config, which lists the layers that they apply to",

@@ -110,11 +110,12 @@ class TrainerLink:
     def share_buffer(self, count: int, folder: Path) -> Tensor:
         """Return ``count`` values that the trainer has mapped too. Raises GossamerError."""
         with buffer_file(count, folder) as path:
+            buffer = map_buffer(path, count)
             try:
                 self.send(MapBuffer(path, count)).wait(ANSWER_S)
             except TimeoutError:
                 raise TrainerGone from None
-            return map_buffer(path, count)
+            return buffer
 
     def notify(self, command: Command) -> None:
         """Send a command that has no reply."""

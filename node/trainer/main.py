@@ -2,18 +2,16 @@
 
 from __future__ import annotations
 
-import signal
 import sys
 
 from gossamer.common.imports import large_imports
+from gossamer.common.system.signals import ignore_stop_signals
 
 
 def main() -> None:
     # These signals reach the whole process group. The node needs the trainer for its last checkpoint, and the trainer
     # exits as soon as the node does.
-    for name in ("SIGINT", "SIGTERM", "SIGHUP"):
-        if hasattr(signal, name):
-            signal.signal(getattr(signal, name), signal.SIG_IGN)
+    ignore_stop_signals()
     if not (line := sys.stdin.readline()):
         return
     port, token = line.split()

@@ -1,7 +1,7 @@
 """One flat fp32 vector that a node and its trainer both map.
 
 It is a file, which is deleted as soon as both have mapped it, so that no crash leaves it behind. The file is in
-shared memory if that has room, and otherwise on disk.
+shared memory if that has room, and otherwise on disk. Windows deletes it when the last mapping ends.
 """
 
 from __future__ import annotations
@@ -18,10 +18,11 @@ import structlog
 import torch
 from torch import Tensor
 
+from gossamer.common.system.files import SELF_DELETING, open_descriptor
+from gossamer.common.system.memory import SHARED_MEMORY
 from gossamer.node.home.config import format_bytes
 from gossamer.node.home.folder import DiskFull
 
-SHARED_MEMORY = Path("/dev/shm")  # noqa: S108 - the file gets a random name and mode 0600
 SHARED_MEMORY_SHARE = 0.25
 """The buffer takes at most this share of the free shared memory, because DataLoader workers need it too."""
 PREFIX = "gossamer-weights-"
@@ -30,7 +31,7 @@ log = structlog.get_logger()
 
 
 def map_buffer(path: Path, count: int) -> Tensor:
-    with path.open("r+b") as file:
+    with os.fdopen(open_descriptor(path, os.O_RDWR | SELF_DELETING), "r+b") as file:
         return torch.frombuffer(mmap.mmap(file.fileno(), 4 * count), dtype=torch.float32)
 
 
@@ -41,8 +42,9 @@ def buffer_file(count: int, fallback: Path) -> Iterator[Path]:
     for stale in fallback.glob(f"{PREFIX}*"):
         with contextlib.suppress(OSError):
             stale.unlink()
-    path = _create(SHARED_MEMORY, size, SHARED_MEMORY_SHARE)
-    if path is None and SHARED_MEMORY.is_dir():
+    has_shared_memory = SHARED_MEMORY is not None and SHARED_MEMORY.is_dir()
+    path = SHARED_MEMORY and _create(SHARED_MEMORY, size, SHARED_MEMORY_SHARE)
+    if path is None and has_shared_memory:
         log.info("too little shared memory: passing weights through a file", size=format_bytes(size))
     if (path := path or _create(fallback, size, 1.0)) is None:
         raise DiskFull(

@@ -17,6 +17,7 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.files import write_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.base import spec_based_on
 from gossamer.node.model.execution_plan import plan_execution
@@ -54,7 +55,7 @@ def trial_step(config: NodeConfig, folder: Path) -> list[str]:
     """Return the dtypes of the base model that were tried. Raises GossamerError, or whatever a broken library does."""
     base, data = folder / "base", folder / "data.jsonl"
     _write_model(base)
-    data.write_text("".join(json.dumps({"text": f"{word} 3 4 5 6 7"}) + "\n" for word in range(8, WORDS)))
+    write_text(data, "".join(json.dumps({"text": f"{word} 3 4 5 6 7"}) + "\n" for word in range(8, WORDS)))
     spec = trio.run(spec_based_on, parse_run_spec(SPEC), base)
     plan = plan_execution(config, spec, Pretrained.read(base).config)
     assert plan is not None

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import structlog
 
+from gossamer.common.system.files import unlimited_path
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.home.config import format_bytes
 
@@ -52,5 +53,7 @@ def size_storage(store: BlobStore, folder: Path, *, setting: int, trained: int) 
 def _bytes_in(folder: Path) -> int:
     """Return the size of the checkpoints and merges that the run has already written."""
     return sum(
-        file.stat().st_size for name in ("checkpoints", "shards", "best") for file in folder.glob(f"{name}/*")
+        file.stat().st_size
+        for name in ("checkpoints", "shards", "best")
+        for file in unlimited_path(folder).glob(f"{name}/*")
     )

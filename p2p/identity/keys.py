@@ -7,7 +7,6 @@ A peer id contains the public key, so a signature can be verified from the id al
 from __future__ import annotations
 
 import functools
-import shlex
 from pathlib import Path
 from typing import Protocol
 
@@ -18,6 +17,7 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 
 from gossamer.common.errors import IdentityError
 from gossamer.common.private_file import create_private, read_private
+from gossamer.common.system import shell
 from gossamer.p2p.transport import PeerId
 
 KEY_PREFIX = b"\x08\x01\x12\x20"
@@ -53,7 +53,7 @@ class Identity:
 
     @classmethod
     def create(cls, path: Path) -> Identity:
-        """Generate an identity and write it to ``path`` with mode 0600. Raises IdentityError if the file exists."""
+        """Generate an identity and write it to the private file ``path``. Raises IdentityError if the file exists."""
         identity = cls.generate()
         pem = identity._key.private_bytes(
             serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption()
@@ -154,5 +154,5 @@ def _signed_bytes(purpose: str, payload: bytes) -> bytes:
 
 
 def _replace_key_hint(path: Path) -> list[str]:
-    file = shlex.quote(str(path))
-    return ["restore it from a backup", f"or take a new identity: mv {file} {file}.old && gossamer init"]
+    move = shell.move(path, path.with_name(f"{path.name}.old"))
+    return ["restore it from a backup", f"or take a new identity: {shell.in_order(move, 'gossamer init')}"]

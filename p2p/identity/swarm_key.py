@@ -17,6 +17,8 @@ from blake3 import blake3
 
 from gossamer.common.errors import SwarmKeyError
 from gossamer.common.private_file import create_private, read_private
+from gossamer.common.system import files
+from gossamer.common.system.access import create_private_folder
 from gossamer.common.user_text import decode_lines
 
 KEY_BYTES = 32
@@ -59,13 +61,13 @@ class SwarmKey:
         return cls(bytes.fromhex(match["key"]))
 
     def store(self, path: Path) -> None:
-        """Atomically write the key to ``path`` with mode 0600, replacing any existing file. Raises SwarmKeyError."""
+        """Atomically write the key to the private file ``path``, replacing any existing file. Raises SwarmKeyError."""
         partial = path.with_name(path.name + ".partial")
         try:
-            path.parent.mkdir(mode=0o700, parents=True, exist_ok=True)
+            create_private_folder(path.parent)
             partial.unlink(missing_ok=True)  # A crash may have left one behind.
             create_private(partial, _FILE.format(self.secret.hex()).encode())
-            partial.replace(path)
+            files.replace(partial, path)
         except OSError as error:
             raise SwarmKeyError(
                 f"cannot write {path}: {error.strerror}",

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import pytest
 
-from gossamer.common import fsync
+from gossamer.common.system import files
 
 F_FULLFSYNC = 51
 """The value on macOS."""
@@ -30,5 +30,5 @@ def test_full_fsync_is_used_with_fallback_to_fsync(
     monkeypatch.setattr(fcntl, "fcntl", control)
     monkeypatch.setattr(os, "fsync", lambda descriptor: calls.append("fsync"))
     with (tmp_path / "file").open("wb") as file:
-        fsync.sync(file.fileno())
+        files.sync(file.fileno())
     assert calls == [F_FULLFSYNC, *["fsync"] * (not supported)]

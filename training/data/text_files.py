@@ -96,7 +96,7 @@ def _walk(root: Path, home: Path | None, report: ReadReport) -> Iterator[DataFil
         except OSError:
             if folder == root:
                 raise
-            report.skip(SkipReason.UNREADABLE, str(folder.relative_to(root)))
+            report.skip(SkipReason.UNREADABLE, folder.relative_to(root).as_posix())
             continue
         for entry in entries:
             path = folder / entry.name
@@ -104,9 +104,9 @@ def _walk(root: Path, home: Path | None, report: ReadReport) -> Iterator[DataFil
                 if entry.is_dir():
                     inner.append(path)
                 elif not (entry.is_symlink() and _belongs_to_node(path, home)):
-                    yield _data_file(path, str(path.relative_to(root)), entry.stat())
+                    yield _data_file(path, path.relative_to(root).as_posix(), entry.stat())
             except OSError:
-                report.skip(SkipReason.UNREADABLE, str(path.relative_to(root)))
+                report.skip(SkipReason.UNREADABLE, path.relative_to(root).as_posix())
         folders += reversed(inner)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import os
 import random
 import statistics
@@ -11,9 +10,11 @@ import tempfile
 import time
 from collections.abc import Callable
 from pathlib import Path
+from typing import IO
 
 import torch
 
+from gossamer.common.system.files import bypass_cache, read_at
 from gossamer.training.devices.pinning import HostMemory
 
 PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
@@ -63,22 +64,22 @@ def read_bytes_per_s(folder: Path) -> float:
     files = [file for file in folder.glob("*.safetensors") if file.is_file()]
     if files:
         with max(files, key=lambda file: file.stat().st_size).open("rb", buffering=0) as weights:
-            return _timed_read(weights.fileno())
+            return _timed_read(weights)
     existing = next(each for each in (folder, *folder.absolute().parents) if each.is_dir())
     with tempfile.TemporaryFile(dir=existing) as scratch:
-        _bypass_cache(scratch.fileno())
+        _bypass_cache(scratch)
         # Random bytes, because some file systems compress.
         block = random.Random(0).randbytes(READ_BLOCK_BYTES)
         scratch.writelines([block] * (SCRATCH_BYTES // READ_BLOCK_BYTES))
         scratch.flush()
         os.fsync(scratch.fileno())
-        return _timed_read(scratch.fileno())
+        return _timed_read(scratch)
 
 
-def _timed_read(descriptor: int) -> float:
-    _bypass_cache(descriptor)
-    buffer, total, start_s = bytearray(READ_BLOCK_BYTES), 0, time.perf_counter()
-    while total < READ_BYTES_MAX and (count := os.preadv(descriptor, [buffer], total)):
+def _timed_read(file: IO[bytes]) -> float:
+    _bypass_cache(file)
+    buffer, total, start_s = memoryview(bytearray(READ_BLOCK_BYTES)), 0, time.perf_counter()
+    while total < READ_BYTES_MAX and (count := read_at(file.fileno(), buffer, total)):
         total += count
         if time.perf_counter() - start_s > READ_S_MAX:
             break
@@ -87,12 +88,9 @@ def _timed_read(descriptor: int) -> float:
     return total / (time.perf_counter() - start_s)
 
 
-def _bypass_cache(descriptor: int) -> None:
+def _bypass_cache(file: IO[bytes]) -> None:
     with contextlib.suppress(OSError):
-        if hasattr(os, "posix_fadvise"):
-            os.posix_fadvise(descriptor, 0, READ_BYTES_MAX, os.POSIX_FADV_DONTNEED)
-        elif hasattr(fcntl, "F_NOCACHE"):
-            fcntl.fcntl(descriptor, fcntl.F_NOCACHE, 1)
+        bypass_cache(file, READ_BYTES_MAX)
 
 
 def median_s(call: Callable[[], object], total_s: float) -> float:

@@ -6,11 +6,12 @@ arguments for ``pip install``.
 
 from __future__ import annotations
 
+import contextlib
 import re
 import shutil
 import subprocess
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal
@@ -18,7 +19,7 @@ from typing import Literal
 TORCH = "2.13.0"
 """The tested version, as in constraints.txt. The builds below are those of this version."""
 CUDA_13, CUDA_12, ROCM = "cu130", "cu126", "rocm7.2"
-"""PyPI has the first; the others are only in PyTorch's own index."""
+"""PyPI has the first for Linux. The others, and all builds for Windows, are only in PyTorch's own index."""
 DRIVER_MIN = {11: 450, 12: 525, 13: 580}
 """The oldest NVIDIA driver for each major version of CUDA."""
 MAXWELL, TURING, BLACKWELL = (5, 0), (7, 5), (10, 0)
@@ -31,6 +32,8 @@ SYSFS = Path("/sys")
 WSL_NVIDIA_SMI = "/usr/lib/wsl/lib/nvidia-smi"
 """Services under WSL2 do not have this folder on their PATH."""
 NVIDIA_SMI_S_MAX = 10.0
+WINDOWS_ADAPTERS = r"SYSTEM\CurrentControlSet\Control\Class\{4d36e968-e325-11ce-bfc1-08002be10318}"
+WINDOWS_ADAPTERS_MAX = 32
 
 Vendor = Literal["NVIDIA", "AMD", "Intel"]
 _PCI_VENDORS: dict[str, Vendor] = {"0x10de": "NVIDIA", "0x1002": "AMD", "0x8086": "Intel"}
@@ -122,10 +125,24 @@ def _amd_gpus() -> list[Gpu]:
 
 
 def _pci_vendors() -> set[Vendor]:
+    if sys.platform == "win32":
+        adapters = " ".join(_windows_adapters()).lower()
+        return {vendor for pci_id, vendor in _PCI_VENDORS.items() if f"ven_{pci_id[2:]}" in adapters}
     devices = SYSFS.glob("bus/pci/devices/*")
     displays = (path for path in devices if read_system_file(path / "class").startswith(_PCI_DISPLAY_CLASS))
     ids = {read_system_file(path / "vendor") for path in displays}
     return {vendor for pci_id, vendor in _PCI_VENDORS.items() if pci_id in ids}
+
+
+if sys.platform == "win32":
+    import winreg
+
+    def _windows_adapters() -> Iterator[str]:
+        """Yield the hardware id of each display adapter that has a driver."""
+        for number in range(WINDOWS_ADAPTERS_MAX):
+            name = f"{WINDOWS_ADAPTERS}\\{number:04}"
+            with contextlib.suppress(OSError), winreg.OpenKey(winreg.HKEY_LOCAL_MACHINE, name) as key:
+                yield str(winreg.QueryValueEx(key, "MatchingDeviceId")[0])
 
 
 def read_system_file(file: Path) -> str:
@@ -144,7 +161,8 @@ def main() -> None:
         choice = f"its {build} build" if build else "its default build; to see why, run: gossamer doctor"
         sys.stderr.write(f"found {names}; installing torch {TORCH} in {choice}\n")
     # The default build comes from wherever pip is configured to look, such as a mirror of PyPI.
-    sys.stdout.write(f"torch=={TORCH}\n" if build in (None, CUDA_13) else f"{pip_arguments(str(build))}\n")
+    is_default = build is None or (build == CUDA_13 and sys.platform != "win32")
+    sys.stdout.write(f"torch=={TORCH}\n" if is_default else f"{pip_arguments(str(build))}\n")
 
 
 if __name__ == "__main__":

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import sys
 from collections.abc import Sequence
 from dataclasses import dataclass, replace
 
@@ -22,7 +23,11 @@ from gossamer.training.devices.torch_builds import (
 )
 
 _VISIBILITY_VARIABLES = ("CUDA_VISIBLE_DEVICES", "HIP_VISIBLE_DEVICES", "ROCR_VISIBLE_DEVICES")
-_INSTALL_DRIVER = "(on Ubuntu: sudo ubuntu-drivers install; under WSL2, install it in Windows)"
+_INSTALL_DRIVER = (
+    "(from https://www.nvidia.com/drivers)"
+    if sys.platform == "win32"
+    else "(on Ubuntu: sudo ubuntu-drivers install; under WSL2, install it in Windows)"
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -120,6 +125,8 @@ def _diagnose_build(gpu: Gpu, build: str, installed: InstalledTorch) -> tuple[st
 
 
 def _diagnose_amd(gpu: Gpu, installed: InstalledTorch) -> tuple[str, str]:
+    if sys.platform == "win32":
+        return "gossamer supports AMD GPUs only on Linux", ""
     if not gpu.architecture:
         return "the amdgpu driver does not offer it for computing", ""
     if build_for(gpu) is None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import math
-import shlex
 from collections.abc import Mapping, Sequence
 from pathlib import Path
 from typing import Annotated, Any
@@ -12,6 +11,7 @@ import msgspec
 import torch
 from torch import Tensor
 
+from gossamer.common.system import shell
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface, lora, token_deltas
 from gossamer.training.models.adapter_folder import ADAPTER_WEIGHTS, AdapterFolder
@@ -169,5 +169,5 @@ class AdapterStart:
         return PretrainedError(
             f"the run spec does not match the adapters in {self._folder}",
             why=why,
-            fix=f"write one that does: gossamer train new more.toml --model {shlex.quote(str(self._folder))}",
+            fix=f"write one that does: gossamer train new more.toml --model {shell.quote(str(self._folder))}",
         )

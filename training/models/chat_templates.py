@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import contextlib
 import json
-import shlex
 import subprocess
 import sys
 import threading
@@ -19,6 +18,8 @@ from typing import Any
 import msgspec
 
 from gossamer.common.processes import module_command, module_environment
+from gossamer.common.system import shell
+from gossamer.common.system.processes import DETACHED
 from gossamer.training.data.documents import Conversation, DataError, RefusedDocument
 from gossamer.training.data.read_report import SkipReason, printable_name
 from gossamer.training.models import template_process
@@ -151,7 +152,7 @@ class Renderer:
         timer = threading.Timer(limit_s, process.kill)
         timer.start()
         try:
-            with contextlib.suppress(BrokenPipeError):
+            with contextlib.suppress(OSError):  # It has died.
                 process.stdin.write(request)
                 process.stdin.flush()
             return process.stdout.readline(REPLY_BYTES_MAX)
@@ -219,7 +220,7 @@ def _start_process() -> subprocess.Popen[bytes]:
         stdin=subprocess.PIPE,
         stdout=subprocess.PIPE,
         stderr=subprocess.DEVNULL,
-        start_new_session=True,  # Ctrl-C in the terminal must not end it. It exits when its input is closed.
+        **DETACHED,  # Ctrl-C in the terminal must not end it. It exits when its input is closed.
     )
     assert process.stdout is not None
     if process.stdout.readline() != template_process.READY:
@@ -227,7 +228,7 @@ def _start_process() -> subprocess.Popen[bytes]:
         raise DataError(
             "the process that renders chat templates did not start",
             why=f"it exited with status {process.returncode}",
-            fix=f"run it to see the error: {shlex.quote(sys.executable)} -m {template_process.__name__}",
+            fix=f"run it to see the error: {shell.program(sys.executable)} -m {template_process.__name__}",
         )
     return process
 

@@ -1,6 +1,6 @@
 """The libraries of the ``huggingface`` extra, and the command that installs them."""
 
-import shlex
+from gossamer.common.system import shell
 
 LIBRARIES = (
     "accelerate>=1.16,<1.17",
@@ -15,8 +15,8 @@ LIBRARIES = (
 BITSANDBYTES = "bitsandbytes>=0.51,<0.52"
 TORCH = "torch>=2.6,<2.14"
 
-INSTALL = shlex.join(["pip", "install", *LIBRARIES])
+INSTALL = shell.join(["pip", "install", *LIBRARIES])
 """Lists the packages by name. ``pip install gossamer[huggingface]`` would resolve all dependencies again, compile the
 ones that scripts/requirements.py avoids, and might replace the build of torch.
 """
-INSTALL_BITSANDBYTES = shlex.join(["pip", "install", BITSANDBYTES])
+INSTALL_BITSANDBYTES = shell.join(["pip", "install", BITSANDBYTES])

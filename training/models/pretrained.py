@@ -24,6 +24,7 @@ from torch import Tensor, nn
 
 from gossamer.common import cbor
 from gossamer.common.errors import MalformedMessage
+from gossamer.common.system.names import are_distinct, is_portable_name
 from gossamer.training.models import huggingface, pretrained_weights
 from gossamer.training.models.adapter_folder import model_folder
 from gossamer.training.models.attachments import check_attachments, read_attachments
@@ -197,8 +198,10 @@ class Pretrained:
                 reason = f"{name[:80]} is unexpected or not in canonical form"
                 raise unusable(origin, reason, fix=ASK_MEMBERS)
         weights = () if files.weights is UNSET else files.weights
-        if len({file.name for file in weights}) != len(weights):
+        if not are_distinct(file.name for file in weights):
             raise unusable(origin, "two of its files have the same name", fix=ASK_MEMBERS)
+        if device := next((file.name for file in weights if not is_portable_name(file.name)), None):
+            raise unusable(origin, f"{device} is the name of a device on Windows", fix=ASK_MEMBERS)
         attachments = {} if files.attachments is UNSET else files.attachments
         check_attachments(attachments, origin)
         return cls(config, files.tokenizer, extra, weights, attachments)

@@ -3,11 +3,11 @@
 from __future__ import annotations
 
 import json
-import shlex
 from pathlib import Path
 from typing import Any
 
 from gossamer.common.errors import Fix, GossamerError
+from gossamer.common.system import shell
 
 CONFIG = "config.json"
 
@@ -129,7 +129,7 @@ def unreadable(file: Path, error: OSError) -> PretrainedError:
     return unusable(
         str(file),
         error.strerror or str(error),
-        fix=f"check its owner and permissions: ls -l {shlex.quote(str(file))}",
+        fix=f"check its owner and permissions: {shell.permissions(file)}",
     )
 
 

@@ -11,14 +11,13 @@ for each conversation.
 from __future__ import annotations
 
 import functools
-import resource
 import sys
 from datetime import datetime, tzinfo
 
 import msgspec
-import psutil
 
 from gossamer.common.imports import large_imports
+from gossamer.common.system.processes import limit_memory
 from gossamer.training.data.documents import Conversation
 from gossamer.training.models.conversation_text import ConversationFormatter, Refusal, Rendered, RenderJinja
 
@@ -52,7 +51,7 @@ def main() -> None:
 
     # Freeze the date, or a template that prints it would tokenize differently every day.
     chat_template_utils.datetime = FixedDate
-    _bound_memory()
+    limit_memory(MEMORY_BYTES)
     sys.stdout.buffer.write(READY)
     sys.stdout.buffer.flush()
     for line in sys.stdin.buffer:
@@ -66,12 +65,6 @@ class FixedDate(datetime):
     @classmethod
     def now(cls, tz: tzinfo | None = None) -> FixedDate:
         return cls(2026, 1, 1, tzinfo=tz)
-
-
-def _bound_memory() -> None:
-    if sys.platform == "linux":
-        limit = psutil.Process().memory_info().vms + MEMORY_BYTES
-        resource.setrlimit(resource.RLIMIT_AS, (limit, limit))
 
 
 def _answer(request: RenderRequest, render: RenderJinja) -> list[Rendered | Refusal]:

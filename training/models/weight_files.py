@@ -1,7 +1,7 @@
 """Reads tensors from safetensors files with positional reads, and detects files that change while they are open.
 
 A memory map would count towards the process's memory, silently show changes to the file, and crash the process if the
-file is truncated. An open file stays readable if it is deleted or replaced by another.
+file is truncated. An open file stays readable if it is deleted or replaced by another, which Windows refuses.
 """
 
 from __future__ import annotations
@@ -18,6 +18,7 @@ import torch
 from safetensors import SafetensorError, safe_open
 from torch import Tensor
 
+from gossamer.common.system.files import open_descriptor, read_at
 from gossamer.training.models.pretrained_config import COPY_AGAIN, PretrainedError, unreadable, unusable
 
 DTYPES = {
@@ -53,7 +54,7 @@ class WeightFile:
         """Raises PretrainedError."""
         self.path = path
         try:
-            self.descriptor = os.open(path, os.O_RDONLY | os.O_CLOEXEC)
+            self.descriptor = open_descriptor(path, os.O_RDONLY)
             weakref.finalize(self, os.close, self.descriptor)
             self._status = os.fstat(self.descriptor)
             with safe_open(path, framework="numpy"):  # Validates the untrusted header.
@@ -77,7 +78,7 @@ class WeightFile:
     def read_into(self, buffer: memoryview, offset: int) -> None:
         """Fill ``buffer`` with the bytes at ``offset``. Raises PretrainedError."""
         try:
-            while buffer and (count := os.preadv(self.descriptor, [buffer[:READ_BYTES_MAX]], offset)):
+            while buffer and (count := read_at(self.descriptor, buffer[:READ_BYTES_MAX], offset)):
                 buffer, offset = buffer[count:], offset + count
         except OSError as error:
             raise self._failed(error) from error

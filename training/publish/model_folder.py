@@ -18,6 +18,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.system.files import write_text
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models import lora, pretrained_weights, token_deltas
 from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -82,7 +83,7 @@ def write_model(
             _write_full_model(staging, task, weights, dtype)
         base = BaseModel(_base_folder(task), License.of(task.files()).fields, is_multimodal(task.model))
         text = write_card(card, task.spec, base, adapter=adapter, chats=task.chats)
-        (staging / CARD).write_text(text, encoding="utf-8")
+        write_text(staging / CARD, text)
         if card.record.has_chart:
             (staging / CHART).write_bytes(draw_losses(card.record))
         size = sum(file.stat().st_size for file in staging.iterdir())
@@ -120,7 +121,7 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
 def _write_full_model(
     folder: Path, task: TunedModel, weights: Mapping[str, Tensor], dtype: torch.dtype | None
 ) -> None:
-    (folder / CONFIG).write_text(tuned_config(task, dtype), encoding="utf-8")
+    write_text(folder / CONFIG, tuned_config(task, dtype))
     layout = tuned_layout(task, weights, dtype)
     check_free_space(folder.parent, sum(tensor.nbytes for tensor in layout.values()))
     write_shards(folder, layout, tuned_tensors(task, weights, dtype, in_blocks=True), file_bytes=FILE_BYTES)
@@ -150,7 +151,7 @@ def _check_destination(folder: Path) -> None:
         return
     if folder.is_dir():
         others = [file.name for file in folder.iterdir() if file.name != STAGING]
-        if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text(errors="replace")):
+        if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text("utf-8", "replace")):
             return
     raise ModelFolderError(
         f"{folder} contains other files" if folder.is_dir() else f"{folder} is a file",

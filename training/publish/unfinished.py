@@ -6,22 +6,16 @@ The command line watches the temporary paths to show progress.
 from __future__ import annotations
 
 import contextlib
-import ctypes
-import errno
-import fcntl
 import os
 import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import files, locks
 
 STAGING = ".writing"
 """The subfolder of a folder export."""
-
-_AT_FDCWD = -100
-_EXCHANGE = 2
-"""``RENAME_EXCHANGE`` on Linux, and ``RENAME_SWAP`` on macOS."""
 
 
 class DiskFull(GossamerError):
@@ -53,15 +47,15 @@ def replacing_file(out: Path) -> Iterator[Path]:
         yield out
         return
     partial = partial_path(out)
-    with _locked(partial, os.O_WRONLY | os.O_CREAT | os.O_NOFOLLOW, out):
+    with _locked(partial, out):
         try:
-            os.truncate(partial, 0)
+            partial.write_bytes(b"")
             if not out.is_symlink():
                 with contextlib.suppress(OSError):  # It is missing, or the file system has no permissions.
                     shutil.copymode(out, partial)
             yield partial
-            _sync(partial)
-            partial.replace(out)
+            files.sync_file(partial)
+            files.replace(partial, out)
         except BaseException:
             partial.unlink(missing_ok=True)
             raise
@@ -72,13 +66,13 @@ def replacing_folder(folder: Path, is_outdated: Callable[[str], bool]) -> Iterat
     """Yield an empty folder. If the block succeeds, its files replace those in ``folder`` that are outdated."""
     folder.mkdir(parents=True, exist_ok=True)
     staging = folder / STAGING
-    with _locked(folder, os.O_RDONLY, folder):
+    with _locked(folder, folder):
         shutil.rmtree(staging, ignore_errors=True)
         staging.mkdir()
         try:
             yield staging
             for file in staging.iterdir():
-                _sync(file)
+                files.sync_file(file)
             _commit(folder.resolve(), is_outdated)
         finally:
             shutil.rmtree(staging, ignore_errors=True)
@@ -88,18 +82,22 @@ def _commit(folder: Path, is_outdated: Callable[[str], bool]) -> None:
     """Move the staged files in while a finished copy, made of hard links, stands in for ``folder``.
 
     The original is then swapped back, because it may be a working directory or be mounted in a container.
+    Windows cannot swap folders, so there the files are replaced one by one.
     """
+    if not files.CAN_RENAME_OPEN_FILES:
+        _move_in(folder, is_outdated)
+        return
     aside = partial_path(folder)
     shutil.rmtree(aside, ignore_errors=True)
     try:
         shutil.copytree(folder, aside, symlinks=True, copy_function=os.link)
         _move_in(aside, is_outdated)
-        _exchange(folder, aside)
+        files.exchange(folder, aside)
     except OSError:  # A mount point, a read-only parent, or a file system without these operations.
         _move_in(folder, is_outdated)
     else:
         _move_in(aside, is_outdated)
-        _exchange(folder, aside)
+        files.exchange(folder, aside)
     finally:
         shutil.rmtree(aside, ignore_errors=True)
 
@@ -107,36 +105,18 @@ def _commit(folder: Path, is_outdated: Callable[[str], bool]) -> None:
 def _move_in(folder: Path, is_outdated: Callable[[str], bool]) -> None:
     staged = {file.name for file in (folder / STAGING).iterdir()}
     for name in staged:
-        (folder / STAGING / name).replace(folder / name)
+        files.replace(folder / STAGING / name, folder / name)
     for file in folder.iterdir():
         if file.name not in staged and file.is_file() and is_outdated(file.name):
-            file.unlink()
-
-
-def _exchange(first: Path, second: Path) -> None:
-    """Swap two paths atomically, which the standard library cannot do. Raises OSError."""
-    libc = ctypes.CDLL(None, use_errno=True)
-    if hasattr(libc, "renameat2"):
-        failed = libc.renameat2(_AT_FDCWD, bytes(first), _AT_FDCWD, bytes(second), _EXCHANGE)
-    elif hasattr(libc, "renamex_np"):
-        failed = libc.renamex_np(bytes(first), bytes(second), _EXCHANGE)
-    else:
-        raise OSError(errno.ENOSYS, os.strerror(errno.ENOSYS))
-    if failed:
-        raise OSError(ctypes.get_errno(), os.strerror(ctypes.get_errno()))
-
-
-def _sync(file: Path) -> None:
-    with file.open("rb") as opened:
-        os.fsync(opened.fileno())
+            files.delete_when_free(file)
 
 
 @contextlib.contextmanager
-def _locked(path: Path, flags: int, out: Path) -> Iterator[None]:
-    descriptor = os.open(path, flags, 0o666)
+def _locked(path: Path, out: Path) -> Iterator[None]:
+    descriptor = locks.open_to_lock(path)
     try:
         try:
-            fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            locks.try_lock(descriptor)
         except BlockingIOError as error:
             raise GossamerError(
                 f"another export is writing {out}",

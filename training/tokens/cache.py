@@ -1,14 +1,13 @@
 """An on-disk, memory-mapped token cache, so that data sets can exceed RAM.
 
 There is one directory per version of the data and set of tokenizer options. It is renamed into place only
-when complete. Corrupt and stale directories are removed. Processes are serialized by flock, which the kernel
+when complete. Corrupt and stale directories are removed. Processes are serialized by a lock, which the system
 releases however a process dies.
 """
 
 from __future__ import annotations
 
 import contextlib
-import fcntl
 import filecmp
 import shutil
 import tempfile
@@ -23,6 +22,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
+from gossamer.common.system import locks
+from gossamer.common.system.files import replace
 from gossamer.training.data.documents import DataError, TokenizedDocument
 from gossamer.training.data.read_report import log, printable_name
 from gossamer.training.tokens.long_records import LongRecords
@@ -61,6 +62,10 @@ class _Metadata(msgspec.Struct, frozen=True):
     digest: str
 
 
+class _Marker:
+    """An object whose end can be observed."""
+
+
 class TokenFiles:
     def __init__(self, folder: Path, stats: TokenStats) -> None:
         self.stats = stats
@@ -68,6 +73,8 @@ class TokenFiles:
         self.loss_mask: NDArray[np.bool_] = np.memmap(folder / "learned", np.bool_, "r")
         """True for each token that is a prediction target. Always False for a document's first token."""
         self.starts, self.lengths = np.fromfile(folder / "documents", np.int64).reshape(2, -1)
+        self.mappings_ended = _Marker()
+        """Attributes are released in order, so this outlives the mappings. Windows cannot delete mapped files."""
 
 
 class TokenWriter:
@@ -142,7 +149,7 @@ def cached(
     except BaseException:
         shutil.rmtree(folder, ignore_errors=True)
         raise
-    weakref.finalize(files, shutil.rmtree, folder, ignore_errors=True)
+    weakref.finalize(files.mappings_ended, shutil.rmtree, folder, ignore_errors=True)
     return files
 
 
@@ -160,10 +167,11 @@ def _open_or_make(
                 else:
                     log.info("checking the tokens that an earlier version cached", activity=True)
                 _clean(cache, names)
+                old, files = files and files.stats, None  # Windows could not replace mapped files.
                 is_replaced = _make(entry, make)
-                old, files = files, _try_open(entry)
+                files = _try_open(entry)
                 if is_replaced and old and files:
-                    update.on_replaced(old.stats, files.stats)
+                    update.on_replaced(old, files.stats)
     except OSError as error:
         raise DataError(
             f"cannot store tokens in {printable_name(cache)}: {error.strerror or error}",
@@ -181,12 +189,12 @@ def _make(entry: Path, make: Callable[[Path], None]) -> bool:
     try:
         make(unfinished)
         if not entry.exists():
-            unfinished.rename(entry)
+            replace(unfinished, entry)
         elif all(filecmp.cmp(entry / name, unfinished / name, shallow=False) for name in _ARRAYS):
-            (unfinished / "about.json").replace(entry / "about.json")
+            replace(unfinished / "about.json", entry / "about.json")
         else:
             shutil.rmtree(entry)
-            unfinished.rename(entry)
+            replace(unfinished, entry)
             return True
         return False
     finally:
@@ -215,12 +223,12 @@ def _clean(cache: Path, names: list[str]) -> None:
 
 @contextlib.contextmanager
 def _locked(cache: Path) -> Iterator[None]:
-    with (cache / "lock").open("w") as lock:
+    with (cache / "lock").open("ab") as lock:
         try:
-            fcntl.flock(lock, fcntl.LOCK_EX | fcntl.LOCK_NB)
+            locks.try_lock(lock.fileno())
         except BlockingIOError:
             log.info("waiting for another process that reads data", activity=True, folder=str(cache))
-            fcntl.flock(lock, fcntl.LOCK_EX)
+            locks.wait_for_lock(lock.fileno())
         yield
 
 

@@ -8,7 +8,7 @@ Each connection carries one request and one reply. Both are single JSON lines of
 
 The reply to ``chat`` is preceded by any number of lines ``{"part": ...}``. Closing the connection ends it early.
 
-It is a unix socket with mode 0600 in a private folder, and never TCP. An exception in a handler fails only
+Only the home's owner can use it (``node.daemon.control.endpoints``). An exception in a handler fails only
 that request. A stale socket is replaced, which is safe because the server holds the home's lock.
 """
 
@@ -16,8 +16,6 @@ from __future__ import annotations
 
 import contextlib
 import errno
-import os
-import socket
 from collections.abc import Awaitable, Callable, Iterator, Mapping
 from dataclasses import dataclass
 from functools import partial
@@ -31,6 +29,8 @@ from msgspec import Meta
 
 from gossamer.common.errors import Fix, GossamerError
 from gossamer.common.limits import Limits
+from gossamer.common.system import files
+from gossamer.node.daemon.control.endpoints import Endpoint, endpoint_at
 from gossamer.node.model.chat_request import Chat
 from gossamer.node.model.export_request import Export
 from gossamer.node.params import Params
@@ -252,36 +252,30 @@ async def serve_control(
     """Answer requests on ``path`` until cancelled, then remove the socket. The caller must hold the home's lock."""
     answer = partial(_answer, handlers, methods, limits)
     clients = trio.CapacityLimiter(limits.control_clients_max)
+    endpoint = endpoint_at(path)
 
     async def serve_client(stream: trio.SocketStream) -> None:
-        try:
+        async with stream:
+            if not await endpoint.admit(stream) or not clients.available_tokens:
+                return
             clients.acquire_on_behalf_of_nowait(stream)
-        except trio.WouldBlock:
-            await stream.aclose()
-            return
-        try:
-            async with stream:
+            try:
                 with contextlib.suppress(trio.BrokenResourceError):
                     await answer(stream)
-        finally:
-            clients.release_on_behalf_of(stream)
+            finally:
+                clients.release_on_behalf_of(stream)
 
-    with _listening(path, backlog=limits.control_clients_max) as listener:
+    with _listening(endpoint, path, backlog=limits.control_clients_max) as listener:
         async with listener:
             task_status.started()
             await trio.serve_listeners(serve_client, [listener])
 
 
 @contextlib.contextmanager
-def _listening(path: Path, *, backlog: int) -> Iterator[trio.SocketListener]:
-    path.unlink(missing_ok=True)
-    sock = socket.socket(socket.AF_UNIX, socket.SOCK_STREAM)
+def _listening(endpoint: Endpoint, path: Path, *, backlog: int) -> Iterator[trio.SocketListener]:
     try:
-        sock.bind(os.fspath(path))
-        path.chmod(0o600)  # No race: the folder is private, and the socket is not listening yet.
-        sock.listen(backlog)
+        sock = endpoint.listen(backlog)
     except OSError as error:
-        sock.close()
         raise GossamerError(
             f"cannot listen on {path}: {error.strerror}",
             why="commands such as status and stop need the control socket",
@@ -291,7 +285,8 @@ def _listening(path: Path, *, backlog: int) -> Iterator[trio.SocketListener]:
     try:
         yield trio.SocketListener(trio.socket.from_stdlib_socket(sock))
     finally:
-        path.unlink(missing_ok=True)
+        with contextlib.suppress(files.FileInUse):
+            files.delete_when_free(path)
 
 
 async def _answer(
@@ -392,7 +387,7 @@ async def ask(
 
 async def _connect(path: Path) -> trio.SocketStream:
     try:
-        return await trio.open_unix_socket(os.fspath(path))
+        return await endpoint_at(path).connect()
     except OSError as error:
         if error.errno not in (errno.ENOENT, errno.ECONNREFUSED):
             raise GossamerError(

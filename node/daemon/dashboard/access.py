@@ -41,7 +41,7 @@ def is_from_own_user(endpoints: Endpoints) -> bool:
     """
     if sys.platform != "linux":
         return True
-    rows = (row for table in SOCKET_TABLES if table.exists() for row in table.read_text().splitlines())
+    rows = (row for table in SOCKET_TABLES if table.exists() for row in table.read_text("ascii").splitlines())
     try:
         return client_user(rows, endpoints) in (os.geteuid(), 0)
     except OSError:

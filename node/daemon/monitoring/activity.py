@@ -16,6 +16,7 @@ import unicodedata
 from collections.abc import Callable, Iterator
 from typing import IO, Any
 
+from gossamer.common.system.terminal import is_in_foreground
 from gossamer.node.status import duration
 
 TICK_S = 0.5
@@ -132,10 +133,7 @@ class StatusLine:
 
     def is_in_foreground(self) -> bool:
         """Return False in a shell's background job, which would draw over the prompt."""
-        try:
-            return os.tcgetpgrp(self._terminal.fileno()) == os.getpgrp()
-        except (OSError, ValueError):  # It is not the controlling terminal.
-            return True
+        return is_in_foreground(self._terminal)
 
 
 def _truncate(text: str, columns: int) -> str:

@@ -10,7 +10,6 @@ import contextlib
 import logging
 import os
 import re
-import shlex
 import sys
 from collections.abc import Sequence
 from functools import partial
@@ -19,6 +18,8 @@ from typing import IO, Any
 
 import structlog
 
+from gossamer.common.system import shell
+from gossamer.common.system.files import open_descriptor
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.home.config import ConfigError, NodeConfig
 
@@ -61,7 +62,7 @@ class LogSink:
         if self._path is None:
             return
         try:
-            descriptor = os.open(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT | os.O_CLOEXEC, 0o666)
+            descriptor = open_descriptor(self._path, os.O_WRONLY | os.O_APPEND | os.O_CREAT)
         except OSError as error:
             text = f"cannot reopen {self._path}: {error.strerror}; still logging to the old file\n"
             with contextlib.suppress(OSError):
@@ -78,7 +79,7 @@ def _open_log(path: Path) -> IO[str]:
         raise ConfigError(
             f"cannot open the log file {path}: {error.strerror}",
             why="Gossamer does not start without a writable log",
-            fix=[f"mkdir -p {shlex.quote(str(path.parent))}", "or set another log_file in config.toml"],
+            fix=[shell.make_folder(path.parent), "or set another log_file in config.toml"],
         ) from error
 
 

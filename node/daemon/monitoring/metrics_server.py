@@ -13,9 +13,9 @@ import trio
 from prometheus_client import CONTENT_TYPE_PLAIN_0_0_4
 
 from gossamer.common.errors import AddressError, PortInUse
+from gossamer.common.system import shell
 from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, serve_http
 from gossamer.node.home.config import parse_host_and_port
-from gossamer.p2p.libp2p.tcp.listening import port_owner_command
 
 PATH = b"/metrics"
 HEADERS = (("Content-Type", CONTENT_TYPE_PLAIN_0_0_4),)
@@ -34,7 +34,7 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
                 f"cannot serve metrics: port {port} on {host} is in use",
                 why="another program, or another node, is listening there",
                 fix=[
-                    f"see what it is: {port_owner_command(port)}",
+                    f"see what it is: {shell.port_owner(port)}",
                     "or choose another port: --metrics-listen IP:PORT",
                 ],
             ) from error

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-import shlex
 from collections.abc import Callable
 
 import structlog
 
 from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text
+from gossamer.common.system import shell
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig, format_bytes
@@ -74,7 +74,7 @@ class RunSummary:
     def already_finished(self, *, data_changed: bool) -> None:
         """Say that the node took no step since it started, and how to train further."""
         command = self._adapt_commands(
-            shlex.join(["gossamer", "train", "continue", "more.toml", *self._data_flags()])
+            shell.join(["gossamer", "train", "continue", "more.toml", *self._data_flags()])
         )
         fix = "to start over, change `name` in the run spec"
         if not self._spec.one_byte:
@@ -170,7 +170,7 @@ class RunSummary:
             flags = ["--out", f"{self._spec.name}.safetensors"]
         if status.last_merge is None and status.records is None:
             flags += ["--which", "live"]
-        return self._adapt_commands(shlex.join(["gossamer", "export", *flags]))
+        return self._adapt_commands(shell.join(["gossamer", "export", *flags]))
 
     def _data_flags(self) -> list[str]:
         if self._spec.shared_data:

@@ -19,6 +19,7 @@ from pathlib import Path
 import trio
 from blake3 import blake3
 
+from gossamer.common.system import sockets
 from gossamer.node.daemon.network.port_mapping import Grant, RouterError, is_local
 
 PORT = 5351
@@ -81,10 +82,15 @@ class GatewayRouter:
         return None
 
     async def _find(self) -> None:
-        on_macos = sys.platform == "darwin" and not self._routes.exists()
-        self._gateway = await macos_gateway() if on_macos else default_gateway(self._routes)
+        self._gateway = await self._find_gateway()
         with trio.socket.socket(trio.socket.AF_INET, trio.socket.SOCK_DGRAM) as socket:
             self.host = await self._connect(socket)
+
+    async def _find_gateway(self) -> str:
+        if sys.platform == "win32":
+            return _local_gateway(sockets.windows_gateway())
+        on_macos = sys.platform == "darwin" and not self._routes.exists()
+        return await macos_gateway() if on_macos else default_gateway(self._routes)
 
     async def _connect(self, socket: trio.socket.SocketType) -> str:
         try:
@@ -179,7 +185,7 @@ class NatPmpRouter(GatewayRouter):
 def default_gateway(routes: Path) -> str:
     """Return the default gateway. Raises RouterError if there is none on the local network."""
     try:
-        rows = [line.split() for line in routes.read_text().splitlines()[1:]]
+        rows = [line.split() for line in routes.read_text("utf-8", "replace").splitlines()[1:]]
     except OSError as error:
         raise RouterError("cannot determine the default gateway") from error
     gateways = [

@@ -20,14 +20,14 @@ import socket
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
-from typing import Protocol, TypeVar
+from typing import Any, Protocol, TypeVar
 from urllib.parse import urlsplit
 
 import msgspec
 import structlog
 import trio
-from miniupnpc import UPnP
 
+from gossamer.common.system import upnp_library
 from gossamer.gossip.address_ranges import is_public_host
 from gossamer.gossip.discovery.own_addresses import NO_HOST, ROUTER, OwnAddresses
 from gossamer.gossip.disk import Disk
@@ -296,7 +296,8 @@ class UpnpRouter:
 
     def __init__(self, host: str) -> None:
         self._interface = None if ipaddress.IPv4Address(host).is_unspecified else host
-        self._upnp = UPnP()
+        self._upnp: Any = None
+        """miniupnpc's client, once ``discover`` has succeeded."""
         self._one_at_a_time = trio.CapacityLimiter(1)
         """An abandoned call holds this until its thread finishes."""
 
@@ -305,7 +306,7 @@ class UpnpRouter:
 
     @property
     def host(self) -> str:
-        return str(self._upnp.lanaddr)
+        return "" if self._upnp is None else str(self._upnp.lanaddr)
 
     async def add(self, external_port: int, port: int, lease_s: int) -> Grant:
         wanted = (external_port, "TCP", self.host, port, DESCRIPTION, "", lease_s)
@@ -344,10 +345,13 @@ class UpnpRouter:
             raise RouterError(f"the router rejected the request: {error}") from error
 
 
-def _search(interface: str | None) -> UPnP:
+def _search(interface: str | None) -> Any:
     """Find the gateway. Runs in a worker thread. Raises RouterError."""
     _check_multicast_route(interface)
-    upnp = UPnP(multicastif=interface)
+    try:
+        upnp = upnp_library.load().UPnP(multicastif=interface)
+    except ImportError as error:
+        raise RouterError(f"UPnP is unavailable: {error}") from error
     try:
         upnp.discover()
         control = upnp.selectigd()

@@ -16,6 +16,7 @@ from typing import Protocol
 import structlog
 import trio
 
+from gossamer.common.system.processes import DETACHED
 from gossamer.node.status import NodeStatus
 
 POLL_S = 5.0
@@ -48,7 +49,7 @@ class CommandLock:
                 stdin=subprocess.PIPE,
                 stdout=subprocess.DEVNULL,
                 stderr=subprocess.DEVNULL,
-                start_new_session=True,  # Ctrl-C must not end it before the node's last merge.
+                **DETACHED,  # Ctrl-C must not end it before the node's last merge.
             )
         elif self._process.poll() is not None:
             raise OSError(f"{self._command[0]} exited with code {self._process.returncode}")

@@ -12,6 +12,8 @@ from collections.abc import Callable, Mapping
 
 import trio
 
+from gossamer.common.system.sockets import UNIX_FAMILY
+
 NOTIFY_EVERY_S = 5.0
 STATUS_CHARS_MAX = 200
 
@@ -38,7 +40,7 @@ class ServiceManager:
     def _notify(self, *assignments: str) -> None:
         with (
             contextlib.suppress(OSError),  # A missing or stuck manager must not crash the node.
-            socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM | socket.SOCK_CLOEXEC) as sock,
+            socket.socket(UNIX_FAMILY, socket.SOCK_DGRAM) as sock,
         ):
             sock.setblocking(False)
             sock.sendto("\n".join(assignments).encode(), self._address)

@@ -6,7 +6,6 @@ import contextlib
 import errno
 import ipaddress
 import socket as stdlib_socket
-import sys
 from collections.abc import Sequence
 
 import ifaddr
@@ -14,6 +13,8 @@ import trio
 from multiaddr import Multiaddr
 
 from gossamer.common.errors import AddressError, PortInUse
+from gossamer.common.system import shell
+from gossamer.common.system.sockets import LISTENER_OPTION
 
 LISTEN_BACKLOG = 128
 PORT_MAX = 65535
@@ -30,7 +31,7 @@ async def listen_on(address: str) -> trio.SocketListener:
                 f"port {port} on {host} is taken",
                 why="another program, or another node, is listening there",
                 fix=[
-                    f"see what it is: {port_owner_command(port)}",
+                    f"see what it is: {shell.port_owner(port)}",
                     f"or take another port: --listen {_with_adjacent_port(address, port)}",
                 ],
             ) from error
@@ -39,13 +40,6 @@ async def listen_on(address: str) -> trio.SocketListener:
             why="no peer could connect to this node",
             fix="listen on an address of this machine, for example /ip4/0.0.0.0/tcp/4100",
         ) from error
-
-
-def port_owner_command(port: int) -> str:
-    """Return a shell command that shows which program listens on ``port``."""
-    if sys.platform == "darwin":
-        return f"lsof -nP -iTCP:{port} -sTCP:LISTEN"
-    return f"ss -ltnp 'sport = :{port}'"
 
 
 def _with_adjacent_port(address: str, port: int) -> str:
@@ -57,7 +51,7 @@ async def _bound_socket(host: str, port: int) -> trio.socket.SocketType:
     socket = trio.socket.socket(family, stdlib_socket.SOCK_STREAM)
     try:
         # Never SO_REUSEPORT: a second node on the port must fail, not take half of the connections.
-        socket.setsockopt(stdlib_socket.SOL_SOCKET, stdlib_socket.SO_REUSEADDR, 1)
+        socket.setsockopt(stdlib_socket.SOL_SOCKET, LISTENER_OPTION, 1)
         if family == stdlib_socket.AF_INET6:
             socket.setsockopt(stdlib_socket.IPPROTO_IPV6, stdlib_socket.IPV6_V6ONLY, 1)
         await socket.bind((host, port))

@@ -1,21 +1,18 @@
 """A stream wrapper that counts all bytes on a socket, including handshakes and framing, and sets its
 low-water marks.
 
-Sockets are read and written by file descriptor, which saves one event loop iteration per call.
+Reads and writes go to the non-blocking socket that trio wraps, which saves one event loop iteration per call.
 """
 
 from __future__ import annotations
 
 import contextlib
-import errno
-import fcntl
-import os
 import socket
-import sys
-import termios
 from dataclasses import dataclass
 
 import trio
+
+from gossamer.common.system.sockets import unread_bytes
 
 UNSENT_BYTES = 16 << 10
 """trio's default limit on unsent bytes in a socket, which keeps urgent data from queueing behind bulk data."""
@@ -31,7 +28,9 @@ class MeteredStream(trio.abc.Stream):
     def __init__(self, stream: trio.abc.Stream, meter: Meter) -> None:
         self._stream = stream
         self._meter = meter
-        self._socket = stream.socket if isinstance(stream, trio.SocketStream) else None
+        self._socket: socket.socket | None = None
+        if isinstance(stream, trio.SocketStream):
+            self._socket = stream.socket._sock  # type: ignore[attr-defined]
         self._awaited = 1
         self._unsent_max = UNSENT_BYTES
 
@@ -42,7 +41,7 @@ class MeteredStream(trio.abc.Stream):
         if self._socket is not None:
             # Fall back to the stream, which waits or raises the proper error.
             with contextlib.suppress(OSError):
-                while rest := rest[os.write(self._socket.fileno(), rest) :]:
+                while rest := rest[self._socket.send(rest) :]:
                     await trio.lowlevel.wait_writable(self._socket.fileno())
         if rest:
             await self._stream.send_all(rest)
@@ -59,9 +58,9 @@ class MeteredStream(trio.abc.Stream):
         if self._socket is not None and max_bytes and self._socket.fileno() >= 0:
             await trio.lowlevel.wait_readable(self._socket.fileno())
             try:
-                return os.read(self._socket.fileno(), max_bytes)
+                return self._socket.recv(max_bytes)
             except OSError as error:
-                if error.errno not in (errno.EAGAIN, errno.EBADF):
+                if not isinstance(error, BlockingIOError) and self._socket.fileno() >= 0:
                     raise trio.BrokenResourceError(f"socket connection broken: {error}") from error
         return await self._stream.receive_some(max_bytes)
 
@@ -71,7 +70,7 @@ class MeteredStream(trio.abc.Stream):
         try:
             while True:
                 try:
-                    count = os.readv(self._socket.fileno(), [buffer])
+                    count = self._socket.recv_into(buffer)
                 except BlockingIOError:
                     self.await_bytes(awaited)
                     await trio.lowlevel.wait_readable(self._socket.fileno())
@@ -87,8 +86,9 @@ class MeteredStream(trio.abc.Stream):
             return
         self._unsent_max = count
         # The socket is closed, or the option is unsupported.
-        with contextlib.suppress(OSError, AttributeError):
-            self._socket.setsockopt(socket.IPPROTO_TCP, socket.TCP_NOTSENT_LOWAT, count)
+        with contextlib.suppress(OSError):
+            if option := getattr(socket, "TCP_NOTSENT_LOWAT", None):
+                self._socket.setsockopt(socket.IPPROTO_TCP, option, count)
 
     def await_bytes(self, count: int) -> None:
         """Hint that the next read should wait for ``count`` bytes or the end of the connection (SO_RCVLOWAT)."""
@@ -101,13 +101,7 @@ class MeteredStream(trio.abc.Stream):
 
     def unread(self) -> int:
         """Return the number of bytes in the socket's receive buffer."""
-        if self._socket is None:
-            return 0
-        try:
-            count = fcntl.ioctl(self._socket.fileno(), termios.FIONREAD, bytes(4))
-        except (OSError, ValueError):  # Closed.
-            return 0
-        return int.from_bytes(count, sys.byteorder)
+        return 0 if self._socket is None else unread_bytes(self._socket.fileno())
 
     async def aclose(self) -> None:
         await self._stream.aclose()

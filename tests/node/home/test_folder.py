@@ -126,7 +126,7 @@ def test_lock_write_error_suggests_a_fix(
     def refuse(*_: object) -> None:
         raise OSError(number, os.strerror(number), str(home.lock_file))
 
-    monkeypatch.setattr(os, "pwrite", refuse)
+    monkeypatch.setattr(os, "ftruncate", refuse)
     with pytest.raises(error_type, match=r"cannot use .*node\.lock") as caught, home.lock():
         pass
     assert fix in caught.value.fix
@@ -164,10 +164,10 @@ def test_chown_is_not_suggested_for_another_users_home(
 ) -> None:
     """It may belong to a service, which chown would break."""
     refused = PermissionError(errno.EACCES, "Permission denied")
-    monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 1234)
+    monkeypatch.setattr("gossamer.common.system.access._owner_of", lambda path: 1234)
     assert "user 1234" in fix_for(refused, tmp_path)
     assert "chown" not in fix_for(refused, tmp_path)
-    monkeypatch.setattr("gossamer.common.private_file._owner_of", lambda path: 0)
+    monkeypatch.setattr("gossamer.common.system.access._owner_of", lambda path: 0)
     assert f"sudo chown -R {os.getuid()} {tmp_path}" in fix_for(refused, tmp_path)
 
 

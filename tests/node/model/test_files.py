@@ -210,6 +210,21 @@ async def test_segments_fetched_before_a_crash_are_not_fetched_again(
     assert again.folder.missing == wanted[1::2]
 
 
+async def test_repair_does_not_write_through_a_hard_link(
+    tmp_path: Path, model: tuple[Path, Pretrained]
+) -> None:
+    directory, pretrained = model
+    member, name = Member(tmp_path), pretrained.weights[0].name
+    original = (directory / name).read_bytes()
+    (directory / name).write_bytes(edited := bytes(8) + original[8:])
+    member.folder.path.mkdir(parents=True)
+    (member.folder.path / name).hardlink_to(directory / name)
+    await member.folder.resume(pretrained.weights[0])
+    (damaged,) = member.folder.missing
+    assert await member.folder.write_segment(damaged, original[:SEGMENT])
+    assert ((member.folder.path / name).read_bytes(), (directory / name).read_bytes()) == (original, edited)
+
+
 async def test_only_damaged_segments_are_fetched(tmp_path: Path, model: tuple[Path, Pretrained]) -> None:
     directory, pretrained = model
     member = Member(tmp_path)

@@ -163,9 +163,14 @@ def test_weight_files_list_their_segments(tmp_path: Path) -> None:
     file = WeightsFile(name="model.safetensors", size=SEGMENT_BYTES + 1, segments=(root, root))
     pretrained = replace(Pretrained.read(tmp_path), weights=(file,))
     assert Pretrained.from_bytes(pretrained.to_bytes()) == pretrained
-    twice = replace(pretrained, weights=(file, file))
-    with pytest.raises(PretrainedError, match="same name"):
-        Pretrained.from_bytes(twice.to_bytes())
+    for name, problem in [
+        (file.name, "same name"),
+        (file.name.capitalize(), "same name"),
+        ("NUL.safetensors", "device"),
+    ]:
+        other = msgspec.structs.replace(file, name=name)
+        with pytest.raises(PretrainedError, match=problem):
+            Pretrained.from_bytes(replace(pretrained, weights=(file, other)).to_bytes())
     for name, size in [("../x.safetensors", 9), ("x.bin", 9), ("x.safetensors", SEGMENT_BYTES + 1)]:
         fields = {"name": name, "size": size, "pieces": [root]}
         with pytest.raises(msgspec.ValidationError):

@@ -15,6 +15,7 @@ import torch
 from msgspec import UNSET
 from torch import Tensor
 
+from gossamer.common.system.files import write_text
 from gossamer.training.data.documents import Conversation, RefusedDocument
 from gossamer.training.models import huggingface, pretrained_weights
 from gossamer.training.models.pretrained import Pretrained
@@ -194,7 +195,7 @@ class _Conversion:
             licenses=license.texts,
         )
         with replacing_file(path) as partial:
-            partial.write_text(text, encoding="utf-8")
+            write_text(partial, text)
         return path, ""
 
     def _is_special(self, token: int) -> bool:
