@@ -8,21 +8,25 @@ something fails. Each line is printed as soon as it is known, so a crash of the 
 
 from __future__ import annotations
 
+import gc
 import logging
 import platform
 import statistics
 import subprocess
 import sys
+import tempfile
 from collections.abc import Sequence
 from importlib.metadata import version
+from pathlib import Path
 
 import structlog
 import torch
 import transformers
 
 from benchmarks.harness import ratios
-from benchmarks.throughput import streaming
+from benchmarks.throughput import rival, streaming
 from benchmarks.throughput.on_device import GPT2, compare
+from benchmarks.throughput.random_llama import LlamaShape, write_llama
 from gossamer.common.errors import GossamerError
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.torch_builds import find_gpus
@@ -30,6 +34,9 @@ from gossamer.training.inner.trainer import resolve_device, unused_gpu
 from gossamer.training.models.huggingface import first_line
 
 ROUNDS, STEPS = 3, 20
+RIVAL_LLAMA = LlamaShape(
+    vocabulary=128_256, width=1536, mlp_width=6144, layers=16, heads=24, key_value_heads=8
+)
 FAILURES_SHOWN = 10
 TESTS_S_MAX = 1800
 
@@ -45,7 +52,7 @@ def main(test_paths: Sequence[str]) -> int:
     print("Testing the GPU takes a few minutes. Please send us the following lines, even if all is well.\n")
     _describe_machine(device)
     results = [_run_tests(test_paths), *(_measure_speed(device, adapters) for adapters in (True, False))]
-    results.append(_measure_streaming(device))
+    results += [_measure_streaming(device), _compare_with_trl(device)]
     return int(not all(results))
 
 
@@ -70,7 +77,7 @@ def _describe_machine(device: torch.device) -> None:
     _line("system", f"{platform.platform()}, Python {platform.python_version()}")
     _line(
         "packages",
-        ", ".join(f"{name} {version(name)}" for name in ("gossamer", "torch", "transformers", "peft")),
+        ", ".join(f"{name} {version(name)}" for name in ("gossamer", "torch", "transformers", "peft", "trl")),
     )
     _line(
         "device",
@@ -138,6 +145,24 @@ def _measure_streaming(device: torch.device) -> bool:
             "",
             f"{figure.name}: {figure.median:.2f} times ({min(figure.values):.2f} to {max(figure.values):.2f})",
         )
+    return True
+
+
+def _compare_with_trl(device: torch.device) -> bool:
+    gc.collect()
+    if device.type in ("cuda", "mps"):  # The trainers run in processes of their own.
+        torch.get_device_module(device).empty_cache()
+    try:
+        with tempfile.TemporaryDirectory() as folder:
+            write_llama(base := Path(folder, "base"), RIVAL_LLAMA)
+            result = rival.compare(base, str(device), rounds=ROUNDS, steps=STEPS)
+    except (GossamerError, RuntimeError) as error:
+        _line("SFTTrainer", f"FAILED: {first_line(error)}")
+        return False
+    _line("SFTTrainer", result.summary)
+    for figure in result.figures():
+        spread = f"{min(figure.values):,.2f} to {max(figure.values):,.2f}"
+        _line("", f"{figure.name}: {figure.median:,.2f} {figure.unit} ({spread})")
     return True
 
 

@@ -109,7 +109,7 @@ def _plain_model(spec: RunSpec, plan: MemoryPlan, base: Path, device: torch.devi
     assert isinstance(spec.model, HuggingFaceSpec)
     dtype = {"fp32": torch.float32, **HALF_DTYPES}[plan.base_dtype]
     model = transformers.AutoModelForCausalLM.from_pretrained(base, dtype=dtype).to(device).train()
-    if plan.checkpoint_activations:
+    if plan.checkpoint_activations and not plan.stored_layers:
         model.gradient_checkpointing_enable({"use_reentrant": False})
     if (lora := spec.model.lora) is UNSET:
         return model

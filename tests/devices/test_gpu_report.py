@@ -5,7 +5,8 @@ import re
 import torch
 
 from benchmarks.quality.untrained_model import Shape
-from benchmarks.throughput import gpu_report, on_device, random_llama, streaming
+from benchmarks.throughput import gpu_report, on_device, random_llama, rival, streaming
+from benchmarks.throughput.rival_job import Measurement
 from gossamer.training.devices.unused_gpu import UnusedGpu
 from gossamer.training.spec import defaults
 from tests.devices.stand_in import NAME
@@ -32,6 +33,13 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
     for module, name, value in [
         (gpu_report, "ROUNDS", 1),
         (gpu_report, "STEPS", 1),
+        (gpu_report, "RIVAL_LLAMA", random_llama.TINY_LLAMA),
+        # New processes have no stand-in device. tests/benchmarks/test_rival.py runs them on the CPU.
+        (
+            rival,
+            "_measure",
+            lambda module, *_: Measurement(1.0 if module == "rival_ours" else 2.0, 1 << 20, 5.0),
+        ),
         (streaming, "SHAPE", random_llama.TINY_LLAMA._replace(layers=2)),
         (random_llama, "TEXT_LINES", 2000),
         (defaults, "TOKENS_PER_STEP", 256),
@@ -44,5 +52,6 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
     assert "1 failed, 1 passed" in shown
     assert "test_bad" in shown
     assert len(re.findall(r"[\d,]+ tokens/s against [\d,]+ in a plain loop", shown)) == 2, shown
+    assert "speed relative to SFTTrainer: 2.00 times" in shown
     assert "streaming   passed its self-test" in shown
     assert "streamed from RAM, relative to resident" in shown

@@ -6,6 +6,8 @@ hide faults, and the weights may be streamed.
 
 from __future__ import annotations
 
+import importlib.util
+import sys
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -46,6 +48,7 @@ FAST_LAYERS = (
 
 def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
     """Install the fast paths that suit ``model`` and pass their self-tests. Report those that fail."""
+    _suggest_kernels(model)
     with precision.autocast():
         if reason := probe_unmasked_attention(model):
             log.info("this architecture needs a dense attention mask, which is slower", reason=reason)
@@ -62,6 +65,17 @@ def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
                 )
             else:
                 layer.install(model)
+
+
+def _suggest_kernels(model: Any) -> None:
+    """transformers warns about this too, but its warnings are hidden."""
+    can_use_triton = model.get_input_embeddings().weight.device.type == "cuda" and sys.platform == "linux"
+    has_delta_net = any(type(module).__name__.endswith("GatedDeltaNet") for module in model.modules())
+    if can_use_triton and has_delta_net and importlib.util.find_spec("fla") is None:
+        log.info(
+            "this model's linear attention is slow without its kernels",
+            fix="pip install flash-linear-attention",
+        )
 
 
 def _small_step(layer: FastLayer | None, like: Tensor, precision: MixedPrecision) -> list[Tensor]:

@@ -19,6 +19,7 @@ from typing import Any
 import torch
 
 from gossamer.common.out_of_memory import FREE_MEMORY, is_out_of_memory
+from gossamer.common.system.files import write_text
 from gossamer.training.devices.capabilities import is_thread_safe
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapter_folder import model_folder
@@ -82,7 +83,7 @@ def write_index(files: Sequence[Path]) -> None:
     for file in files:
         weight_map |= dict.fromkeys(WeightFile(file).tensors(), file.name)
     index = {"metadata": {"total_size": sum(file.stat().st_size for file in files)}, "weight_map": weight_map}
-    (files[0].parent / INDEX).write_text(json.dumps(index, indent=2), encoding="utf-8", newline="\n")
+    write_text(files[0].parent / INDEX, json.dumps(index, indent=2))
 
 
 def stored_dtype(files: Sequence[Path]) -> torch.dtype:
