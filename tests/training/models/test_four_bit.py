@@ -105,11 +105,16 @@ def test_a_quantized_checkpoint_is_streamed_and_merged(quantized, tmp_path):
     trainer = run.trainer("cpu", stream_from="disk", **formats)
     assert torch.equal(gradient_of(trainer)[1], gradient_of(run.trainer("cpu", **formats))[1])
 
+    trainer.write(
+        0.4 * trainer.read()
+    )  # Larger random adapters amplify the rounding of bf16 to several percent.
     card = ModelCard(run="4-bit", run_id="ab12", data="text", tokens=1)
     write_model(tmp_path, trainer.task, trainer.layout.views(trainer.read()), merged=True, card=card)
     merged = transformers.AutoModelForCausalLM.from_pretrained(tmp_path, local_files_only=True)
     assert {each.dtype for each in merged.parameters()} == {torch.bfloat16}
-    assert relative_error(merged(TOKENS).logits.float(), trainer.task.model(TOKENS).float()) < 0.05
+    logits = merged(TOKENS).logits.float()
+    assert relative_error(logits, trainer.task.model(TOKENS).float()) < 0.05
+    assert relative_error(logits, load(quantized)(TOKENS).logits.float()) > 0.2
 
 
 def with_state(tensors, **changes):
