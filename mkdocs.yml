@@ -40,6 +40,7 @@ nav:
   - Home: index.md
   - Start:
       - Installation: INSTALL.md
+      - Windows: WINDOWS.md
       - Tutorial: TUTORIAL.md
       - Concepts: CONCEPTS.md
       - Comparison: COMPARISON.md

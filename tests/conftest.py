@@ -9,6 +9,7 @@ import gc
 import logging
 import os
 import re
+import sys
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -32,7 +33,7 @@ trace of a simulated swarm.
 """
 CPU_INFO = Path("/proc/cpuinfo")
 
-if CPU_INFO.exists() and "avx512" in CPU_INFO.read_text():
+if sys.platform == "linux" and "avx512" in CPU_INFO.read_text():
     os.environ.update(DISABLE_AVX512)
 
 # Imports and simulations create mostly long-lived objects, which frequent collections would scan in vain.

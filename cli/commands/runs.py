@@ -15,7 +15,7 @@ from gossamer.cli.inputs.confirmation import can_ask, confirm
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.views.status import plain_table
 from gossamer.common.errors import GossamerError
-from gossamer.common.system.files import delete_tree
+from gossamer.common.system.files import delete_tree, unlimited_path
 from gossamer.node.home.config import format_bytes
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.training.spec.models import HuggingFaceSpec, ModelSpec, describe_model
@@ -165,7 +165,7 @@ def _model_text(model: ModelSpec) -> str:
 
 def _size_of(folder: Path) -> int:
     size = 0
-    for path in folder.rglob("*"):
+    for path in unlimited_path(folder).rglob("*"):
         with contextlib.suppress(OSError):  # A running node deletes files.
             size += 0 if path.is_dir() else path.lstat().st_size
     return size

@@ -43,7 +43,7 @@ model.revision = "cf967c0a9a04383db6f7b1108d86b2962634b4ac"
 model.context = 32
 model.lora.rank = 128
 data.source = "jsonl"
-data.held_out_bytes = 1024
+data.held_out_bytes = 4096
 train.steps = {ENDLESS}
 train.batch = 1
 exchange.every_steps = 8
@@ -223,3 +223,14 @@ print(f"read:{len(pasted.split())}:{typed[::-1]}")
     terminal.type("abx\x7fc\r")
     terminal.expect("read:3:cba")
     assert "secret" not in terminal.screen
+
+
+def test_commands_without_a_node(wine: Wine, tmp_path: Path) -> None:
+    wine.environment["GOSSAMER_HOME"] = "home"
+    wine.gossamer("init")
+    assert wine.ask("keys", "renew")["former"]["peer"] != wine.ask("keys", "show")["peer"]
+    assert wine.ask("config", "paths")["control"].endswith("control.json")
+    (tmp_path / "texts" / "inner").mkdir(parents=True)
+    (tmp_path / "texts" / "inner" / "a.txt").write_text("The café → tables.\n" * 4000)
+    wine.gossamer("train", "new", "run.toml", "--data", "texts")
+    assert "café → tables" in wine.gossamer("data", "show", "--run", "run.toml", "--data", "texts").out

@@ -86,7 +86,9 @@ class Wine(contextlib.ExitStack):
         super().__init__()
         self._python, self._cwd, self._numbers = folder.resolve() / "bin" / "python", cwd, itertools.count()
         inherited = {
-            key: value for key, value in os.environ.items() if not key.startswith(("GOSSAMER_", "PYTEST_"))
+            key: value
+            for key, value in os.environ.items()
+            if not key.startswith(("GOSSAMER_", "PYTEST_", "NPY_"))
         }
         self.environment = inherited | LOOPBACK_ONLY
         self.environment |= {
