@@ -33,8 +33,8 @@ _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]
 """Called with (operation number, ``read`` | ``write`` | ``delete`` | ``list``, path). May cut the power."""
 
-SCANNED_S = 10.0
-"""How long the virus scanner holds a new file."""
+SCANNED_S = 90.0
+"""How long the virus scanner holds a new file. It is far slower than a real one, so that nodes run into it."""
 
 
 class _NoRollback(Enum):

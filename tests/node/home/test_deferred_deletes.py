@@ -9,7 +9,7 @@ from gossamer.node.home.deferred_deletes import DeferredDeletes
 
 
 @pytest.fixture
-async def windows(autojump_clock: object) -> SimDisk:
+async def windows() -> SimDisk:
     """A disk with the files f/a and f/b, which the scanner has finished with."""
     disk = SimDisk(windows_rules=True)
     for path in ("f/a", "f/b"):
@@ -18,7 +18,7 @@ async def windows(autojump_clock: object) -> SimDisk:
     return disk
 
 
-async def test_the_rules_refuse_to_change_files_in_use(windows: SimDisk) -> None:
+async def test_the_rules_refuse_to_change_files_in_use(autojump_clock: object, windows: SimDisk) -> None:
     view = await windows.view("f/a")
     await windows.write_atomic("f/b", b"scanned")
     for change in (windows.delete("f/a"), windows.write_atomic("f/a", b"new"), windows.delete("f/b")):
@@ -29,12 +29,12 @@ async def test_the_rules_refuse_to_change_files_in_use(windows: SimDisk) -> None
 
 
 @pytest.mark.parametrize("path", ["f/A", "f/nul", "f/a:b"])
-async def test_the_rules_refuse_names(windows: SimDisk, path: str) -> None:
+async def test_the_rules_refuse_names(autojump_clock: object, windows: SimDisk, path: str) -> None:
     with pytest.raises(OSError, match="not valid"):
         await windows.write_atomic(path, b"x")
 
 
-async def test_a_mapped_file_is_hidden_and_deleted_later(windows: SimDisk) -> None:
+async def test_a_mapped_file_is_hidden_and_deleted_later(autojump_clock: object, windows: SimDisk) -> None:
     disk = DeferredDeletes(windows)
     view = await disk.view("f/a")
     await disk.delete("f/a", "f/b")
@@ -46,7 +46,9 @@ async def test_a_mapped_file_is_hidden_and_deleted_later(windows: SimDisk) -> No
     assert windows.files_in("f") == {}
 
 
-async def test_a_failed_write_does_not_bring_a_deleted_file_back(windows: SimDisk) -> None:
+async def test_a_failed_write_does_not_bring_a_deleted_file_back(
+    autojump_clock: object, windows: SimDisk
+) -> None:
     disk = DeferredDeletes(windows)
     view = await disk.view("f/a")
     await disk.delete("f/a")
@@ -56,7 +58,9 @@ async def test_a_failed_write_does_not_bring_a_deleted_file_back(windows: SimDis
 
 
 @pytest.mark.parametrize("delay_s", [-1.5, -0.5, 0.5, 1.5])
-async def test_a_retry_never_deletes_a_file_that_was_written_again(windows: SimDisk, delay_s: float) -> None:
+async def test_a_retry_never_deletes_a_file_that_was_written_again(
+    autojump_clock: object, windows: SimDisk, delay_s: float
+) -> None:
     disk = DeferredDeletes(windows)
     view = await disk.view("f/a")
     await disk.delete("f/a")
