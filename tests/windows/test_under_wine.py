@@ -191,7 +191,7 @@ def test_closed_window_and_service(wine: Wine, tmp_path: Path) -> None:
     step = wait_for(lambda: status_in(home).get("step"), node)
     wine.close_window(status_in(home)["pid"])
     node.wait()
-    assert wine.ask("runs")["step"] >= step
+    assert wine.ask("runs")["runs"][0]["step"] >= step
 
     name = ("--name", f"test-{os.getpid()}")
     wine.gossamer("service", "install", "--now", "--bootstrap-only", *name)

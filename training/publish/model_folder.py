@@ -7,6 +7,7 @@ directory with unrelated files is never touched, and an earlier export is replac
 
 from __future__ import annotations
 
+import json
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass
 from pathlib import Path
@@ -105,6 +106,7 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
     config.revision = None if task.spec.revision is UNSET else task.spec.revision
     config.inference_mode = True
     config.save_pretrained(folder)
+    _make_reproducible(folder / ADAPTER_CONFIG)
     tensors = {
         name: tensor.detach().cpu().contiguous()
         for name, tensor in lora.peft_weights(task.model, weights).items()
@@ -116,6 +118,14 @@ def _write_adapter(folder: Path, task: TunedModel, weights: Mapping[str, Tensor]
         )
     # save_file would hide the cause of a failure, such as a full disk, in an error of its own.
     (folder / ADAPTER_WEIGHTS).write_bytes(save(tensors, metadata={"format": "pt"}))
+
+
+def _make_reproducible(adapter_config: Path) -> None:
+    """peft writes the system's line ends, and a set in an order that differs between processes."""
+    fields = json.loads(adapter_config.read_bytes())
+    if isinstance(fields["target_modules"], list):
+        fields["target_modules"].sort()
+    write_text(adapter_config, json.dumps(fields, indent=2, sort_keys=True))
 
 
 def _write_full_model(
@@ -137,7 +147,10 @@ def check_not_overwritten(out: Path, base_files: Sequence[Path]) -> None:
     # transformers prefers a single file of weights to the shards next to it.
     shards = [path for path in paths if path.with_name(pretrained_weights.INDEX).exists()]
     paths += [path.with_name(pretrained_weights.WEIGHTS) for path in shards]
-    if any(path.is_relative_to(out.resolve()) for path in paths):
+    # On Windows, the node's files are hard links to the originals.
+    originals = [(out / file.name if out.is_dir() else out, file) for file in base_files if file.exists()]
+    is_linked = any(original.exists() and original.samefile(file) for original, file in originals)
+    if is_linked or any(path.is_relative_to(out.resolve()) for path in paths):
         raise ModelFolderError(
             f"{out} holds the model that this run started from",
             why="the run is tied to exactly these weights, and needs them to start again or to merge adapters",

@@ -20,6 +20,7 @@ from gossamer.training.publish.model_card import ModelCard
 from gossamer.training.publish.model_folder import (
     ModelFolderError,
     check_base_not_overwritten,
+    check_not_overwritten,
     write_model,
 )
 from tests.training.inner.test_language_task import chats as chats
@@ -242,3 +243,13 @@ def test_single_file_does_not_hide_the_shards_of_the_base(tmp_path: Path, chats:
     task, _ = trained_task(tmp_path / "model", chats, "")
     with pytest.raises(ModelFolderError, match="model that this run started from"):
         check_base_not_overwritten(tmp_path / "model" / "model.safetensors", task)
+
+
+def test_an_export_does_not_replace_a_base_model_that_is_hard_linked(tmp_path: Path) -> None:
+    (original := tmp_path / "model" / "model.safetensors").parent.mkdir()
+    original.write_bytes(b"weights")
+    (linked := tmp_path / original.name).hardlink_to(original)
+    for out in (original, original.parent):
+        with pytest.raises(ModelFolderError, match="started from"):
+            check_not_overwritten(out, [linked])
+    check_not_overwritten(tmp_path / "other", [linked])
