@@ -92,7 +92,7 @@ def test_script_covers_the_dependencies_of_libp2p() -> None:
 def test_install_hint_lists_the_huggingface_extra() -> None:
     command, verb, *named = shlex.split(INSTALL)
     assert (command, verb) == ("pip", "install")
-    assert {*named, TORCH, f"{BITSANDBYTES}; sys_platform == 'linux'"} == set(EXTRAS["huggingface"])
+    assert {*named, TORCH, f"{BITSANDBYTES}; sys_platform != 'darwin'"} == set(EXTRAS["huggingface"])
     assert EXTRAS["4bit"] == [BITSANDBYTES]
 
 
