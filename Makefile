@@ -90,7 +90,8 @@ test-transformers: $(READY)
 
 # Without the links, mypy and import-linter would not find most of the package.
 check: $(READY)
-	@test -d gossamer/cli || { echo "error: the checks need symbolic links"; echo "fix:   git config core.symlinks true && git checkout -- gossamer"; exit 1; }
+	@test -d gossamer/cli || { printf 'error: the checks need symbolic links\nfix:   %s\n' \
+		'git config core.symlinks true && git checkout -- gossamer/{cli,gossip,netsim,node,p2p,training}'; exit 1; }
 	$(BIN)/ruff check .
 	$(BIN)/ruff format --check .
 	$(BIN)/mypy

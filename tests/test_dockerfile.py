@@ -60,7 +60,8 @@ def sent_to_docker(path: str) -> bool:
 def test_copied_files_exist_and_are_in_the_build_context(stages: list[Stage]) -> None:
     build, image = stages
     copied = [source for step in build.all("COPY") for source in shlex.split(step)[:-1]]
-    assert set(FOLDERS.values()) <= set(copied)
+    build_files = re.findall(r"scripts/\S+", (ROOT / "MANIFEST.in").read_text())
+    assert {*FOLDERS.values(), *build_files} <= set(copied)
     for source in copied:
         assert (ROOT / source).exists(), source
         assert sent_to_docker(source), source

@@ -160,3 +160,16 @@ def test_type_checkers_have_a_link_to_every_folder() -> None:
     for folder in set(FOLDERS.values()) - {"gossamer"}:
         link = ROOT / "gossamer" / folder
         assert (os.readlink(link) if link.is_symlink() else link.read_text()) == f"../{folder}"
+
+
+def test_git_for_windows_keeps_line_endings(tmp_path: Path) -> None:
+    if not shutil.which("git"):
+        pytest.skip("git is not installed")
+    shutil.copy(ROOT / ".gitattributes", tmp_path)
+    (script := tmp_path / "run").write_bytes(b"one\ntwo\n")
+    git = ["git", "-C", tmp_path, "-c", "core.autocrlf=true"]
+    subprocess.run([*git, "init", "--quiet"], check=True)
+    subprocess.run([*git, "add", "."], check=True)
+    script.unlink()
+    subprocess.run([*git, "checkout", "--", "run"], check=True)
+    assert script.read_bytes() == b"one\ntwo\n"

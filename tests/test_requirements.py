@@ -133,3 +133,11 @@ def test_the_documented_install_line_matches_the_project() -> None:
     assert [f"{words[1]}; sys_platform != 'win32'"] == PYPROJECT["tool"]["uv"]["override-dependencies"]
     assert words[words.index("--python") + 1].startswith(PROJECT["requires-python"])
     assert Requirement(words[-1].replace("URL", "https://example.org/x")).extras == {"huggingface"}
+
+
+def test_the_powershell_command_differs_only_in_the_override() -> None:
+    for page in (ROOT / "README.md", ROOT / "docs" / "INSTALL.md"):
+        lines = page.read_text("utf-8").splitlines()
+        (posix,) = (line.partition(" | ")[2] for line in lines if "| uv tool install" in line)
+        (windows,) = (line for line in lines if line.startswith("uv tool install"))
+        assert windows == posix.replace(" --overrides -", "")
