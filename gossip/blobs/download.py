@@ -42,6 +42,8 @@ class BlobDownload:
         self.missing = len(self.chunks)
         self.senders: set[PeerId] = set()
         self.failures: list[str] = []
+        self.is_slow = False
+        """True if chunks are fetched in ranges that suit a very slow link."""
         self.active_holders = 0
         self._partial_chunks: dict[int, PartialChunk] = {}
         self._requeued = trio.Event()
@@ -81,7 +83,9 @@ class BlobDownload:
 
     @property
     def received(self) -> int:
-        return sum(map(len, self.chunks))
+        """The verified bytes. On a slow link, where a chunk takes minutes, it includes incomplete chunks."""
+        parts = self._partial_chunks.values() if self.is_slow else ()
+        return sum(map(len, self.chunks)) + sum(len(part.data) for part in parts)
 
     def requeue(self, chunks: Sequence[int]) -> None:
         """Requeue the outstanding chunks of a failed holder, so that other holders are asked for them."""

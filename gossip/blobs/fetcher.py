@@ -107,26 +107,40 @@ class BlobFetcher:
         return max(received, default=self.partial_downloads.size_of(ref)), senders
 
     async def fetch(
-        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, limiter: RateLimiter | None = None
+        self,
+        ref: BlobRef,
+        holders: Sequence[PeerId],
+        *,
+        timeout_s: float,
+        limiter: RateLimiter | None = None,
+        is_slow: bool = False,
     ) -> bytes:
         """Like ``fetch_blob``, but return a copy of the bytes."""
-        blob = await self.fetch_blob(ref, holders, timeout_s=timeout_s, limiter=limiter)
+        blob = await self.fetch_blob(ref, holders, timeout_s=timeout_s, limiter=limiter, is_slow=is_slow)
         return bytes(blob.data)
 
     async def fetch_blob(
-        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, limiter: RateLimiter | None = None
+        self,
+        ref: BlobRef,
+        holders: Sequence[PeerId],
+        *,
+        timeout_s: float,
+        limiter: RateLimiter | None = None,
+        is_slow: bool = False,
     ) -> Blob:
         """Fetch and verify a blob from as many of ``holders`` as necessary.
 
         If a holder fails, its verified chunks are kept and the rest are requested from others. If this call
         fails or is cancelled, the chunks are cached for a while, and the next fetch of the same blob resumes
-        from them. ``limiter`` limits the combined rate of all its users. Raises FetchFailed.
+        from them. ``limiter`` limits the combined rate of all its users. ``is_slow`` says that the links may
+        carry only a few kilobytes per second. Raises FetchFailed.
         """
         if ref.size > self.limits.shard_bytes_max:
             raise FetchFailed(f"a blob of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
         usable = [peer for peer in holders if not self.reputation.is_blocked(peer)]
         self._rng.shuffle(usable)
         download = BlobDownload(ref, usable)
+        download.is_slow = is_slow
         if (saved := self.partial_downloads.take(ref)) is not None:
             download.resume_from(saved)
         self._downloads.append(download)
@@ -223,7 +237,7 @@ class _HolderStream:
         """Fetch until the blob is complete. On HolderFailed or TransportError, requeue the outstanding chunks."""
         fetcher, download, peer = self._fetcher, self._download, self._peer
         await fetcher.reach(peer)
-        if await fetcher.transport.request_size(peer) is not None:
+        if download.is_slow or await fetcher.transport.request_size(peer) is not None:
             # If the holder does not support range requests, fall back to whole chunks.
             with contextlib.suppress(ProtocolUnsupported):
                 await RangeFetch(fetcher.range_source(peer), download, self._limiter).run()

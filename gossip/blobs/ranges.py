@@ -2,6 +2,8 @@
 
 Each range fits into the circuit's remaining allowance, and only one is requested at a time. If the relay
 closes the circuit anyway, the bytes received so far are kept, and the transport opens the next circuit.
+
+A fetch over a very slow link uses ranges too, because a whole chunk would time out. Their size follows the speed.
 """
 
 from __future__ import annotations
@@ -38,6 +40,8 @@ from gossamer.p2p.transport import PeerId, Transport
 
 TRIES_MAX = 4
 """The number of consecutive requests without progress after which a holder is abandoned."""
+SLOW_RANGE_BYTES_MIN, SLOW_RANGE_S = 1 << 10, 4.0
+"""On a slow link, ranges start at this size, and double while they take less than half of this time."""
 RETRY_STEP_S = 0.5  # The backoff between failed requests is linear.
 
 T = TypeVar("T")
@@ -114,13 +118,14 @@ class RangeFetch:
         self._source = source
         self._download = download
         self._limiter = limiter
+        self._range_bytes = SLOW_RANGE_BYTES_MIN if download.is_slow else RANGE_BYTES_MAX
 
     async def run(self) -> None:
         """Fetch until done or until the connection is no longer limited. Any error requeues the current chunk."""
         download, source = self._download, self._source
         if download.hashes is None and chunk_count(download.ref) > 1:
             download.accept_manifest(await _retry(partial(source.manifest, WantManifest(blob=download.ref))))
-        while download.missing and await source.is_limited():
+        while download.missing and (download.is_slow or await source.is_limited()):
             if not download.unrequested:
                 await download.wait_requeued()
                 continue
@@ -140,7 +145,7 @@ class RangeFetch:
         data = self._download.partial_chunk(index, self._source.peer)
 
         def want(bytes_max: int) -> WantRange:
-            range_size = min(size - len(data), bytes_max, RANGE_BYTES_MAX)
+            range_size = min(size - len(data), bytes_max, self._range_bytes)
             return WantRange(blob=self._download.ref, index=index, offset=len(data), size=range_size)
 
         while len(data) < size:
@@ -148,11 +153,21 @@ class RangeFetch:
             if self._limiter is not None:
                 await trio.sleep(self._limiter.delay_s())
             try:
-                await _retry(partial(self._source.fetch_range, want, data), partial(len, data))
+                await _retry(partial(self._fetch_range, want, data), partial(len, data))
             finally:
                 if self._limiter is not None:
                     self._limiter.reserve(len(data) - before)
         return bytes(data)
+
+    async def _fetch_range(self, want: Callable[[int], WantRange], data: bytearray) -> None:
+        began_s = trio.current_time()
+        try:
+            await self._source.fetch_range(want, data)
+        finally:
+            took_s = trio.current_time() - began_s
+            if self._download.is_slow and not SLOW_RANGE_S / 2 < took_s < SLOW_RANGE_S:
+                size = self._range_bytes // 2 if took_s >= SLOW_RANGE_S else 2 * self._range_bytes
+                self._range_bytes = max(SLOW_RANGE_BYTES_MIN, min(size, RANGE_BYTES_MAX))
 
 
 async def _retry(attempt: Callable[[], Awaitable[T]], arrived: Callable[[], int] = lambda: 0) -> T:

@@ -68,7 +68,9 @@ class _Neighbor:
 class LogBroadcast:
     """Exchanges batches with the neighbors. Calls ``changed()``, which must not block, when the logs grow."""
 
-    def __init__(self, swarm: Swarm, logs: ProbeLogs, *, changed: Callable[[], None]) -> None:
+    def __init__(
+        self, swarm: Swarm, logs: ProbeLogs, *, changed: Callable[[], None], is_slow: bool = False
+    ) -> None:
         self._peers = swarm.peer_set
         self._transport = swarm.transport
         self._logs = logs
@@ -85,7 +87,7 @@ class LogBroadcast:
         self._last_new_s = trio.current_time()
         self._awaiting_quiet = False
         self._nursery: trio.Nursery | None = None
-        self.sync = LogSync(swarm, logs, take=self._take_pulled)
+        self.sync = LogSync(swarm, logs, take=self._take_pulled, is_slow=is_slow)
         self.duplicates = 0
 
     async def run(self) -> None:

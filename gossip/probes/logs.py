@@ -359,11 +359,21 @@ class ProbeLogs:
         if held is None:
             return []
         common = max((self._batches[name].number for name in names if name in self._batches), default=-1)
-        packed = [batch.packed for batch in held.between(max(common + 1, held.start), held.length)]
+        first = max(common + 1, held.start)
+        packed = [
+            batch.packed for batch in held.between(first, min(held.length, first + BATCHES_PER_MESSAGE_MAX))
+        ]
         packed += held.rivals or ()
         sizes = itertools.accumulate(map(len, packed))
         fitting = [item for item, size in zip(packed, sizes, strict=True) if size <= bytes_max]
         return fitting[:BATCHES_PER_MESSAGE_MAX]
+
+    def held(self, packed: bytes) -> ProbeBatch | None:
+        """Return the held batch that ``packed`` encodes, if there is one."""
+        try:
+            return self._batches.get(batch_hash(self._run, parse_batch(packed)))
+        except InvalidBatch:
+            return None
 
     def skeleton(self, log: bytes) -> list[bytes]:
         """Return the hashes that a peer needs to find where its history of ``log`` diverges from this one."""

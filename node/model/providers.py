@@ -48,7 +48,10 @@ class BaseProviders:
         agent: str,
         limits: Limits,
         limiter: RateLimiter | None = None,
+        is_slow: bool = False,
     ) -> None:
+        """With ``is_slow``, ``fetch`` also works at a few kilobytes per second."""
+        self._is_slow = is_slow
         self._transport = transport
         self._seeds = seeds
         self._run = run
@@ -118,11 +121,11 @@ class BaseProviders:
         """Fetch a blob from the currently known peers. Raises GossamerError, but keeps partial data for a retry."""
         return bytes((await self._fetch_blob(ref)).data)
 
-    async def _fetch_blob(self, ref: BlobRef) -> Blob:
+    async def _fetch_blob(self, ref: BlobRef, *, is_slow: bool = False) -> Blob:
         if self._transport.peers().isdisjoint(self._known):
             await self.refresh()
         return await self._fetcher.fetch_blob(
-            ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter
+            ref, self._known, timeout_s=FETCH_TIMEOUT_S, limiter=self._rate_limiter, is_slow=is_slow
         )
 
     async def fetch(self, ref: BlobRef, subject: Subject = MODEL) -> Data:
@@ -135,7 +138,7 @@ class BaseProviders:
                 await self.refresh()
                 async with open_service_nursery() as services:
                     services.start_soon(self._log_progress, ref)
-                    return (await self._fetch_blob(ref)).data
+                    return (await self._fetch_blob(ref, is_slow=self._is_slow)).data
             except GossamerError as error:
                 why = error.why or error.what
                 log.debug("not fetched", why=why)

@@ -23,6 +23,7 @@ from gossamer.common.cbor import decode, encode
 from gossamer.common.errors import MalformedMessage
 from gossamer.gossip.blobs.fetcher import BlobFetcher, FetchFailed
 from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
+from gossamer.gossip.blobs.messages import CHUNK_BYTES
 from gossamer.gossip.blobs.store import BlobStore, StoreFull
 from gossamer.gossip.membership.messages import Certificate, ProbeSnapshot, SnapshotVote
 from gossamer.gossip.membership.register_table import RegisterTable
@@ -331,7 +332,8 @@ class ProbeSnapshots:
         with contextlib.suppress(BlobMissing):
             return await self._store.get(ref)
         others = [peer for peer in holders if peer != self._local]
-        data = await self._fetcher.fetch(ref, others, timeout_s=FETCH_TIMEOUT_S)
+        is_slow = ref.size <= CHUNK_BYTES  # The state of adapters is that small.
+        data = await self._fetcher.fetch(ref, others, timeout_s=FETCH_TIMEOUT_S, is_slow=is_slow)
         await self._store.put(data)
         return data
 

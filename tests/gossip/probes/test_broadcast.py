@@ -46,13 +46,15 @@ RULES = LogRules(probes_max=64, allowance=10_000, reach=10_000)
 class Member:
     """One node's logs and their broadcast."""
 
-    def __init__(self, identity: Identity, host: SimHost, seed: int, rules: LogRules = RULES) -> None:
+    def __init__(
+        self, identity: Identity, host: SimHost, seed: int, rules: LogRules = RULES, is_slow: bool = False
+    ) -> None:
         self.identity = identity
         self.host = host
         self.logs = ProbeLogs(run=RUN, signer=identity, rules=rules)
         self.reputation = PeerReputation()
         swarm = swarm_of(host, identity, reputation=self.reputation, rng=random.Random(seed))
-        self.broadcast = LogBroadcast(swarm, self.logs, changed=lambda: None)
+        self.broadcast = LogBroadcast(swarm, self.logs, changed=lambda: None, is_slow=is_slow)
         self.name: bytes | None = None
 
     def batch(self, probes: bytes = b"\1\2\3", incarnation: int = 1) -> bytes:
@@ -67,7 +69,9 @@ class Member:
 
 
 @contextlib.asynccontextmanager
-async def swarm(count: int, rules: LogRules = RULES) -> AsyncIterator[tuple[SimNetwork, list[Member]]]:
+async def swarm(
+    count: int, rules: LogRules = RULES, *, is_slow: bool = False
+) -> AsyncIterator[tuple[SimNetwork, list[Member]]]:
     async with (
         open_sim_network(random.Random(1), limits=DEFAULT_LIMITS) as network,
         trio.open_nursery() as nursery,
@@ -76,7 +80,7 @@ async def swarm(count: int, rules: LogRules = RULES) -> AsyncIterator[tuple[SimN
         members = []
         for number, identity in enumerate(IDENTITIES[:count]):
             host = await stack.enter_async_context(network.open_host(identity.peer))
-            members.append(Member(identity, host, number, rules))
+            members.append(Member(identity, host, number, rules, is_slow))
             nursery.start_soon(members[-1].broadcast.run)
         yield network, members
         nursery.cancel_scope.cancel()
@@ -305,6 +309,21 @@ async def test_fork_proof_is_broadcast_and_its_author_banned(autojump_clock: obj
         assert [head.forked for head in others[0].logs.heads()].count(True) == 1
         assert all(member.reputation.is_banned(liar.identity.peer) for member in others)
         assert others[0].logs.probes == 5 * 3
+
+
+async def test_small_replies_find_a_fork_far_back_on_a_slow_link(autojump_clock: object) -> None:
+    rules = LogRules(probes_max=4096, allowance=1 << 30, reach=1 << 30)
+    async with swarm(2, rules, is_slow=True) as (network, members):
+        for side, member in enumerate(members):
+            network.set_bandwidth(member.identity.peer, up_bytes_per_s=2500, down_bytes_per_s=2500)
+            last = None
+            for number in range(22):
+                probes = bytes([side * (number >= 12)]) * 4096
+                member.logs.offer(packed := make_batch(RUN, IDENTITIES[3], last, 1, 0, probes))
+                last = member.logs.held(packed)
+        await connect_all(members)
+        await agree(members, within_s=120)
+        assert [(head.number, head.forked) for head in members[0].logs.heads()] == [(12, True)]
 
 
 async def test_sender_of_invalid_batches_is_banned(autojump_clock: object) -> None:

@@ -84,7 +84,9 @@ class FakeFetcher:
         self.blobs: dict[BlobRef, bytes] = {}
         self.requests: set[PeerId] = set()
 
-    async def fetch(self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float) -> bytes:
+    async def fetch(
+        self, ref: BlobRef, holders: Sequence[PeerId], *, timeout_s: float, is_slow: bool
+    ) -> bytes:
         self.requests.update(holders)
         await trio.lowlevel.checkpoint()
         if ref not in self.blobs or not holders:
