@@ -37,6 +37,7 @@ ALWAYS_WRITTEN = {
     "data": ("source",),
     "optimizer": ("kind", "learning_rate", "warmup_steps"),
     "train": ("steps", "batch"),
+    "one_byte": ("step_size", "probes"),
 }
 """Other keys are written only if they differ from the recipe's defaults."""
 
@@ -67,6 +68,11 @@ ABOUT_SHARED_DATA = {
     "data": "Every member trains on the data below.",
     "data.shared": "Anyone who can join the run can download this data. To keep it private, remove this section.\n"
     "# People see the description before they join. The run ends early once all members have read `epochs`.",
+}
+ABOUT_ONE_BYTE = {
+    "model.lora": "Each adapter has rank x rank trained values. A higher rank learns more, but needs more traffic.",
+    "one_byte": "Members send one-byte probes instead of merging. step_size is calibrated, so it suits any model.\n"
+    "# probes: the most that a member sends per step. Start the run with --private, and only with people you trust.",
 }
 ABOUT_MLP = "A multi-layer perceptron. Every member holds the full model."
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
@@ -115,6 +121,8 @@ def data_flags(spec: RunSpec, data: Path | None, columns: Columns | None) -> lis
 def _fields_to_write(spec: RunSpec) -> Table:
     """Return the fields of ``spec`` without those that make no difference when they are parsed."""
     fields: Table = msgspec.to_builtins(spec)
+    if spec.one_byte:
+        del fields["optimizer"]
     for table, key in list(_optional_keys(fields, "")):
         before = dict(table)
         if isinstance(table[key], dict) and table[key]:
@@ -152,7 +160,7 @@ def _section_comments(spec: RunSpec) -> dict[str, str]:
         about |= ABOUT_TUNING
         if not spec.model.name:
             about["model"] = ABOUT_DIRECTORY
-    return about
+    return about | ABOUT_ONE_BYTE if spec.one_byte else about
 
 
 def _with_comments(toml: str, about: dict[str, str]) -> str:

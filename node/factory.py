@@ -9,6 +9,7 @@ from typing import cast
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
@@ -19,6 +20,7 @@ from gossamer.node.weights.drivers import BuiltinDriver, ProgramDriver
 from gossamer.node.weights.exchanges.plugin import PeerExchanges
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.transport import PeerId
+from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import OneByteSpec
@@ -36,7 +38,9 @@ def build_node(
 ) -> Node[Mode]:
     """``learner`` must suit the spec's mode. ``eligible`` restricts the members that the node may mix with."""
     build_mode: Callable[[Node[Mode]], Mode]
-    if isinstance(spec.one_byte, OneByteSpec):
+    if isinstance(learner, AdapterLearner):
+        build_mode, pace = partial(AdapterMode, learner=learner), ONE_BYTE_PACE
+    elif isinstance(spec.one_byte, OneByteSpec):
         build_mode, pace = partial(OneByteMode, learner=cast(ProbeLearner, learner)), ONE_BYTE_PACE
     else:
         assert isinstance(learner, BuiltinHandle | ProgramHandle)

@@ -102,8 +102,9 @@ def merged_problem(spec: RunSpec, merged: float | None, at_start: float | None) 
         than = f"the initial model (loss {at_start:.4f})"
     else:
         return ""
+    model = "trained" if spec.one_byte else "merged"
     return (
-        f"the merged model is worse than {than}: its held-out loss is {merged:,.4f}. {advice(spec, 'lower')}"
+        f"the {model} model is worse than {than}: its held-out loss is {merged:,.4f}. {advice(spec, 'lower')}"
     )
 
 

@@ -49,6 +49,10 @@ class Provenance:
     behind: dict[str, int] | None = None
     """Set if the weights lack much of this node's training (``node.model.unmerged``)."""
     curve: Curve = field(default_factory=Curve)
+    loss: float | None = None
+    """In one-byte mode, the held-out loss of these weights if it was measured."""
+    state: bytes | None = None
+    """In one-byte mode, their state hash."""
 
 
 class Mode(Protocol):

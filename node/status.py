@@ -204,6 +204,10 @@ class ProbeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Number of live members that report the same version vector and state hash."""
     ceiling: float | None
     """The number of equally fast peers at which applying their probes would take as long as computing one's own."""
+    per_step: int | None = None
+    """With adapters, the probes that the links allowed for this node's last step."""
+    forward_only: bool = False
+    """True if this node trains adapters with forward passes alone."""
 
 
 class LogStatus(msgspec.Struct, frozen=True, kw_only=True):
@@ -438,7 +442,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     loss_at_start: float | None = None
     """Held-out loss of the pretrained model that the run started from; None if not measured."""
     curve: HeldOutCurve | None = None
-    """None until the first point is measured, and in one-byte mode."""
+    """None until the first point is measured, and in one-byte mode without adapters."""
     stop_reason: str = ""
     """Why the run ends before ``steps_total``; empty unless it stops early."""
     last_mix: MixReport | None

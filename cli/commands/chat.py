@@ -275,7 +275,7 @@ def _load_stored(
     run = past_run(home, run_id)
     if run is not None and run.spec.is_custom:
         raise needs_program(run.spec, "has a model that Gossamer cannot chat with")
-    if run is None or not run.step or run.spec.one_byte:
+    if run is None or not run.step or run.spec.probes_weights:
         missing.fixes.append("or chat with an export: gossamer chat --model FOLDER")
         raise missing
     with common.activity("loading the model"):

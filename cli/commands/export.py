@@ -250,7 +250,7 @@ def _write(common: CommandContext, request: Export, chosen: PastRun | None) -> t
         return common.request("export", request, timeout_s=EXPORT_TIMEOUT_S), True
     except NoDaemon:
         run = None if home.lock_holder() is not None else past_run(home, home.remembered_run())
-        if run is None or not (run.step or run.spec.is_custom) or run.spec.one_byte:
+        if run is None or not (run.step or run.spec.is_custom) or run.spec.probes_weights:
             raise
     with home.lock():
         return _export_stored(common, request, run, "no node is running in this home"), False

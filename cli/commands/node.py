@@ -180,6 +180,8 @@ def _start_node(common: CommandContext, flags: NodeFlags, start: _Start, *, priv
         startup.begin(start.peer, "" if spec is None else spec.name)
         start.launch.announce_inherited()
         trainer = None
+        if spec is not None and spec.one_byte and spec.lora and not spec.one_byte.base:
+            _warn_of_own_run(common, is_private=bool(private), has_peers=bool(flags.bootstrap))
         if spec is not None:
             trainer = startup.enter_context(inspecting_trainer(spec, home.adapt_commands))
             spec = resolve_base_model(
@@ -306,10 +308,27 @@ def _needs_consent(common: CommandContext, config: NodeConfig, swarm: FoundSwarm
     return is_public and is_attended and not (common.home.run_folder(swarm.run) / SPEC_FILE).exists()
 
 
+def _warn_of_own_run(common: CommandContext, *, is_private: bool, has_peers: bool) -> None:
+    if has_peers:
+        common.warn(
+            "warning   the run is calibrated on this machine's data, so its file starts another run elsewhere\n"
+            "fix       to train with others, stop, and use their invite: gossamer join 'INVITE'"
+        )
+    if not is_private:
+        common.hint(
+            "trust     no member can check another's probes; --private admits only those whom you invite"
+        )
+
+
 def _warn_unless_for_strangers(common: CommandContext, spec: RunSpec) -> None:
     from gossamer.training.spec.defaults import is_for_strangers
 
-    if not is_for_strangers(spec):
+    if spec.one_byte and spec.lora:
+        common.warn(
+            "warning   anyone can join, and in one-byte mode any member can spoil the model\n"
+            "fix       stop, and start the run with --private instead"
+        )
+    elif not is_for_strangers(spec):
         common.warn(
             f"warning   anyone can join, but {spec.name} lacks the rules for strangers:"
             " a few newcomers could outvote you and spoil the model\n"
@@ -353,7 +372,7 @@ def _stored_spec(home: Home, run: bytes | None) -> RunSpec | None:
 
 def _needs_base_model(spec: RunSpec, *, explicit: bool) -> bool:
     if isinstance(spec.model, HuggingFaceSpec):
-        return not spec.model.files
+        return not spec.model.files or bool(spec.one_byte and not spec.one_byte.base)
     if isinstance(spec.one_byte, OneByteSpec):
         return explicit and not spec.one_byte.base
     return explicit and not spec.start
@@ -401,7 +420,9 @@ def resolve_base_model(
     # Imported late, because a rendezvous must not load torch.
     with large_imports():
         from gossamer.node.daemon.context import run_with_status
+        from gossamer.node.daemon.monitoring.activity import ACTIVITY
         from gossamer.node.model.resolving import resolve_spec
+        from gossamer.node.one_byte.building import with_subspace
         from gossamer.node.trainer.building import check_data
         from gossamer.node.trainer.protocol import Resolve
         from gossamer.training.spec.run_spec import canonical_bytes, spec_from_bytes
@@ -409,7 +430,8 @@ def resolve_base_model(
     async def find() -> RunSpec:
         folder = None if home is None else home.data_folder
         if trainer is None:
-            return await resolve_spec(spec, config, folder)
+            based = await resolve_spec(spec, config, folder)
+            return based if home is None else await with_subspace(based, config, home, ACTIVITY.set)
         return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder), bytes))
 
     if home is None:

@@ -43,6 +43,10 @@ _DEVICE = _training(
     metavar="DEVICE",
 )
 _THREADS = _training("--threads", "Number of CPU threads for training.", metavar="N")
+_FORWARD_ONLY = _training(
+    "--forward-only/--no-forward-only",
+    "In one-byte mode, train without backpropagation. That needs only the memory of inference, but learns less.",
+)
 _DATA = _training(
     "--data",
     "This node's training data: a file or folder with text, JSON Lines, CSV, Parquet or .npz,"
@@ -90,6 +94,7 @@ class NodeFlags:
     dht: Annotated[bool | None, _DHT] = None
     device: Annotated[str | None, _DEVICE] = None
     threads: Annotated[int | None, _THREADS] = None
+    forward_only: Annotated[bool | None, _FORWARD_ONLY] = None
     data: Annotated[str | None, _DATA] = None
     columns: Annotated[str | None, _COLUMNS] = None
     base: Annotated[str | None, _BASE] = None
@@ -129,6 +134,7 @@ class NodeFlags:
         return {
             "device": self.device,
             "threads": self.threads,
+            "forward_only": self.forward_only,
             "data_path": self.data,
             "columns": self.columns,
             "base_path": self.base,

@@ -82,6 +82,8 @@ def remove(
 
     Exports, your data and the other members are not affected.
     """
+    from gossamer.node.model.subspace_files import forget_subspace
+
     home = common.home
     past = find_run(home, run)
     summary, is_running = _summary(home, past), home.lock_holder() is not None
@@ -97,6 +99,7 @@ def remove(
     with contextlib.nullcontext() if is_running else home.lock(), home.translate_errors():
         if summary.is_last:
             home.forget_run()
+        forget_subspace(home, past.spec)
         delete_tree(folder)
     common.print(summary, f"removed {summary.name} ({summary.run_id[:16]}), {format_bytes(summary.bytes)}")
 
@@ -138,19 +141,23 @@ def _progress(run: RunSummary) -> str:
 def _summary(home: Home, run: PastRun) -> RunSummary:
     import trio
 
+    from gossamer.node.curve.outcome import OUTCOME_FILE
     from gossamer.node.history.run_history import read_history
     from gossamer.node.home.disk import LocalDisk
     from gossamer.node.persistent_state import STATE_FILE
 
     spec, folder = run.spec, home.run_folder(run.id)
     state = trio.run(STATE_FILE.load, LocalDisk(folder))
+    loss = state.last_merge.loss_merged if state and state.last_merge else None
+    if spec.one_byte and (outcome := trio.run(OUTCOME_FILE.load, LocalDisk(folder))):
+        loss = outcome.loss_after
     return RunSummary(
         name=spec.name,
         run_id=run.id.hex(),
         model=_model_text(spec.model),
         step=run.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
-        loss=state.last_merge.loss_merged if state and state.last_merge else None,
+        loss=loss,
         bytes=_size_of(folder),
         is_last=run.id == home.remembered_run(),
         is_finished=trio.run(read_history, LocalDisk(folder)).is_finished is True,

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import re
-import shlex
 from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -30,6 +29,7 @@ from gossamer.cli.length.options import STEPS_MAX, LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.hub_data import HubName
 from gossamer.training.data.columns import Columns
 from gossamer.training.spec.models import MlpSpec
@@ -80,6 +80,14 @@ def new(
         bool,
         typer.Option("--lora", help="Train LoRA adapters and keep the base model frozen. Needs --model."),
     ] = False,
+    one_byte: Annotated[
+        bool,
+        typer.Option(
+            "--one-byte",
+            help="Train small adapters in one-byte mode, for links that are too slow or too intermittent for merges,"
+            " and for machines that can only run the model. Needs --model.",
+        ),
+    ] = False,
     data: Annotated[
         Path | None,
         path_option(
@@ -116,6 +124,8 @@ def new(
         raise typer.BadParameter("--lora needs a pretrained model: name one with --model")
     if sized_for and model is None:
         raise typer.BadParameter("--sized-for needs a pretrained model: name one with --model")
+    if one_byte:
+        _check_one_byte(model, share_data=share_data, public=public, patience=asked.patience)
     check_not_exists(file)
     run_name = name or _default_name(file, model, data if share_data else None)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -131,7 +141,8 @@ def new(
                 columns,
                 asked,
                 usage,
-                lora=lora,
+                lora=lora or one_byte,
+                one_byte=one_byte,
                 public=public,
                 sized_for=sized_for,
                 share_data=share_data,
@@ -142,6 +153,17 @@ def new(
 
 
 command(train_app, "continue")(continue_last)
+
+
+def _check_one_byte(model: str | None, *, share_data: bool, public: bool, patience: int | None) -> None:
+    if model is None:
+        raise typer.BadParameter("--one-byte needs a pretrained model: name one with --model")
+    if public:
+        raise typer.BadParameter("--one-byte is only for members whom you trust: leave out --public")
+    if share_data:
+        raise typer.BadParameter("with --one-byte, each member brings its own data: leave out --share-data")
+    if patience:
+        raise typer.BadParameter("--one-byte does not support early stopping: leave out --patience")
 
 
 def _default_name(file: Path, model: str | None, shared_data: Path | None) -> str:
@@ -171,10 +193,12 @@ def _write_new(
     public: bool,
     sized_for: Literal["cpu", "gpu"] | None,
     share_data: bool = False,
+    one_byte: bool = False,
 ) -> tuple[dict[str, object], list[str]]:
     """Write the run spec. Return the result for ``--json`` and the lines for text output."""
     from gossamer.cli.length.plan import find_local_model, plan_length
     from gossamer.cli.length.step_size import Sizing
+    from gossamer.node.model.base import adapters_in_one_byte_mode
     from gossamer.training.inner.workload import workload_of
     from gossamer.training.tokens.special_tokens import check_embedded
 
@@ -186,11 +210,20 @@ def _write_new(
     if model_info is None:
         spec, context, sizing = usage.apply(_scratch_spec(run_name, data_info)), None, None
     else:
+        if one_byte and model_info.adapter_folder:
+            raise adapters_in_one_byte_mode(model)
         sizing = Sizing.of(sized_for, model_info.config_info.parameters)
         if not (sizing.for_gpus or sized_for):
             _warn_of_unused_gpu(common)
         spec, context = _tuning_spec(
-            run_name, model_info, data_info, usage, sizing, lora=lora, members=asked.members
+            run_name,
+            model_info,
+            data_info,
+            usage,
+            sizing,
+            lora=lora,
+            members=asked.members,
+            one_byte=one_byte,
         )
     result: dict[str, object] = {"file": str(file), "name": run_name}
     lines = []
@@ -203,8 +236,14 @@ def _write_new(
         result |= {"model": model_info.name, "revision": model_info.revision}
         parameters = work.parameters + (work.trained if work.frozen else 0)
         result |= {"parameters": parameters, "parameters_trained": work.trained}
-        lines.append(f"model    {model}: {parameters_text(parameters, work.trained)}")
+        size = (
+            f"{work.parameters:,} parameters, with adapters"
+            if one_byte
+            else parameters_text(parameters, work.trained)
+        )
+        lines.append(f"model    {model}: {size}")
         lines.append(_memory_line(spec, model_info.pretrained.config, directory))
+        lines += _one_byte_lines(spec, work.trained)
         lines += _gguf_lines(model_info.pretrained)
     if data_info is not None:
         result |= {"source": data_info.source, "data": data_info.description}
@@ -238,8 +277,9 @@ def _write_new(
     if model_info is not None or data_info is not None:
         flags += data_flags(length.spec, data, columns)
     written, *steps = next_step_lines(file, flags, alone=model_info is not None, public=public)
+    steps[-1] += " --private" if one_byte else ""  # No member can check another's probes.
     check = (
-        [f"check it {shlex.join(['gossamer', 'data', 'show', '--run', str(file), *flags])}"]
+        [f"check it {shell.join(['gossamer', 'data', 'show', '--run', str(file), *flags])}"]
         if flags or shared
         else []
     )
@@ -271,8 +311,8 @@ def next_step_lines(file: Path, flags: Sequence[str], *, alone: bool, public: bo
     listed = ["--public"] if public else []
     return [
         f"written  {file}",
-        f"try it   {shlex.join(['gossamer', 'testnet', 'up', *run, *compared])}",
-        f"start it {shlex.join(['gossamer', 'run', *run, *listed])}",
+        f"try it   {shell.join(['gossamer', 'testnet', 'up', *run, *compared])}",
+        f"start it {shell.join(['gossamer', 'run', *run, *listed])}",
     ]
 
 
@@ -341,6 +381,7 @@ def _tuning_spec(
     *,
     lora: bool,
     members: int,
+    one_byte: bool = False,
 ) -> tuple[RunSpec, ContextPlan]:
     from gossamer.cli.length.context import plan_context
     from gossamer.training.inner.workload import workload_of
@@ -354,6 +395,7 @@ def _tuning_spec(
             parameters=model_info.config_info.parameters,
             accelerated=sizing.for_gpus,
             gpu_tokens=gpu_tokens,
+            one_byte=one_byte,
         )
 
     usual, short = (
@@ -388,6 +430,19 @@ def _warn_of_unused_gpu(common: CommandContext) -> None:
 
     if (unused := unused_gpu("auto")) and unused.fix:
         common.hint(f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}")
+
+
+def _one_byte_lines(spec: RunSpec, adapter_values: int) -> list[str]:
+    from gossamer.node.home.config import format_bytes
+    from gossamer.training.one_byte.subspace import BASIS_CODEC
+
+    if not spec.one_byte:
+        return []
+    subspace = format_bytes(BASIS_CODEC.size_bytes(adapter_values))
+    return [
+        f"traffic  at most {spec.one_byte.probes} one-byte probes per member and step, and fewer on slow links",
+        f"         each member first downloads a subspace of about {subspace}, computed from the founder's data",
+    ]
 
 
 def _gguf_lines(pretrained: Pretrained) -> list[str]:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import contextlib
 import os
-import shlex
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Literal
@@ -34,6 +33,7 @@ from gossamer.cli.inputs.shared_data import (
 from gossamer.cli.length.options import LengthOptions
 from gossamer.cli.spec_file import NewFile, check_not_exists, data_flags, write_run
 from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
 from gossamer.node.home.folder import AlreadyRunning
 from gossamer.node.hub_data import HubName
 from gossamer.node.run_options import load_run_config
@@ -112,6 +112,8 @@ def continue_last(
             why=f"{'the last run' if run is None else f'the run {run[:16]}'} in this home has no checkpoint",
             fix=["train first: gossamer run", "or name the home of a node that has trained: --home PATH"],
         )
+    if past.spec.one_byte and (share_data or asked.patience):
+        raise typer.BadParameter("one-byte mode supports neither --share-data nor --patience")
     if home.lock_holder() is not None:
         raise AlreadyRunning(
             "the node in this home is running",
@@ -144,12 +146,12 @@ def continue_last(
         **({"shared_data": to_builtins(spec.shared_data)} if spec.shared_data else {}),
     }
     lines = [
-        f"from     {_ORIGINS[which]}{before}",
+        f"from     {'' if spec.one_byte else _ORIGINS[which]}{before}",
         *(context.lines() if context else ()),
         *length.lines(),
         *_sharing_lines(past.spec, spec),
         f"written  {file}: {spec.train.steps:,} more steps",
-        f"next     {shlex.join(['gossamer', 'run', '--run', str(file), *flags])}",
+        f"next     {shell.join(['gossamer', 'run', '--run', str(file), *flags])}",
         "others   this is a new run, so invite them again once it has started: gossamer invite",
     ]
     common.print(result, escape(common.target.adapt("\n".join(lines))))

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import os
+import shutil
 import subprocess
 import sys
 import threading
@@ -163,7 +164,7 @@ def up(
         return
     import trio
 
-    from gossamer.cli.testnet.folder import LaunchPlan, with_legacy_defaults
+    from gossamer.cli.testnet.folder import LaunchPlan, supervisor_home, with_legacy_defaults
     from gossamer.cli.testnet.live_view import view_for
     from gossamer.cli.testnet.report import FinalReport, check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
@@ -173,6 +174,21 @@ def up(
     spec = length.spec
     if run is None and not fresh:
         spec = with_legacy_defaults(folder, spec)
+    if spec.one_byte:
+        from gossamer.node.model.subspace_files import FOLDER
+        from gossamer.node.one_byte.building import with_subspace
+
+        if fresh:
+            shutil.rmtree(supervisor_home(folder).data_folder / FOLDER, ignore_errors=True)
+
+        config = NodeConfig(
+            base_path=base,
+            data_path=data_path,
+            columns=tuple(map("=".join, columns.pairs)),
+            device=device or "auto",
+        )
+        with common.activity("calibrating the run"):
+            spec = trio.run(with_subspace, spec, config, supervisor_home(folder))
     plan = LaunchPlan(
         folder,
         spec,
@@ -215,7 +231,8 @@ def up(
     if report is None:
         raise KeyboardInterrupt
     check_weights(report)
-    if isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec) and not spec.one_byte:
+    has_examples = isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec)
+    if has_examples and not spec.probes_weights:
         common.hint(f"\ntalk to it: gossamer chat --home {shell.quote(display_path(folder / 'node-1'))}")
 
 

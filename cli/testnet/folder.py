@@ -30,6 +30,7 @@ from gossamer.common.system.files import delete_tree, write_text
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
+from gossamer.node.model.subspace_files import copy_subspace
 from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.placement import measure_gpus
@@ -88,6 +89,8 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
         node.settings["wait_for"] = str(plan.nodes)
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     _assign_devices([*swarm, *alone], plan)
+    for node in (*swarm, *alone):
+        copy_subspace(plan.spec, supervisor_home(plan.folder), node.home)
     return swarm, alone
 
 
@@ -96,7 +99,7 @@ def _assign_devices(nodes: list[NodeProcess], plan: LaunchPlan) -> None:
     configs = [load_config(node.home.config_file, {}, {"device": plan.device}).config for node in nodes]
     gpus = {} if {config.device for config in configs} == {"cpu"} else measure_gpus()
     devices = {"cpu": detect_capabilities(torch.device("cpu")), **gpus}
-    model = None if plan.spec.one_byte else find_local_model(plan.spec, plan.base)
+    model = None if plan.spec.probes_weights else find_local_model(plan.spec, plan.base)
     if model is not None and (work := workload_of(plan.spec, model.pretrained.config)):
         check_node_count(configs, devices, plan.spec, work)
     for node, config in zip(nodes, with_shares(configs, devices), strict=True):
@@ -133,9 +136,8 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     """Return a node that trains in a separate run on the same data as ``node-<number>``."""
     # A different name gives a different run id, so a baseline node can never join another node.
     name = f"alone-{number}"
-    spec = msgspec.structs.replace(
-        plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=ScheduleSpec(preset="final-only")
-    )
+    schedule = plan.spec.schedule if plan.spec.one_byte else ScheduleSpec(preset="final-only")
+    spec = msgspec.structs.replace(plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=schedule)
     spec_file = plan.folder / f"{name}.toml"
     write_text(spec_file, spec_as_toml(spec))
     node = _node(plan, name, number, port, spec_file, alone=True)

@@ -25,7 +25,7 @@ from gossamer.cli.testnet.folder import (
 )
 from gossamer.cli.testnet.live_view import NodeRow, SupervisorView
 from gossamer.cli.testnet.node_process import NodeProcess, StallDetector
-from gossamer.cli.testnet.report import FinalReport, build_report, with_merged_loss
+from gossamer.cli.testnet.report import AloneResult, FinalReport, build_report, with_merged_loss
 from gossamer.common.background import open_service_nursery
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import final_error
@@ -242,6 +242,7 @@ class Supervisor:
                 with_merged_loss(report, evaluation["loss"]),
                 held_out_bytes=evaluation["held_out_bytes"],
                 held_out_digest=evaluation["held_out_digest"],
+                alone=[await self._with_own_loss(result) for result in report.alone],
             )
         else:
             report = msgspec.structs.replace(report, held_out_bytes=0)
@@ -257,6 +258,14 @@ class Supervisor:
             exported=exported["path"],
             exported_bytes=exported["bytes"],
         )
+
+    async def _with_own_loss(self, result: AloneResult) -> AloneResult:
+        """In one-byte mode, a baseline node has no merge at which it would measure its loss."""
+        node = next(node for node in self._nodes if node.name == result.name)
+        if not (self._plan.spec.one_byte and node.finished):
+            return result
+        evaluation = await node.ask("evaluate", Evaluate(which="live"))
+        return msgspec.structs.replace(result, loss=evaluation["loss"])
 
     @contextlib.asynccontextmanager
     async def _showing(self, doing: str) -> AsyncIterator[None]:

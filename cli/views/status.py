@@ -394,6 +394,14 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
         ("probes", f"{probes.applied:,} applied{also}   {probes.logs} logs{forked}"),
         ("state", f"{state}   {probes.agree} of {alive} other live members agree"),
     ]
+    if probes.per_step is not None:
+        how = (
+            "from two forward passes" if probes.forward_only else "from a gradient, as far as the links allow"
+        )
+        lines += [
+            ("pace", f"{pluralize(probes.per_step, 'probe')} per step, {how}"),
+            *_held_out_lines(status),
+        ]
     if probes.ceiling is not None:
         text = f"with {probes.ceiling:.0f} peers like this one, applying probes takes as long as probing"
         lines.append(("ceiling", text))

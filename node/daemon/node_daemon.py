@@ -298,9 +298,8 @@ async def _finish(
     after = status.last_merge.loss_merged if status.last_merge else None
     if after is None and "merged" in node.options.measures and not node.pause.is_active:
         try:
-            after = (await commands.evaluate(Evaluate(which="anchor" if status.last_merge else "live")))[
-                "loss"
-            ]
+            is_shared = status.last_merge or status.records
+            after = (await commands.evaluate(Evaluate(which="anchor" if is_shared else "live")))["loss"]
         except GossamerError as error:
             log.warning("cannot measure the final held-out loss", reason=error.what)
     if data.has_only_resumed:

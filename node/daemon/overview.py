@@ -20,7 +20,9 @@ from gossamer.gossip.discovery.messages import (
 )
 from gossamer.node.mode import Mode
 from gossamer.node.model.base import files_ref, weights_ref
+from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.node import Node
+from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.intervals import MergeTraffic
@@ -61,6 +63,8 @@ class OverviewServer:
         """Return the base model's config, and the size of its files."""
         files, weights = files_ref(self._node.spec), weights_ref(self._node.spec)
         config, size = "", sum(ref.size for ref in (files, weights) if ref is not None)
+        if isinstance(mode := self._node.mode, AdapterMode):
+            size += subspace_ref(self._node.spec, mode.learner.subspace.layers).size
         if files is not None:
             with contextlib.suppress(BlobMissing):
                 blob = bytes(await self._node.store.view(files))

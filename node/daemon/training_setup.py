@@ -5,7 +5,7 @@ from __future__ import annotations
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 from types import NoneType
@@ -32,10 +32,15 @@ from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.model.base import files_ref, start_ref, weights_ref
 from gossamer.node.model.base_location import remember_base
 from gossamer.node.model.base_source import BaseSource
+from gossamer.node.model.execution_plan import plan_execution
 from gossamer.node.model.notes import log_model_notes
+from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.providers import BaseProviders
 from gossamer.node.model.service import ModelService
+from gossamer.node.model.subspace_files import own_subspace
+from gossamer.node.model.trained_precision import remember_precision
 from gossamer.node.node import rate_limiter_for
+from gossamer.node.one_byte.building import load_adapter_model
 from gossamer.node.shared_data.source import DataSource
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
@@ -43,10 +48,13 @@ from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare, Progress, Restore, Skip
 from gossamer.training.inner.tasks import Task, load_data
+from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.base_weights import BaseError, shapes_of
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
+from gossamer.training.one_byte.subspace import Subspace
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from gossamer.training.spec.sections import OneByteSpec
@@ -61,7 +69,7 @@ log = structlog.get_logger()
 
 @dataclass(frozen=True, slots=True)
 class Training:
-    learner: BuiltinHandle | ProgramHandle | OneByteLearner
+    learner: BuiltinHandle | ProgramHandle | OneByteLearner | AdapterLearner
     model: ModelAccess
     launcher: TrainerLauncher | None = None
 
@@ -92,7 +100,7 @@ async def open_training(
             stack.callback(launcher.close)
             training = await launcher.start(compute)
         await remember_base(context.disk, spec, config.base_path)
-        await log_model_notes(training.model.facts, context.disk)
+        await log_model_notes(training.model.facts, context.disk, is_one_byte=bool(spec.one_byte))
         yield training
 
 
@@ -225,11 +233,43 @@ async def _gather(first: Callable[[], Awaitable[S]], second: Callable[[], Awaita
     return results["first"], results["second"]
 
 
-async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:
+async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner | AdapterLearner:
     await in_thread(warn_of_unused_gpu, context.config, context.home.adapt_commands)
     await in_thread(check_data, context.home.data_folder, context.config, context.spec)
+    if context.spec.lora:
+        return await _load_adapter_learner(context, source)
     with explain_out_of_memory("loading the model", remedy="use a machine with more memory"):
         return await _load_one_byte(context, source)
+
+
+async def _load_adapter_learner(context: DaemonContext, source: BaseSource) -> AdapterLearner:
+    spec, config, home, files = context.spec, context.config, context.home, files_ref(context.spec)
+    assert files is not None
+    assert spec.lora is not None
+    pretrained, run_folder = await source.pretrained(files, spec), home.run_folder(run_id(spec))
+    plan = await in_thread(plan_execution, config, spec, pretrained.config, run_folder)
+    assert plan is not None
+    remember_precision(run_folder, resolve_device(config.device).type, plan.base_dtype)
+    folder = await _model_folder(context, source, pretrained)
+    log.info("loading the model and the data", activity=True)
+    model = await in_thread(
+        load_adapter_model, spec, config, home.data_folder, context.identity.peer, pretrained, plan, folder
+    )
+    packed = await source.subspace(subspace_ref(spec, model.layers), own_subspace(home, spec))
+    subspace = await in_thread(Subspace, packed, model.layers, spec.lora)
+    ref = start_ref(spec, subspace.size)
+    start = None if ref is None else await replace(source, path=None).start(ref, model.layout, spec)
+    return await in_thread(
+        partial(
+            AdapterLearner,
+            spec,
+            model,
+            subspace,
+            run=run_id(spec),
+            start=start,
+            forward_only=plan.forward_only,
+        )
+    )
 
 
 async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:
@@ -270,4 +310,5 @@ async def _holders(context: DaemonContext) -> BaseProviders:
         agent=AGENT,
         limits=context.limits,
         limiter=rate_limiter_for(context.config.download_bytes_per_s_max),
+        is_slow=bool(context.spec.one_byte and context.spec.lora),
     )

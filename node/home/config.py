@@ -288,6 +288,13 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             " about a third more time. auto uses it in as few layers as memory allows, and on in all."
         ),
     ] = "auto"
+    forward_only: Annotated[
+        bool,
+        _about(
+            "In one-byte mode with adapters, train with two forward passes per step. That needs only the memory of"
+            " inference, but learns less. It is also chosen if nothing else fits."
+        ),
+    ] = False
     fast_paths: Annotated[
         bool,
         _about(

@@ -73,8 +73,8 @@ class AdaptersOnHub(PretrainedError):
 
 
 def weights_ref(spec: RunSpec) -> BlobRef | None:
-    """Return the blob of a one-byte run's base weights, or None if they are randomly initialized."""
-    if not isinstance(spec.one_byte, OneByteSpec) or not spec.one_byte.base:
+    """Return the blob of a one-byte run's base weights, or None if they are random or have adapters."""
+    if not spec.one_byte or not spec.one_byte.base or spec.lora:
         return None
     return BlobRef(root=bytes.fromhex(spec.one_byte.base), size=4 * spec.model.parameters)
 
@@ -152,7 +152,20 @@ def pack_adapter(folder: Path, spec: RunSpec) -> bytes:
     return FP32.encode(AdapterStart(folder).values(spec))
 
 
+def adapters_in_one_byte_mode(origin: object) -> PretrainedError:
+    return PretrainedError(
+        f"one-byte mode cannot start from the adapters in {origin}",
+        why="it trains adapters of its own form",
+        fix=[
+            "start from the whole tuned model, as gossamer export --merged writes it",
+            "or extend a one-byte run: gossamer train continue more.toml",
+        ],
+    )
+
+
 async def _based_on_adapter(spec: RunSpec, model: HuggingFaceSpec, folder: Path) -> RunSpec:
+    if spec.one_byte:
+        raise adapters_in_one_byte_mode(folder)
     adapter = AdapterFolder.read(folder)
     if adapter.has_hub_base:
         # Asking the hub again could move the revision of a run that has begun.
@@ -175,7 +188,7 @@ async def _based_on_model(
     if model.attachments:
         pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
     one_byte = spec.one_byte
-    if isinstance(one_byte, OneByteSpec):
+    if one_byte and spec.probes_weights:
         weights = await trio.to_thread.run_sync(pretrained.read_weights, folder)
         ref, _ = await manifest_of(base_to_bytes(weights))
         one_byte = msgspec.structs.replace(one_byte, base=ref.root.hex())
@@ -210,16 +223,21 @@ def _inspect_config(spec: RunSpec, model: HuggingFaceSpec, config: str) -> huggi
         sized = msgspec.structs.replace(
             model, files=_PLACEHOLDER_HASH, files_bytes=1, parameters=info.parameters
         )
-        if isinstance(spec.one_byte, OneByteSpec):
+        if spec.probes_weights:
             check_one_byte_size(sized)
     except ValueError as error:
         adapters = ["train adapters: add a section [model.lora] to the run spec", "or choose a smaller model"]
         raise PretrainedError(
             f"this {info.architecture} is too large: {error}",
             why="all trained parameters are sent to every member",
-            fix="choose a smaller model" if isinstance(spec.one_byte, OneByteSpec) else adapters,
+            fix=[
+                "write a run with adapters: gossamer train new run.toml --one-byte --model NAME",
+                "or choose a smaller model",
+            ]
+            if spec.one_byte
+            else adapters,
         ) from error
-    if isinstance(spec.one_byte, OneByteSpec):
+    if spec.probes_weights:
         info.check_one_byte(freeze_towers=model.freeze_towers)
     if model.lora is not UNSET:
         skeleton = huggingface.build(

@@ -28,6 +28,7 @@ from gossamer.node.model.base import pack_adapter, pack_model, pack_start
 from gossamer.node.model.fetch import HubSource, SegmentFetch
 from gossamer.node.model.files import FOLDER, ModelFolder
 from gossamer.node.model.providers import BaseProviders
+from gossamer.node.model.subjects import MODEL, SUBSPACE, Subject
 from gossamer.training.codecs.codec import check_finite, tensor_in
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.adapter_folder import is_adapter, model_folder
@@ -38,7 +39,6 @@ from gossamer.training.models.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained_weights import write_index
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import OneByteSpec
 
 log = structlog.get_logger()
 
@@ -75,6 +75,12 @@ class BaseSource:
         own = None if self.path is None else partial(_packed_weights, self.path, shapes, pretrained)
         return base_from_bytes(bytes(await self._obtain(ref, own, strict=True)), shapes)
 
+    async def subspace(self, ref: BlobRef, own: Path | None) -> Data:
+        """Return the subspace ``ref`` of a one-byte run. ``own`` is a file that may hold it."""
+        return await self._obtain(
+            ref, None if own is None else partial(_file_contents, own), strict=False, subject=SUBSPACE
+        )
+
     async def start(self, ref: BlobRef, layout: ParameterLayout, spec: RunSpec) -> Tensor:
         """Return the initial values of the trained parameters, flattened in ``layout`` order."""
         own = None
@@ -108,7 +114,12 @@ class BaseSource:
         return folder.path
 
     async def _obtain(
-        self, ref: BlobRef, own: Callable[[], Awaitable[Sequence[bytes]]] | None, *, strict: bool
+        self,
+        ref: BlobRef,
+        own: Callable[[], Awaitable[Sequence[bytes]]] | None,
+        *,
+        strict: bool,
+        subject: Subject = MODEL,
     ) -> Data:
         """Return the blob ``ref``. ``own`` produces local candidates; with ``strict``, one of them must match."""
         with contextlib.suppress(BlobMissing):
@@ -126,7 +137,7 @@ class BaseSource:
                 )
         if data is None:
             with self.downloading():
-                data = await self.providers.fetch(ref)
+                data = await self.providers.fetch(ref, subject)
         await self.store.put(data, owner="base", sync=True)
         return data
 
@@ -158,7 +169,7 @@ async def _packed_files(folder: Path, spec: RunSpec) -> list[bytes]:
     pretrained = await trio.to_thread.run_sync(Pretrained.read, folder)
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.attachments:
         pretrained = await trio.to_thread.run_sync(pretrained.with_attachments, folder)
-    if not isinstance(spec.one_byte, OneByteSpec):
+    if not spec.probes_weights:
         pretrained = await pack_model(folder, pretrained)
     return [form.to_bytes() for form in [pretrained, *pretrained.earlier_forms()]]
 
@@ -170,6 +181,10 @@ def _with_local_attachments(pretrained: Pretrained, folder: Path) -> Pretrained:
     except PretrainedError as error:
         log.warning("exports will lack the model's license and other attachments", reason=error.what)
         return pretrained
+
+
+async def _file_contents(file: Path) -> list[bytes]:
+    return [await trio.Path(file).read_bytes()]
 
 
 async def _packed_start(path: Path, layout: ParameterLayout) -> list[bytes]:

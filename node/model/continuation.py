@@ -11,9 +11,11 @@ from contextlib import suppress
 import msgspec
 from torch import Tensor
 
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import WeightsKind
 from gossamer.node.model.last_result import open_store, stored_model, stored_weights
+from gossamer.node.model.one_byte_result import stored_coordinates
 from gossamer.node.model.past_runs import PastRun
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.layout import ParameterLayout
@@ -32,15 +34,24 @@ async def continue_run(
     The caller must hold the home's lock. Raises GossamerError if there are no weights.
     """
     model, layout = await stored_model(home, run, run.spec)
-    weights, _ = await stored_weights(home, run, layout, which)
-    if model is not None and model.spec.lora:
+    if spec.one_byte and spec.lora:
+        weights, _ = await stored_coordinates(LocalDisk(home.run_folder(run.id)), run, layout, which)
+    else:
+        weights, _ = await stored_weights(home, run, layout, which)
+    if model is not None and model.spec.lora and not spec.one_byte:
         spec = _with_continued_lora(spec, model)
         _, extended = await stored_model(home, run, spec)
         weights = _rearranged(weights, layout, extended)
     store = await open_store(home, run)
     start = await store.put(memory_of(weights), owner="start", sync=True)
-    optimizer = spec.optimizer if learning_rate is None else with_learning_rate(spec.optimizer, learning_rate)
-    return msgspec.structs.replace(spec, init="shared", start=start.root.hex(), optimizer=optimizer)
+    spec = msgspec.structs.replace(spec, init="shared", start=start.root.hex())
+    if learning_rate is None:
+        return spec
+    if spec.one_byte:
+        return msgspec.structs.replace(
+            spec, one_byte=msgspec.structs.replace(spec.one_byte, step_size=learning_rate)
+        )
+    return msgspec.structs.replace(spec, optimizer=with_learning_rate(spec.optimizer, learning_rate))
 
 
 def _with_continued_lora(spec: RunSpec, model: TunedModel) -> RunSpec:

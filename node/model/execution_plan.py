@@ -2,9 +2,11 @@
 
 from __future__ import annotations
 
+import contextlib
 from dataclasses import replace
 from pathlib import Path
 
+import msgspec
 import structlog
 import torch
 from msgspec import UNSET
@@ -13,7 +15,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import hub
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
 from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, step_cost
@@ -50,6 +52,9 @@ def plan_execution(
     if bytes_per_s is None:
         return plan
     if cost.is_hopeless and plan.stream_from == "disk" and config.base_streaming == "auto":
+        if spec.one_byte and not plan.forward_only:
+            lighter = msgspec.structs.replace(config, forward_only=True)
+            return plan_execution(lighter, spec, model, download_folder, machine)
         raise disk_too_slow(cost, bytes_per_s, folder)
     return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
 
@@ -72,7 +77,13 @@ def plan_within_settings(
         checkpoint_activations=config.checkpoint_activations,
         fast_paths=config.fast_paths,
     )
-    return plan_memory(machine, work, preferences)
+    if not (spec.one_byte and spec.lora):
+        return plan_memory(machine, work, preferences)
+    preferences = replace(preferences, compile=False)
+    if not config.forward_only:
+        with contextlib.suppress(FitError):
+            return plan_memory(machine, work, preferences)
+    return plan_memory(machine, work, replace(preferences, forward_only=True, fast_paths=False))
 
 
 def measure_cost(

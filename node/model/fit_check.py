@@ -36,7 +36,7 @@ class _Question(msgspec.Struct, frozen=True):
 
 
 _SETTINGS = (
-    *("device", "memory_bytes_max", "ram_bytes_max", "compile", "fast_paths"),
+    *("device", "memory_bytes_max", "ram_bytes_max", "compile", "forward_only", "fast_paths"),
     *("base_precision", "base_streaming", "checkpoint_activations"),
 )
 
@@ -45,8 +45,8 @@ def check_fit(spec: RunSpec, model_config: str, config: NodeConfig) -> Fit:
     """Return whether this machine can train ``spec``. ``model_config`` is a Hugging Face model's config.json."""
     if spec.is_custom:
         return Fit(None, "that depends on the program that trains the run")
-    if spec.one_byte:
-        return Fit(None, "memory is not planned in one-byte mode")
+    if spec.probes_weights:
+        return Fit(None, "memory is not planned in one-byte mode without adapters")
     if isinstance(spec.model, HuggingFaceSpec) and not model_config:
         return Fit(None, "no member has described the model; joining checks it before the download")
     question = _Question(

@@ -12,7 +12,6 @@ from typing import Any, Literal, TypeVar
 
 import torch
 import trio
-from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.buffers import Data
@@ -35,6 +34,7 @@ from gossamer.node.model.base import build_builtin_model, files_ref
 from gossamer.node.model.base_location import base_files
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.files import FOLDER
+from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
 from gossamer.node.model.past_runs import PastRun
 from gossamer.node.model.program_state import unmerged_tensors
 from gossamer.node.model.results import write_result
@@ -78,10 +78,10 @@ async def last_checkpoint(home: Home, run: PastRun) -> tuple[Tensor, dict[str, s
     missing = f"the run {run.spec.name} has left no weights in this home"
     if checkpoint is None:
         raise GossamerError(missing, why="no checkpoint was taken", fix="start the node again: gossamer run")
-    if run.spec.one_byte is not UNSET:
+    if run.spec.probes_weights:
         raise GossamerError(
             missing,
-            why="in one-byte mode the weights are rebuilt from the probe logs",
+            why="in one-byte mode without adapters, the weights are rebuilt from the probe logs",
             fix=[
                 "export them from a running node: gossamer run, and then gossamer export --out base.safetensors",
                 "then start the new run with: --base base.safetensors",
@@ -107,7 +107,10 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         request,
         run.spec,
         model,
-        Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), weights_hash(values)),
+        Weights(
+            unmerged_tensors(home.run_folder(run.id)) | layout.views(values),
+            provenance.state or weights_hash(values),
+        ),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
         provenance=provenance,
         record=training_record(history, provenance.curve.summary()),
@@ -121,6 +124,9 @@ async def stored_weights(
 ) -> tuple[Tensor, Provenance]:
     """Return the flat weights that ``which`` selects, and where they come from. Raises GossamerError."""
     disk = LocalDisk(home.run_folder(run.id))
+    if run.spec.one_byte and run.spec.lora:
+        coordinates, provenance = await stored_coordinates(disk, run, layout, which)
+        return await flat_adapters(await open_store(home, run), run, layout, coordinates), provenance
     state, curve = await STATE_FILE.load(disk) or NodeState(), await read_curve(disk)
     provenance = Provenance(state.tokens_merged, state.loss_at_start, curve=curve)
     if (

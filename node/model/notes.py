@@ -15,7 +15,7 @@ SEPARATE_DOCUMENTS = "separate-documents"
 log = structlog.get_logger()
 
 
-async def log_model_notes(facts: ModelFacts, disk: Disk) -> None:
+async def log_model_notes(facts: ModelFacts, disk: Disk, *, is_one_byte: bool = False) -> None:
     """``disk`` is the run's folder."""
     if facts.is_multimodal:
         log.info("only the text decoder of this multimodal model learns")
@@ -27,7 +27,9 @@ async def log_model_notes(facts: ModelFacts, disk: Disk) -> None:
         log.warning(
             f"this run cannot learn {token_list(facts.unlearnable_tokens)}, so answers may lack them or never end",
             why="the base model was never trained on these tokens, and their embeddings are frozen",
-            fix="list them as model.lora.train_tokens in a new run    or, for those of the chat template, build on"
+            fix="start from a model that knows them, such as an instruct model    or, write the run without --one-byte"
+            if is_one_byte
+            else "list them as model.lora.train_tokens in a new run    or, for those of the chat template, build on"
             " this run: gossamer train continue more.toml --data PATH",
         )
     if facts.packs_documents:

@@ -61,6 +61,8 @@ def copy_base_from_past_runs(home: Home, spec: RunSpec) -> None:
     wanted = [] if spec.start is UNSET else [spec.start]
     if isinstance(spec.model, HuggingFaceSpec) and spec.model.files:
         wanted.append(spec.model.files)
+    if spec.one_byte and spec.lora:
+        wanted.append(spec.one_byte.base)
     if spec.shared_data:
         wanted.append(spec.shared_data.listing)
     blobs = home.run_folder(run_id(spec)) / BLOBS

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from msgspec import UNSET
-
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import spec_based_on
@@ -23,7 +21,7 @@ async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | No
         return data_folder is not None and Home.at(data_folder).run_folder(run).exists()
 
     def check_fits(model: str) -> None:
-        if spec.one_byte is UNSET:
+        if not spec.probes_weights:
             plan_execution(config, spec, model)
 
     return await spec_based_on(spec, config.base_path, has_run=has_run, before_download=check_fits)

@@ -75,7 +75,7 @@ def write_result(
                 shared=shared,
                 tokens=provenance.tokens,
                 loss_before=provenance.loss_at_start,
-                loss_after=None if merge is None else merge.loss_merged,
+                loss_after=provenance.loss if merge is None else merge.loss_merged,
                 merge=None if merge is None else merge.height,
                 record=record,
                 plain_completions=plain_completions,

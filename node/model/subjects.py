@@ -14,16 +14,18 @@ class Subject:
     noun: str
     full_name: str
     option: str
-    """The option that passes a local copy."""
+    """The option that passes a local copy, if there is one."""
     error: type[GossamerError]
 
     def unavailable(self, why: str) -> GossamerError:
         return self.error(
             f"the {self.full_name} of this run could not be fetched",
             why=why,
-            fix=f"join with an invite from a running member, or pass your own copy: {self.option} PATH",
+            fix="join with an invite from a running member"
+            + (f", or pass your own copy: {self.option} PATH" if self.option else ""),
         )
 
 
 MODEL = Subject("model", "base model", "--base", BaseError)
+SUBSPACE = Subject("subspace", "subspace", "", BaseError)
 DATA = Subject("data", "shared data", "--data", DataError)

@@ -49,9 +49,10 @@ class AppliedProbes:
     def take_step(self, log: bytes, first: int, clock: int) -> ProbeResult:
         """Probe the next minibatch, and apply the result to this node's weights at once."""
         probed = self.learner.probe(log, first)
-        own = ProbeRun(log, first, clock, probed.probes)
-        self.learner.apply([own])
-        self._ahead.append(own)
+        if probed.probes:
+            own = ProbeRun(log, first, clock, probed.probes)
+            self.learner.apply([own])
+            self._ahead.append(own)
         return probed
 
     def apply(self, added: Sequence[ProbeBatch], removed: Sequence[ProbeBatch]) -> None:

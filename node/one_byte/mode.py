@@ -23,8 +23,10 @@ from gossamer.gossip.probes.batches import LogRules
 from gossamer.gossip.probes.broadcast import LogBroadcast
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.loss_monitor import advice
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.base import files_ref, weights_ref
+from gossamer.node.model.one_byte_result import check_kind
 from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import ProbeSnapshots
@@ -85,7 +87,9 @@ class OneByteMode:
         )
         self.logs = self.keeper.logs
         self.applied = self.keeper.applied
-        self.broadcast = LogBroadcast(self._contact.swarm, self.logs, changed=self._on_new_batches)
+        self.broadcast = LogBroadcast(
+            self._contact.swarm, self.logs, changed=self._on_new_batches, is_slow=spec.lora is not None
+        )
         self.snapshots = ProbeSnapshots(
             self._contact.swarm,
             self._contact.registers,
@@ -219,12 +223,7 @@ class OneByteMode:
 
     async def weights(self, which: WeightsKind) -> Weights:
         """Return the weights with all counted probes applied, and their state hash. They are both live and anchor."""
-        if which == "best":
-            raise GossamerError(
-                "this run has no best merge",
-                why="one-byte mode has no merges",
-                fix="use the current weights: --which live",
-            )
+        check_kind(which)
         while True:
             weights = await self.keeper.on_training_worker(self.keeper.weights)
             if weights is not None:
@@ -256,6 +255,7 @@ class OneByteMode:
     def problems(self) -> list[str]:
         return [
             self._divergence_problem(),
+            self._overflow_problem(),
             *self._contact.problems(),
             self._node.losses.problem(finished=self._node.phase == "finished"),
             self._node.stall_problem(),
@@ -276,6 +276,14 @@ class OneByteMode:
             f"this node is waiting for probes from other members: it has made as many as log_share_percent"
             f" ({self._one_byte.log_share_percent}) allows one member, and no other member is adding any. Invite"
             " more members: gossamer invite"
+        )
+
+    def _overflow_problem(self) -> str:
+        if not self.keeper.is_near_overflow:
+            return ""
+        return (
+            "a weight has grown to over 8 times the largest base weight of its tensor. At twice that size it overflows,"
+            f" which ruins the model. {advice(self._node.spec, 'lower')}"
         )
 
     def _divergence_problem(self) -> str:
@@ -394,17 +402,35 @@ class OneByteMode:
 
     async def persist(self) -> None:
         self._node.changed.notify()  # Wake the training task if it is waiting for log capacity.
-        with trio.move_on_after(STOP_TIMEOUT_S):
+        with trio.move_on_after(self._stop_timeout_s()):
             await self._idle.wait()
             await self.keeper.apply_changes()
             await self.keeper.save()
 
+    def _stop_timeout_s(self) -> float:
+        return STOP_TIMEOUT_S
+
+    async def _has_work(self) -> bool:
+        return self.learner.step < self._node.spec.train.steps and not self._node.is_stopping
+
     async def _train(self) -> None:
-        """Probe until all steps are taken, pausing whenever this node's share of the probes is used up."""
-        author, probes = self.author, self._one_byte.probes
         self._idle = trio.Event()
         await self._node.wait_for_release()
-        while self.learner.step < self._node.spec.train.steps and not self._node.is_stopping:
+        while True:
+            await self._work()
+            if not self._node.is_stopping:
+                self._node.phase = "finished"
+            self._idle.set()
+            self._node.changed.notify()
+            await self._node.changed.wait()
+            while not await self._has_work():
+                await self._node.changed.wait()
+            self._idle = trio.Event()
+
+    async def _work(self) -> None:
+        """Probe until there is nothing to do, pausing whenever this node's share of the probes is used up."""
+        author, probes = self.author, self._one_byte.probes
+        while await self._has_work():
             if author.has_conflict:
                 await self._start_new_log("it was continued elsewhere")
             elif author.stranded:
@@ -412,20 +438,21 @@ class OneByteMode:
             if author.capacity < probes and author.unsealed:
                 await self._seal()
             if author.capacity < probes:
+                if self._node.is_stopping:
+                    break
                 self._node.phase = "waiting"
                 await self._node.changed.wait()
                 continue
-            self._node.phase = "training"
+            if not self._node.is_stopping:
+                self._node.phase = "training"
+            if not author.unsealed:
+                self._began_batch_s = trio.current_time()
             await self._take_step()
-            aged_s = trio.current_time() - self._began_batch_s
-            if author.capacity < probes or aged_s >= self._one_byte.batch_s_max:
+            is_old = trio.current_time() - self._began_batch_s >= self._one_byte.batch_s_max
+            if author.unsealed and (author.capacity < probes or is_old):
                 await self._seal()
         if author.unsealed:
             await self._seal()
-        if not self._node.is_stopping:
-            self._node.phase = "finished"
-        self._idle.set()
-        self._node.changed.notify()
 
     async def _start_new_log(self, why: str) -> None:
         log.warning("starting another log", why=why, log=self.author.log.hex())
@@ -433,17 +460,20 @@ class OneByteMode:
         self.author.start_new_log()
 
     async def _take_step(self) -> None:
-        author = self.author
-        began_s = trio.current_time()
-        if not author.unsealed:
-            self._began_batch_s = began_s
-        tokens = self.learner.tokens
-        cost_s = self._one_byte.probes * self._node.runtime.costs.step_s
-        clock = author.clock
+        await self._train_step(cost_s=self._one_byte.probes * self._node.runtime.costs.step_s)
+
+    async def _train_step(self, *, cost_s: float) -> None:
+        began_s, tokens = trio.current_time(), self.learner.tokens
+        loss = await self._probe(cost_s=cost_s)
+        self._node.record_steps(
+            1, self.learner.tokens - tokens, loss, max(trio.current_time() - began_s, 1e-6)
+        )
+
+    async def _probe(self, *, cost_s: float) -> float:
+        author, clock = self.author, self.author.clock
         probed = await self.keeper.take_step(author.log, author.next, clock, cost_s=cost_s)
         author.add(probed.probes, clock)
-        elapsed_s = max(trio.current_time() - began_s, 1e-6)
-        self._node.record_steps(1, self.learner.tokens - tokens, probed.loss, elapsed_s)
+        return probed.loss
 
     async def _seal(self) -> None:
         """Sign, store and push the pending probes. Afterwards the weights include only probes that count."""

@@ -33,7 +33,6 @@ from gossamer.node.runtime import Runtime
 from gossamer.node.status import LogVerification
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.one_byte.learner import ProbeLearner, ProbeResult
-from gossamer.training.spec.sections import OneByteSpec
 
 STATE_HASH_S = 1.0
 CHECKPOINT_S = 20.0
@@ -66,8 +65,6 @@ class ProbeKeeper:
         self._rules = rules
         self._checkpoints = checkpoints
         self._changed = changed
-        assert isinstance(learner.spec.one_byte, OneByteSpec)
-        self._probes_per_step = learner.spec.one_byte.probes
         self._archived: set[bytes] = set()
         """Hashes of the batches that are in a segment."""
         self._to_apply: deque[ProbeBatch] = deque()
@@ -79,6 +76,7 @@ class ProbeKeeper:
         self._hashed_s = self._saved_s = -math.inf
         self._probe_s = self._apply_s = 0.0
         """Moving averages of the time to evaluate a probe, and to apply another member's."""
+        self.is_near_overflow = False
         self.problem = ""
         """User-facing reason why writing fails; empty if it works."""
 
@@ -159,7 +157,7 @@ class ProbeKeeper:
     async def take_step(self, log_name: bytes, first: int, clock: int, *, cost_s: float) -> ProbeResult:
         step = partial(self.applied.take_step, log_name, first, clock)
         probed, took_s = await self.on_training_worker(partial(_timed, step), cost_s=cost_s)
-        self._probe_s = _smoothed(self._probe_s, took_s / len(probed.probes))
+        self._probe_s = _smoothed(self._probe_s, took_s / max(1, len(probed.probes)))
         return probed
 
     async def undo_uncounted(self) -> None:
@@ -168,10 +166,7 @@ class ProbeKeeper:
     async def apply_changes(self) -> None:
         async with self._applying:
             await self._drain()
-        # A step's probes may survive, here or at peers, even if its checkpoint did not.
-        taken = self.applied.probes_of(self._runtime.signer.peer) // self._probes_per_step
-        if taken > self.learner.step:
-            self.learner.step = taken
+        self.learner.recover_steps(self.applied.probes_of(self._runtime.signer.peer))
 
     async def _drain(self) -> None:
         """Process the queues batch by batch, so that steps and evaluations can interleave. Safe to cancel."""
@@ -289,6 +284,7 @@ class ProbeKeeper:
             await self.save()
 
     def _exact_digest(self) -> bytes | None:
+        self.is_near_overflow |= self.learner.is_near_overflow()
         exact = self.applied.exact and self.applied.probes == self.logs.probes
         return self.learner.digest() if exact else None
 

@@ -29,7 +29,7 @@ from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, source_of
 from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
-from gossamer.training.inner.tasks import build_task, data_digest, load_data
+from gossamer.training.inner.tasks import Task, build_task, data_digest, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device, unused_gpu
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -125,33 +125,47 @@ def build_trainer(
 ) -> T:
     """Load the model, whose weights are in ``folder`` if it has any, and the data. Raises GossamerError."""
     spec, config, peer = spec_from_bytes(setup.spec), setup.config, setup.peer
-    run, device = run_id(spec), resolve_device(config.device)
-    part = None if spec.shared_data else config.part  # Members divide shared data by themselves.
-    with explain_out_of_memory("loading the model", remedy=smaller_weights_remedy(device.type, plan)):
-        data = load_data(spec, data_location(setup.data_folder, config, spec))
-        task = build_task(
-            spec,
-            data,
-            part=part,
-            seed=run + peer.encode(),
-            generator=init_generator(spec, peer),
-            device=device,
-            pretrained=pretrained,
-            folder=folder,
-            base_dtype=plan.base_dtype if plan else "fp32",
-            streaming=streaming_of(plan),
-        )
-        if task.summary:
-            log.info("learning from", data=task.summary)
-        if isinstance(task, LanguageTask) and task.length_warning:
-            what, fix = task.length_warning
-            log.warning("some records are not trained whole", why=what, fix=fix)
-        if plan:
-            log.info("training", how=plan.summary)
+    remedy = smaller_weights_remedy(resolve_device(config.device).type, plan)
+    with explain_out_of_memory("loading the model", remedy=remedy):
+        task = load_task(spec, config, setup.data_folder, peer, pretrained, plan, folder)
         set_activity("loading the model")
-        if config.threads:
-            torch.set_num_threads(config.threads)
-        return kind(spec, data, run=run, peer=peer, part=part, device=config.device, task=task, plan=plan)
+        unused = DataLocation(None)
+        return kind(
+            spec, unused, run=run_id(spec), peer=peer, part=None, device=config.device, task=task, plan=plan
+        )
+
+
+def load_task(
+    spec: RunSpec,
+    config: NodeConfig,
+    data_folder: Path,
+    peer: str,
+    pretrained: Pretrained | None,
+    plan: MemoryPlan | None,
+    folder: Path | None,
+) -> Task:
+    task = build_task(
+        spec,
+        load_data(spec, data_location(data_folder, config, spec)),
+        part=None if spec.shared_data else config.part,  # Members divide shared data by themselves.
+        seed=run_id(spec) + peer.encode(),
+        generator=init_generator(spec, peer),
+        device=resolve_device(config.device),
+        pretrained=pretrained,
+        folder=folder,
+        base_dtype=plan.base_dtype if plan else "fp32",
+        streaming=streaming_of(plan),
+    )
+    if task.summary:
+        log.info("learning from", data=task.summary)
+    if isinstance(task, LanguageTask) and task.length_warning:
+        what, fix = task.length_warning
+        log.warning("some records are not trained whole", why=what, fix=fix)
+    if plan:
+        log.info("training", how=plan.summary)
+    if config.threads:
+        torch.set_num_threads(config.threads)
+    return task
 
 
 def warn_of_unused_gpu(config: NodeConfig, adapt_commands: Callable[[str], str] = str) -> None:

@@ -40,7 +40,7 @@ alternatives. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are exp
 RECIPE = """
 With `recipe = 2`, these defaults replace those above, according to the model. An empty cell means that the default
 above applies. A section with another `kind` takes none of these values. Text and records also get `data.reader = 2`.
-One-byte mode takes only that and `init = "shared"`.
+One-byte mode without adapters takes only that and `init = "shared"`.
 """
 TRAIN_NEW_NOTES = f"""
 `gossamer train new` writes `recipe = 2`, the keys that are most often edited, and those that differ from the recipe.
@@ -145,13 +145,14 @@ def _recipe_table() -> str:
         "Own loop": {"kind": "custom"},
     }
     columns = [dict(_flattened(recipe_defaults({"model": model}))) for model in models.values()]
+    columns.append(dict(_flattened(recipe_defaults({"model": models["With LoRA"], "one_byte": {}}))))
     sections = [field.encode_name for field in msgspec.structs.fields(RunSpec)]
     keys = dict.fromkeys(key for column in columns for key in column)
     rows = (
         [f"`{key}`", *(toml_value(column[key]) if key in column else "" for column in columns)]
         for key in sorted(keys, key=lambda key: sections.index(key.partition(".")[0]))
     )
-    return table(["Key", *models], rows)
+    return table(["Key", *models, "One-byte with LoRA"], rows)
 
 
 def _flattened(fields: Table, prefix: str = "") -> Iterator[tuple[str, Any]]:

@@ -19,6 +19,9 @@ MXFP4_BYTES = 0.5 + 1 / 32
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
 
+FORWARD_ONLY_BYTES = 8
+"""The same without gradients: the adapters, and the subspace that they are computed from."""
+
 SWARM_BYTES, SMALL_SWARM_BYTES, SMALL_SWARM_MAX = 12, 24, 1 << 30
 """Host bytes per trainable parameter for global weights and merges. Small models get more, up to 1 GiB in all."""
 
@@ -46,7 +49,9 @@ FUSING_EXPERTS_LAYERS = 1.5
 
 def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
     """Return the estimated peak memory on the device, in bytes."""
-    weights = _resident_bytes(workload, plan) + workload.trained * TRAINED_BYTES
+    weights = _resident_bytes(workload, plan) + workload.trained * (
+        FORWARD_ONLY_BYTES if plan.forward_only else TRAINED_BYTES
+    )
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
     if machine.shares_system_memory:
         if (
@@ -60,7 +65,7 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
     """Return the system memory for the swarm's state, and for any layers that are streamed from there."""
     swarm = max(SWARM_BYTES * workload.trained, min(SMALL_SWARM_BYTES * workload.trained, SMALL_SWARM_MAX))
-    swarm += SHARED_BUFFER_BYTES * workload.trained
+    swarm = 0 if plan.forward_only else swarm + SHARED_BUFFER_BYTES * workload.trained
     return swarm + (streamed_bytes(workload, plan) if plan.stream_from == "ram" else 0)
 
 
@@ -130,6 +135,8 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
     tokens, layers = plan.rows * workload.context, len(workload.layers)
     saved, temporary = (tokens * size for size in _layer_bytes_per_token(machine, workload, plan))
     loss = tokens * workload.width * OUTSIDE_LAYERS_BYTES + _loss_bytes(workload, tokens)
+    if plan.forward_only and not plan.stream_from:
+        return max(temporary, loss)
     if not plan.checkpoint_activations:
         return layers * saved + max(temporary, loss)
     pass_tokens = (plan.pass_rows or workload.step_rows) * workload.context if plan.stream_from else tokens

@@ -32,6 +32,8 @@ class MemoryPlan:
     checkpoint_activations: bool = False
     compile: bool = False
     has_frozen_base: bool = False
+    forward_only: bool = False
+    """True if no gradient is computed, which only one-byte mode allows."""
     stream_from: StreamSource | None = None
     """Where the frozen decoder layers are kept if they are streamed through the device. None keeps all on it."""
     resident_layers: int = 0

@@ -46,6 +46,7 @@ class Preferences:
     base_precision: Literal["auto", "fp32", "bf16", "4bit"] = "auto"
     base_streaming: Literal["auto", "off", "ram", "disk"] = "auto"
     checkpoint_activations: Literal["auto", "on", "off"] = "auto"
+    forward_only: bool = False
     fast_paths: bool = True
 
 
@@ -125,6 +126,7 @@ def _draft(
         rows=1,
         has_frozen_base=bool(workload.frozen),
         fast_paths=preferences.fast_paths,
+        forward_only=preferences.forward_only,
     )
 
 
@@ -227,12 +229,14 @@ def _summary(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) 
         parts.append(f"{plan.pass_rows * workload.context:,} tokens per pass")
     elif plan.rows < workload.batch:
         parts.append(f"micro-batches of {plan.rows} out of {workload.batch} sequences")
-    if plan.checkpoint_activations and not plan.stream_from:
+    if plan.checkpoint_activations and not (plan.stream_from or plan.forward_only):
         layers = len(workload.layers)
         share = f" in {plan.checkpointed_layers(layers)} of {layers} layers" if plan.stored_layers else ""
         parts.append(f"activation checkpointing{share}")
     if plan.compile:
         parts.append("compiled")
+    if plan.forward_only:
+        parts.append("forward passes only")
     needed = _gib(memory_needed(machine, workload, plan))
     return f"{', '.join(parts)}: about {needed} of {_gib(machine.memory)} {'allowed' if machine.is_limited else 'free'}"
 

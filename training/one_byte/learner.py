@@ -1,4 +1,4 @@
-"""The learner of one-byte mode: makes probes on local data and applies everyone's probes to the weights.
+"""The learner of one-byte mode without adapters: makes probes on local data and applies everyone's to the weights.
 
 The integer state is a pure function of the base weights and the set of applied probes, regardless of their
 author or order (``training.one_byte.integer_state``). Making a probe does not change it. The caller must
@@ -77,7 +77,7 @@ class ProbeResult:
 
 
 class ProbeLearner(Protocol):
-    """The interface between a one-byte node and its model. ``OneByteLearner`` implements it in production."""
+    """The interface between a one-byte node and its model. ``OneByteLearner`` and ``AdapterLearner`` implement it."""
 
     @property
     def spec(self) -> RunSpec: ...
@@ -90,10 +90,16 @@ class ProbeLearner(Protocol):
         """Tokens in those minibatches."""
 
     def probe(self, log: bytes, first: int) -> ProbeResult:
-        """Make ``one_byte.probes`` probes on the next minibatch, numbered from ``first`` in ``log``. Applies none."""
+        """Make up to ``one_byte.probes`` probes in the next step, numbered from ``first`` in ``log``. Applies none."""
 
     def apply(self, added: Sequence[ProbeRun], removed: Sequence[ProbeRun] = ()) -> None:
         """Apply the probes in ``added`` and undo those in ``removed``."""
+
+    def recover_steps(self, own_probes: int) -> None:
+        """Advance the step count to match this member's probes, which may survive a checkpoint that was lost."""
+
+    def is_near_overflow(self) -> bool:
+        """Return whether any weight exceeds half of the integer range."""
 
     def size_of(self, run: ProbeRun) -> float:
         """Return the total distance that ``run`` moves each weight: the sum of step size times gradient magnitude."""
@@ -190,6 +196,14 @@ class OneByteLearner:
         self.state.add(self._moves(added), self._one_byte.table)
         self.state.subtract(self._moves(removed), self._one_byte.table)
         self.state.derive(self._weights)
+
+    def recover_steps(self, own_probes: int) -> None:
+        if (taken := own_probes // self._one_byte.probes) > self.step:
+            self.step = taken
+
+    def is_near_overflow(self) -> bool:
+        lowest, highest = self.state.values.aminmax()
+        return max(-int(lowest), int(highest)) >= 1 << 30
 
     def size_of(self, run: ProbeRun) -> float:
         spec = self._one_byte

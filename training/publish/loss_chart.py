@@ -47,7 +47,7 @@ def _draw_training(axes: Axes, record: TrainingRecord) -> None:
 
 
 def _draw_held_out(axes: Axes, record: TrainingRecord) -> None:
-    axes.set_title("Held-out loss of the merged model")
+    axes.set_title("Held-out loss of the shared model")
     axes.plot([point.step for point in record.held_out], [point.loss for point in record.held_out], "k.-")
     if (best := record.best) is not None:
         label = f"best: merge {best.merge:,}"

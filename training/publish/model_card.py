@@ -223,8 +223,9 @@ def _loss_section(record: TrainingRecord) -> Iterator[str]:
         yield f"![Loss by step]({CHART})"
     if record.held_out:
         yield (
-            f"The merged model's loss on a fixed sample of {record.sample_tokens:,} tokens from the exporting"
-            " member's held-out data. It can differ from the losses above, which cover all of that data."
+            f"The {'merged ' if record.merges else ''}model's loss on a fixed sample of {record.sample_tokens:,} tokens"
+            " from the exporting member's held-out data."
+            " It can differ from the losses above, which cover all of that data."
         )
         rows = [
             (
@@ -234,7 +235,8 @@ def _loss_section(record: TrainingRecord) -> Iterator[str]:
             )
             for point in _points_to_list(record)
         ]
-        yield _table(("Merge", "Step", "Held-out loss"), rows)
+        first = 0 if record.merges else 1  # One-byte mode has no merges.
+        yield _table(("Merge", "Step", "Held-out loss")[first:], [row[first:] for row in rows])
 
 
 def _points_to_list(record: TrainingRecord) -> list[HeldOutPoint]:

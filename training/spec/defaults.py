@@ -101,6 +101,7 @@ def fine_tuning_run(
     parameters: int,
     accelerated: bool,
     gpu_tokens: int = TOKENS_PER_STEP,
+    one_byte: bool = False,
 ) -> RunSpec:
     """Return the spec of a run that fine-tunes ``model``. ``accelerated`` is true if members have GPUs."""
     on_cpu = CPU_SHORT_CONTEXT if model.context >= CPU_SHORT_CONTEXT else CPU_TOKENS_PER_STEP
@@ -110,4 +111,5 @@ def fine_tuning_run(
     if not accelerated:
         steps = min(steps, max(TUNING_STEPS_MIN, CPU_WORK_BUDGET // (max(1, parameters) * tokens)))
     train = {"steps": steps, "batch": batch}
-    return _new_run(name, model=model, data={"source": source}, train=train)
+    mode: dict[str, object] = {"one_byte": {}} if one_byte else {}
+    return _new_run(name, model=model, data={"source": source}, train=train, **mode)

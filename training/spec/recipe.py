@@ -68,6 +68,22 @@ _CLASSIFIER: Table = {
     "merge": _MERGE,
 }
 
+_ONE_BYTE_ADAPTERS: Table = {
+    "init": "shared",
+    "data": {"held_out_bytes": TUNING_HELD_OUT_BYTES},
+    "one_byte": {
+        "step_size": 0.07,
+        "epsilon": 0.1,
+        "probes": 960,
+        "batch_records": 4096,
+        "batch_s_max": 4.0,
+        # Snapshots discard old probes, which the two sides of a long partition would then be unable to exchange.
+        "snapshot_records": 1 << 20,
+        "log_allowance": 1 << 30,
+        "log_reach": 1 << 30,
+    },
+}
+
 
 def _fine_tuning(*, has_adapters: bool) -> Table:
     return _DILOCO | {
@@ -97,8 +113,10 @@ def with_recipe(fields: Table) -> Table:
 def recipe_defaults(fields: Table) -> Table:
     """Return the defaults for the kind of run that ``fields`` describes. The fields need not be valid."""
     match fields:
+        case {"one_byte": _, "model": {"lora": _}}:
+            defaults = _ONE_BYTE_ADAPTERS
         case {"one_byte": _}:
-            defaults: Table = {"init": "shared"}
+            defaults = {"init": "shared"}
         case {"model": {"kind": "huggingface"} as model}:
             defaults = _fine_tuning(has_adapters="lora" in model)
         case {"model": {"kind": "custom"}}:

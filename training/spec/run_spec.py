@@ -18,7 +18,15 @@ from gossamer.common import cbor
 from gossamer.common.errors import Fix, GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
-from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec, ModelSpec, Section
+from gossamer.training.spec.models import (
+    CustomSpec,
+    GptSpec,
+    HuggingFaceSpec,
+    LoraSpec,
+    MlpSpec,
+    ModelSpec,
+    Section,
+)
 from gossamer.training.spec.recipe import LATEST, Table, with_recipe
 from gossamer.training.spec.sections import (
     AdamWSpec,
@@ -184,6 +192,15 @@ class RunSpec(Section, frozen=True):
         return isinstance(self.model, CustomSpec)
 
     @property
+    def lora(self) -> LoraSpec | None:
+        return (self.model.lora or None) if isinstance(self.model, HuggingFaceSpec) else None
+
+    @property
+    def probes_weights(self) -> bool:
+        """True in one-byte mode without adapters, where the base model's own weights are the integer state."""
+        return self.one_byte is not UNSET and self.lora is None
+
+    @property
     def shared_data(self) -> SharedDataSpec | None:
         """The data that all members download, or None if no data travels between them."""
         return (self.data.shared or None) if isinstance(self.data, TextDataSpec | JsonlDataSpec) else None
@@ -234,17 +251,17 @@ class RunSpec(Section, frozen=True):
                 raise ValueError(f"one-byte mode does not use the [{section}] section: remove it")
         if self.outliers != "leave-out":
             raise ValueError("one-byte mode does not use outliers: remove it")
-        if self.start is not UNSET:
+        if self.start is not UNSET and self.lora is None:
             raise ValueError("one-byte mode takes its initial weights from one_byte.base: remove start")
         if self.train.accumulate is not UNSET:
             raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
         if self.train.patience is not UNSET:
-            raise ValueError("one-byte mode has no held-out curve to stop on: remove train.patience")
+            raise ValueError("one-byte mode does not support early stopping: remove train.patience")
         if self.train.sampling is not UNSET:
             raise ValueError("one-byte mode does not divide data among members: remove train.sampling")
-        if isinstance(self.model, HuggingFaceSpec) and self.model.lora is not UNSET:
-            raise ValueError("one-byte mode does not support adapters: remove model.lora")
-        if isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):
+        if self.lora is not None:
+            self._check_one_byte_adapters(spec, self.lora)
+        elif isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):
             raise ValueError(
                 "model.files and one_byte.base must match: remove both and pass the directory with --base"
             )
@@ -254,11 +271,28 @@ class RunSpec(Section, frozen=True):
                 "all probes of a step are sent in one batch"
             )
 
+    def _check_one_byte_adapters(self, spec: OneByteSpec, lora: LoraSpec) -> None:
+        if self.recipe_number < 2:
+            raise ValueError("one-byte mode with adapters needs recipe = 2 at the top of the file")
+        for key in ("trained", "halvings", "clip", "table", "pool"):
+            if getattr(spec, key) != getattr(OneByteSpec(), key):
+                raise ValueError(f"one-byte mode with adapters does not use one_byte.{key}: remove it")
+        for key in ("freeze_a", "train_tokens", "from_adapter"):
+            if getattr(lora, key):
+                raise ValueError(f"one-byte mode does not support model.lora.{key}: remove it")
+        if lora.rank > ONE_BYTE_RANK_MAX:
+            raise ValueError(
+                f"one-byte mode trains rank x rank values per layer: set model.lora.rank to {ONE_BYTE_RANK_MAX} or less"
+            )
+        if spec.base and isinstance(self.model, HuggingFaceSpec) and not self.model.files:
+            raise ValueError("one_byte.base is filled in when the run starts: remove it")
+
 
 PAIR_BYTES_MAX = 1 << 30
 """Limit on one exchange of ``outer.kind = pairs``, whose vectors are all held in memory."""
 
 ONE_BYTE_PARAMETERS_MAX = 1 << 28
+ONE_BYTE_RANK_MAX = 64
 
 
 def check_one_byte_size(model: ModelSpec) -> None:

@@ -369,45 +369,49 @@ OuterSpec: TypeAlias = PlainOuterSpec | NesterovSpec | PairsSpec
 
 
 class OneByteSpec(Section, frozen=True):
-    """One-byte mode: zeroth-order training for very slow networks. A probe measures the slope of the loss
-    along a random direction with two forward passes. Members send that slope as one byte, and every member
-    applies every probe.
+    """One-byte mode, for very slow or intermittent links. Members send probes, which are one-byte moves along shared
+    random directions, and every member applies every probe. With `[model.lora]`, it trains small adapters. Without,
+    it trains the weights themselves with two forward passes per probe, which is far slower.
     """
 
     base: Annotated[str, Meta(pattern=r"^([0-9a-f]{64})?\Z")] = ""
-    """Hash of the base weights, in hex. `--base` fills it in. If empty, all members start from the same
-    random weights.
+    """Hash of the adapters' subspace or else of the base weights, in hex. It is filled in when the run starts. If it
+    stays empty, all members start from the same random weights.
     """
     trained: Annotated[
         tuple[Annotated[str, Meta(min_length=1, max_length=256)], ...], Meta(max_length=64)
     ] = ("*",)
     """Glob patterns for the names of the parameters to train, such as `*.bias`. All others stay frozen.
-    Training fewer parameters makes probes less noisy and cheaper to apply.
+    Training fewer parameters makes probes less noisy and cheaper to apply. Not allowed with adapters.
     """
     step_size: LearningRate = 1e-4
-    """Learning rate: each probe moves every trained parameter by this value times the measured slope. Lower
-    it if the loss rises.
+    """Learning rate. Lower it if the loss rises. With adapters, it is the peak length of a step in calibrated units,
+    which suits any model. Without, each probe moves every trained parameter by this value times the measured slope.
     """
     halvings: Annotated[tuple[Annotated[int, Meta(ge=1, le=2**53)], ...], Meta(max_length=32)] = ()
-    """Learning-rate decay: the swarm-wide probe counts at which `step_size` is halved, in ascending order."""
+    """Learning-rate decay: the swarm-wide probe counts at which `step_size` is halved, in ascending order. Not allowed
+    with adapters, whose rate follows a cosine.
+    """
     clip: Annotated[float, Meta(ge=1e-6, le=1e6)] = 10.0
     """The largest slope that a byte can encode, in loss per unit step along a direction. Larger slopes are
     clipped, and slopes below about 1/240 of it round to zero. One probe moves a parameter by at most
-    `step_size` x `clip`.
+    `step_size` x `clip`. Not allowed with adapters.
     """
     epsilon: Annotated[float, Meta(ge=1e-6, le=1.0)] = 1e-3
-    """Perturbation size: a probe evaluates the loss with each trained parameter shifted by plus and minus
-    this value. Raise it if rounding noise hides the difference.
+    """Perturbation size: the two forward passes of a probe shift each trained parameter, or with adapters all
+    together, by plus and minus this value. Raise it if rounding noise hides the difference.
     """
     probes: Annotated[int, Meta(ge=1, le=1024)] = 1
-    """Probes per step, all on the same minibatch. Each costs two forward passes. At most `batch_records`."""
+    """Probes per step, at most `batch_records`. With adapters, members send fewer if the links are too slow. Without,
+    each costs two forward passes on the same minibatch.
+    """
     table: Literal["log", "sign"] = "log"
     """How a byte encodes the slope. `log` keeps its sign and its magnitude on a logarithmic scale. `sign`
-    keeps only whether the loss rose or fell.
+    keeps only whether the loss rose or fell. Not allowed with adapters.
     """
     pool: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
     """Size of a fixed pool of directions that all probes share, or 0 to give each probe its own. A pool
-    bounds the cost of applying any number of probes, which helps large swarms.
+    bounds the cost of applying any number of probes, which helps large swarms. Not allowed with adapters.
     """
     batch_records: Annotated[int, Meta(ge=1, le=4096)] = 64
     """The most probes that are signed and sent in one batch. Larger batches spread the cost of the signature

@@ -50,7 +50,7 @@ def with_untrained_tokens(spec: RunSpec, pretrained: Pretrained, folder: Path) -
     """Add the untrained tokens of the model in ``folder`` to ``model.lora.train_tokens``, unless that is empty."""
     model = spec.model
     assert isinstance(model, HuggingFaceSpec)
-    if spec.recipe_number < 2 or model.lora is UNSET or model.lora.train_tokens == ():
+    if spec.recipe_number < 2 or model.lora is UNSET or model.lora.train_tokens == () or spec.one_byte:
         return spec
     if not supports_deltas(huggingface.build(pretrained.config, torch.device("meta"))):
         return spec

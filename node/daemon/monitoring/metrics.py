@@ -69,6 +69,11 @@ GAUGES: tuple[tuple[str, str, Read], ...] = (
     ),
     ("gossamer_sent_today_bytes", "Bytes sent since 00:00 UTC.", lambda s: s.bytes_sent_today),
     ("gossamer_received_today_bytes", "Bytes received since 00:00 UTC.", lambda s: s.bytes_received_today),
+    (
+        "gossamer_held_out_loss",
+        "Loss of the last evaluated shared model on a fixed sample of held-out data.",
+        lambda s: s.curve.points[-1].loss if s.curve and s.curve.points else None,
+    ),
     ("gossamer_disk_bytes", "Bytes on disk in the blob store.", lambda s: s.disk_bytes),
     ("gossamer_checkpoint_step", "The step that a restart would resume from.", lambda s: s.checkpoint_step),
 )
@@ -87,11 +92,6 @@ def _best(read: Callable[[CurvePoint], float]) -> Read:
 
 
 GOSSIP_GAUGES: tuple[tuple[str, str, Read], ...] = (
-    (
-        "gossamer_held_out_loss",
-        "Loss of the last evaluated merge on a fixed sample of held-out data.",
-        lambda s: s.curve.points[-1].loss if s.curve and s.curve.points else None,
-    ),
     ("gossamer_best_held_out_loss", "Loss of the best merge on that sample.", _best(lambda p: p.loss)),
     ("gossamer_best_merge_height", "Number of the best merge.", _best(lambda p: p.height)),
     ("gossamer_merge_height", "Number of the last merge.", _merge(lambda m: m.height)),

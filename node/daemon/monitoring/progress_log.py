@@ -77,7 +77,7 @@ class RunSummary:
             shell.join(["gossamer", "train", "continue", "more.toml", *self._data_flags()])
         )
         fix = "to start over, change `name` in the run spec"
-        if not self._spec.one_byte:
+        if not self._spec.probes_weights:
             fix = f"to train further, stop the node and create a new run: {command}    or, {fix}"
         if data_changed:
             log.warning(
@@ -113,7 +113,7 @@ class RunSummary:
         rows += [("warn", f"this node {apart_text(missing)}")] if missing else []
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
         chat = self._chat_command()
-        rows += chat.items() if linger or status.records is None else []
+        rows += chat.items() if linger or not self._spec.probes_weights else []
         export = self._export_command(status)
         rows.append(("export", export))
         if linger:
@@ -142,14 +142,16 @@ class RunSummary:
             state = f"is at {steps_text(status.step, status.steps_total)}"
             commands["resume"] = "start your program again"
         else:
-            lost = status.step - status.checkpoint_step if status.records is None else 0
+            lost = 0 if self._spec.probes_weights else status.step - status.checkpoint_step
             outcome = (
                 f"the last {pluralize(lost, 'step')} will be repeated" if lost > 0 else "nothing is lost"
             )
             state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
             commands["resume"] = self._adapt_commands("gossamer run")
-        # In one-byte mode only a running node can export.
-        if (status.last_merge if status.is_custom else status.checkpoint_step) and status.records is None:
+        # In one-byte mode without adapters, only a running node can export.
+        if (
+            status.last_merge if status.is_custom else status.checkpoint_step
+        ) and not self._spec.probes_weights:
             commands |= self._chat_command()
             commands["export"] = self._export_command(status)
         rows = [("stopped", f'the run "{status.run_name}" {state}'), *commands.items()]

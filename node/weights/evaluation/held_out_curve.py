@@ -15,17 +15,17 @@ from dataclasses import dataclass
 from functools import partial
 
 import structlog
-import torch
 import trio
 from msgspec.structs import replace
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
+from gossamer.node.curve.measuring import TimeBudget, is_point_due, measurement_of
 from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.runtime import Runtime
-from gossamer.node.status import CurvePoint, MergeReport
+from gossamer.node.status import MergeReport
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
@@ -34,33 +34,7 @@ from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()
 
-TIME_SHARE = 0.025
-"""The share of training time to spend on measurements. It leaves room below 3% for one that is slower than expected."""
-GAP_SHARE = 0.02
-"""Points are at least this fraction of the steps so far apart, so that a long run writes the best merge rarely."""
-BLOCKS = 16
 TIMINGS_KEPT = 5
-LOSS_MAX = 1000.0
-"""The loss of a single target is capped at this value, which also stands in for one that is not a number."""
-
-
-class TimeBudget:
-    """Allows a measurement once enough training time has accumulated to pay for it."""
-
-    def __init__(self) -> None:
-        self.training_s = self.spent_s = 0.0
-        self._fastest_s: float | None = None
-
-    def allows_measurement(self) -> bool:
-        # One slow measurement, such as the first, is paid for but does not predict the next.
-        return self.spent_s + (self._fastest_s or 0.0) <= TIME_SHARE * self.training_s
-
-    def expect(self, seconds: float) -> None:
-        self._fastest_s = min(seconds, self._fastest_s or math.inf)
-
-    def spend(self, seconds: float) -> None:
-        self.expect(seconds)
-        self.spent_s += seconds
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,8 +95,7 @@ class CurveRecorder:
 
     def offer(self, merge: AdoptedMerge) -> None:
         """Start measuring ``merge`` in the background if a point is due."""
-        is_due = merge.step >= (1 + GAP_SHARE) * self.curve.last_step and self.budget.allows_measurement()
-        is_due &= not self._trainer.is_released
+        is_due = is_point_due(self.curve, self.budget, merge.step) and not self._trainer.is_released
         if self._evaluator and is_due and self._merges_in.statistics().tasks_waiting_receive:
             self._merges_in.send_nowait(merge)
 
@@ -222,9 +195,7 @@ class CurveRecorder:
             parts.append(await self._evaluator.piece_losses(piece, weights))
             # Waiting for the running slice of inner steps costs no training time.
             seconds += trio.current_time() - max(asked_s, self._slice_ended_s)
-        losses = torch.cat(parts).double().nan_to_num(nan=LOSS_MAX).clamp(max=LOSS_MAX)
-        blocks = [block.mean().item() for block in losses.tensor_split(min(BLOCKS, len(losses)))]
-        return Measurement(CurvePoint(step=step, height=height, loss=losses.mean().item()), blocks), seconds
+        return measurement_of(parts, step=step, height=height), seconds
 
     async def _save_with_best(self, curve: Curve, best: BestMerge, weights: Tensor) -> None:
         try:

@@ -10,11 +10,11 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.cli.commands.node import prepare_home
+from gossamer.node.curve.measuring import TimeBudget
 from gossamer.node.daemon.control.socket import NoDaemon, ask
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights import drivers
-from gossamer.node.weights.evaluation.held_out_curve import TimeBudget
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.test_daemon import daemon_main

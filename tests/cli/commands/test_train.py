@@ -288,3 +288,18 @@ def test_a_model_that_cannot_become_gguf_is_reported(gossamer, tmp_path, activat
     done = gossamer("train", "new", "run.toml", "--model", "./base", "--lora")
     assert done.code == ExitCode.OK, done.err
     assert ("not as GGUF" not in done.out) == is_convertible
+
+
+def test_one_byte_flag_writes_a_run_with_adapters(tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
+    save_model(tmp_path / "base")
+    file, model = tmp_path / "run.toml", ["--model", str(tmp_path / "base")]
+    assert main(["train", "new", str(file), "--one-byte", *model, "--steps", "50"]) == ExitCode.OK
+    spec, output = load_run_spec(file), capfd.readouterr().out
+    assert spec.lora
+    assert not spec.probes_weights
+    assert spec.train.steps == 50
+    assert "[optimizer]" not in file.read_text()
+    assert f"at most {spec.one_byte.probes} one-byte probes" in output
+    assert "--private" in output
+    for flags in ([], [*model, "--public"], [*model, "--share-data"], [*model, "--patience", "5"]):
+        assert main(["train", "new", str(tmp_path / "other.toml"), "--one-byte", *flags]) == ExitCode.USAGE

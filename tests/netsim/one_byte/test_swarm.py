@@ -469,3 +469,14 @@ async def test_weights_converge_after_random_faults_with_snapshots(autojump_cloc
 @pytest.mark.parametrize("seed", range(200))
 async def test_weights_converge_after_random_faults_for_200_seeds(autojump_clock: object, seed: int) -> None:
     await run_random_faults(seed, SNAPPING)
+
+
+async def test_weights_that_are_about_to_overflow_are_reported(autojump_clock: object) -> None:
+    async with brief_world(1, 1) as sim:
+        (node,) = await sim.start_all()
+        await trio.sleep(3)
+        assert not node.problems()
+        node.mode.learner.state.values[0] = -(1 << 30) - (1 << 29)
+        await all_finish(sim, within_s=120)
+        assert "At twice that size it overflows" in node.current_problem()
+        assert "lower step_size" in node.current_problem()

@@ -20,7 +20,13 @@ MODEL = '[model]\nkind = "huggingface"\nname = "a/b"\ncontext = 16\n'
         (ONE_BYTE.format(top='outliers = "keep"', more=""), "use outliers"),
         (ONE_BYTE.format(top=f'start = "{"ab" * 32}"', more=""), "remove start"),
         (ONE_BYTE.format(top="", more="[train]\naccumulate = 2\n"), "train.accumulate"),
-        (ONE_BYTE.format(top="", more=f"{MODEL}[model.lora]\nrank = 4\n"), "model.lora"),
+        (ONE_BYTE.format(top="", more=f"{MODEL}[model.lora]\nrank = 4\n"), "needs recipe = 2"),
+        (ONE_BYTE.format(top="recipe = 2", more=f"{MODEL}[model.lora]\nrank = 65\n"), "rank to 64 or less"),
+        (
+            ONE_BYTE.format(top="recipe = 2", more=f"{MODEL}[model.lora]\nfreeze_a = true\n"),
+            "model.lora.freeze_a",
+        ),
+        (ONE_BYTE.format(top="recipe = 2", more=f"pool = 4\n{MODEL}[model.lora]\n"), "one_byte.pool"),
         (
             ONE_BYTE.format(top="", more="probes = 9\nbatch_records = 8\n"),
             "one_byte.batch_records",

@@ -173,7 +173,9 @@ export class HeldOutLoss extends LossChart {
   describe(step) {
     const { best } = this;
     const { points, rising, sample_size: size } = this.heldOut;
-    const text = (point) => `${loss(point.loss)} ${point.height ? `at merge ${count(point.height)}` : "before training"}`;
+    // One-byte mode has no merges, and so no best one.
+    const when = (point) => (this.heldOut.best ? `at merge ${count(point.height)}` : `at step ${count(point.step)}`);
+    const text = (point) => `${loss(point.loss)} ${point.height ? when(point) : "before training"}`;
     const shown = step === null ? points.at(-1) : points[nearest(this.curves[0].step, step)];
     const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
     const first = points.length > 1 ? [legendEntry(text(points[0]))] : [];

@@ -1,0 +1,215 @@
+"""One-byte mode with adapters: adds a pace that suits the links, a held-out curve, and averaging after a separation."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Sequence
+from functools import partial
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.members import Member, heartbeat_interval_s
+from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.probes.batches import ProbeBatch
+from gossamer.node.loss_monitor import merged_problem
+from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.model.base import start_ref
+from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
+from gossamer.node.node import Node
+from gossamer.node.one_byte.held_out import HeldOutLosses
+from gossamer.node.one_byte.link_pace import LinkPace
+from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
+from gossamer.node.one_byte.probe_keeper import CHECKPOINT_S
+from gossamer.node.status import NodeStatus
+from gossamer.p2p.transport import PeerId
+from gossamer.training.one_byte.adapter_learner import AdapterLearner, StepLimits
+
+APART_HEARTBEATS = 4.0
+"""Two members are separated if one trains for this many heartbeat intervals without hearing from the other."""
+EXPECTED_BATCHES = 2.5
+"""The expected delay in batch intervals: one to send a probe, one for the batch that reports it, and half to queue."""
+SPLIT_S_MAX = 1800.0
+"""A member that has been silent for this long is no longer expected to fetch what it has missed."""
+
+log = structlog.get_logger()
+
+
+class AdapterMode(OneByteMode):
+    learner: AdapterLearner
+
+    def __init__(self, node: Node[Mode], *, learner: AdapterLearner) -> None:
+        super().__init__(node, learner=learner)
+        self.pace = LinkPace(trio.current_time())
+        self._losses = HeldOutLosses(learner, self.keeper, node.runtime.disk, node.options.measures)
+        self._step_s = self._count_tokens_s = 0.0
+        self._batches_seen: dict[bytes, int] = {}
+        self._heard_s: dict[PeerId, float] = {}
+        """When a batch of each author last arrived."""
+        self._pending_heartbeats: dict[PeerId, int] = {}
+        """The step in each member's latest heartbeat, until the learner has it."""
+
+    async def restore(self) -> None:
+        spec, subspace = self._node.spec, self.learner.subspace
+        for ref in filter(None, (subspace_ref(spec, subspace.layers), start_ref(spec, subspace.size))):
+            self._node.store.pin(ref, "base")  # Newcomers fetch it.
+        await self._losses.restore()
+        await super().restore()
+
+    async def persist(self) -> None:
+        await super().persist()
+        await self._record_tokens()
+
+    def _stop_timeout_s(self) -> float:
+        """Without a checkpoint, the steps since the last one would be repeated."""
+        return super()._stop_timeout_s() + 2 * self._step_s
+
+    async def _record_tokens(self) -> None:
+        await self._losses.record(replace(self._losses.outcome, tokens=self._all_tokens()))
+
+    # --- training -----------------------------------------------------------------------------------------------------
+
+    def heartbeat(self, common: Heartbeat) -> Heartbeat:
+        """Report the last step only once its probes are sent, because the others then consider the run complete."""
+        if self.learner.pending_probes or self.author.unsealed:
+            common = replace(common, step=min(common.step, common.steps_total - 1))
+        return super().heartbeat(common)
+
+    async def _train(self) -> None:
+        if "start" in self._node.options.measures:
+            await self.initial_loss()
+        await super()._train()
+
+    def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        if author != self._contact.local and len(self._pending_heartbeats) < self._contact.limits.members_max:
+            self._pending_heartbeats[author] = beat.step
+        super().on_heartbeat(author, beat)
+
+    async def _has_work(self) -> bool:
+        while self._pending_heartbeats:
+            peer, step = self._pending_heartbeats.popitem()
+            if await self.keeper.on_training_worker(
+                partial(self.learner.on_heartbeat, peer, step, self._apart_s())
+            ):
+                log.info("averaging the progress made while a member was out of reach", peer=peer)
+        return await super()._has_work() or bool(self.learner.pending_probes)
+
+    async def _take_step(self) -> None:
+        if not await super()._has_work():
+            # The rest of the residual is not paced. It is at most one sweep, and the others wait for it.
+            self.learner.limits = StepLimits(self._one_byte.probes, trains=False)
+            await self._probe(cost_s=0.0)
+            return
+        began_s = trio.current_time()
+        for batch in self._newest_batches():
+            self._heard_s[batch.author] = began_s
+            self.pace.heard(batch.clock, began_s, self._expected_delay_s(batch.author))
+            await self.keeper.on_training_worker(
+                partial(self.learner.on_batch, batch.author, self._apart_s())
+            )
+        self.learner.limits = self._step_limits()
+        await self._train_step(cost_s=self._node.runtime.costs.step_s)
+        self._step_s = trio.current_time() - began_s
+        self.learner.trained(self._step_s)
+        if not self._node.is_stopping:
+            await self._losses.after_step(self._step_s)
+        if began_s >= self._count_tokens_s:
+            self._count_tokens_s = began_s + CHECKPOINT_S
+            await self._record_tokens()
+
+    def _step_limits(self) -> StepLimits:
+        now_s, own, members, is_split = trio.current_time(), self._node.steps_per_s, 1.0, False
+        self._heard_s = {
+            peer: at_s for peer, at_s in self._heard_s.items() if now_s - at_s < self._apart_s() / 2
+        }
+        for member in self._contact.members.members(now_s):
+            if (beat := member.heartbeat).leaving or beat.step >= beat.steps_total:
+                continue
+            # On a busy link, batches arrive more reliably than heartbeats.
+            if member.state == "alive" or member.peer in self._heard_s:
+                members += min(1.0, beat.steps_per_s / own) if own and beat.steps_per_s else 1.0
+            else:
+                is_split |= member.unheard_s < SPLIT_S_MAX
+        return StepLimits(self._probes_allowed(is_split=is_split), members)
+
+    def _apart_s(self) -> float:
+        """Heartbeats and batches are noticed only between steps, which may be longer than the heartbeat interval."""
+        interval_s = heartbeat_interval_s(len(self._contact.swarm.alive()), ONE_BYTE_PACE)
+        return APART_HEARTBEATS * max(interval_s, self._step_s)
+
+    def _newest_batches(self) -> list[ProbeBatch]:
+        """Return the last batch of each other log that has grown since the previous call."""
+        seen, self._batches_seen = self._batches_seen, {head.log: head.number for head in self.logs.heads()}
+        grown = (name for name, number in self._batches_seen.items() if number > seen.get(name, number))
+        return [batch for name in grown if name != self.author.log and (batch := self.logs.last(name))]
+
+    def _probes_allowed(self, *, is_split: bool) -> int:
+        now_s, others = trio.current_time(), len(self._contact.swarm.alive()) - 1
+        self.pace.counted(self.logs.probes, now_s)
+        if not others and not self.applied.probes - self.applied.probes_of(self._contact.local):
+            return self._one_byte.probes  # There is no link yet.
+        upload = self._node.options.upload_bytes_per_s_max or math.inf
+        return self.pace.grant(
+            self._one_byte.probes, now_s, rate_max=upload / max(1, others), is_split=is_split
+        )
+
+    def _expected_delay_s(self, author: PeerId) -> float:
+        """Allow for the steps on both sides, because batches are sent and read only between steps."""
+        beat = self._node.heartbeat_of(author)
+        steps_s = sum(1 / speed for speed in (self._node.steps_per_s, beat and beat.steps_per_s) if speed)
+        return EXPECTED_BATCHES * self._one_byte.batch_s_max + 2 * steps_s
+
+    async def wait_finished(self) -> None:
+        await super().wait_finished()
+        if not self._losses.curve.is_complete or self._losses.outcome.state != self.learner.digest().hex():
+            await self._losses.add_point(is_final=True)
+
+    # --- results ------------------------------------------------------------------------------------------------------
+
+    async def weights(self, which: WeightsKind) -> Weights:
+        """Return the shared weights at once. During training, they include probes that are not sent yet."""
+        check_kind(which)
+        return await self.keeper.on_training_worker(
+            lambda: Weights(self.learner.weights(), self.learner.digest())
+        )
+
+    def provenance(self, which: WeightsKind) -> Provenance:
+        outcome = replace(self._losses.outcome, tokens=self._all_tokens())
+        return provenance_of(outcome, self.learner.digest(), self._losses.curve)
+
+    def _all_tokens(self) -> int:
+        others = sum(member.heartbeat.tokens for member in self._contact.members.members(trio.current_time()))
+        return max(self._losses.outcome.tokens, self.learner.tokens + others)
+
+    async def initial_loss(self) -> float | None:
+        try:
+            return await self._losses.initial_loss()
+        except GossamerError as error:
+            log.warning("cannot measure the initial held-out loss", reason=error.what)
+            return None
+
+    async def record_loss(self, weights: Weights, loss: float) -> None:
+        if math.isfinite(loss):
+            measured = replace(self._losses.outcome, loss_after=loss, state=weights.hash.hex())
+            await self._losses.record(replace(measured, tokens=self._all_tokens()))
+
+    def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
+        status, subspace = super().status(common, members), self.learner.subspace
+        probes = 1 if self.learner.forward_only else self.learner.limits.probes
+        return replace(
+            status,
+            parameters_trained=len(subspace.layers) * subspace.rank**2,
+            curve=self._losses.curve.summary(),
+            loss_at_start=self._losses.outcome.loss_before,
+            records=status.records
+            and replace(
+                status.records, ceiling=None, per_step=probes, forward_only=self.learner.forward_only
+            ),
+        )
+
+    def problems(self) -> list[str]:
+        outcome = self._losses.outcome
+        worse = merged_problem(self._node.spec, outcome.loss_after, outcome.loss_before)
+        return [*super().problems(), worse, self._losses.curve.problem()]

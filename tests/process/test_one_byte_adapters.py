@@ -1,0 +1,102 @@
+"""A one-byte fine-tune with real processes, from ``train new`` to an export that peft loads."""
+
+import json
+
+import peft
+import pytest
+import torch
+import transformers
+import trio
+
+from gossamer.cli.testnet.node_process import free_ports
+from tests.process.single_node import SingleNode
+from tests.process.swarm import WAIT_S_MAX, gossamer, until
+from tests.process.test_one_byte import states_agree
+from tests.training.one_byte.adapters import write_texts
+from tests.training.tiny_models import CHATML, save_model
+
+pytestmark = pytest.mark.system
+
+STEPS = 60
+HELD_OUT = ["file 1 line 2 file 3", "file 30 line 7 file 11 line 5"]
+
+
+async def command(*arguments):
+    result = await trio.to_thread.run_sync(gossamer, *arguments, "--json")
+    assert result.returncode == 0, result.stdout + result.stderr
+    return json.loads(result.stdout.splitlines()[-1])
+
+
+@torch.no_grad()
+def loss_with_peft(base, adapters):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(adapters)
+    model = peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained(base), adapters)
+    rows = [torch.tensor([[*tokenizer.encode(text), tokenizer.eos_token_id]]) for text in HELD_OUT]
+    return sum(float(model(row, labels=row).loss) * (row.numel() - 1) for row in rows) / sum(
+        row.numel() - 1 for row in rows
+    )
+
+
+@pytest.mark.timeout(900)
+async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
+    base, data, spec = tmp_path / "base", tmp_path / "data", tmp_path / "run.toml"
+    save_model(base, "llama", chat=CHATML)
+    data.mkdir()
+    write_texts(data / "train.jsonl")
+    (data / "valid.jsonl").write_text("".join(json.dumps({"text": text}) + "\n" for text in HELD_OUT))
+    founder, joiner = SingleNode(tmp_path, "founder"), SingleNode(tmp_path, "joiner")
+    for node in (founder, joiner):
+        node.home.config_file.write_text("lan = false\nupnp = false\n")
+    at_founder, at_joiner = ("--home", founder.home.data_folder), ("--home", joiner.home.data_folder)
+    await command(
+        "train", "new", spec, "--one-byte", "--model", base, "--data", data, "--steps", STEPS, *at_founder
+    )
+    listen, other_listen = (("--listen", f"/ip4/127.0.0.1/tcp/{port}") for port in free_ports(2))
+    start = ("--run", str(spec), "--base", str(base), "--data", str(data), "--private", *listen)
+    joining = ("--data", str(write_texts(tmp_path / "other.jsonl", "line")), *other_listen)
+
+    with founder.running(*start, "--wait-for", "2"):
+        (first,) = await until([founder], lambda statuses: statuses[0].records is not None)
+        invite = (await command("invite", *at_founder))["invite"]
+        with joiner.running(invite, *joining, "--forward-only", verb="join"):
+            await until([founder, joiner], lambda statuses: all(each.checkpoint_step for each in statuses))
+    # Both were killed. The spec file finds its run again, and the joiner remembers its options.
+    with founder.running(*start), joiner.running("--bootstrap", f"{listen[1]}/p2p/{founder.peer}"):
+        both = await until(
+            [founder, joiner],
+            lambda statuses: (
+                all(each.phase == "finished" and each.step == STEPS for each in statuses)
+                and states_agree(statuses)
+            ),
+        )
+        assert [(each.run_id, each.records.forward_only) for each in both] == [
+            (first.run_id, False),
+            (first.run_id, True),
+        ]
+        assert both[0].peers[0].records > STEPS / 2
+        await until(
+            [founder],
+            lambda statuses: statuses[0].loss_at_start and statuses[0].curve.points[-1].step == STEPS,
+        )
+        reported = (await command("eval", "--which", "anchor", *at_founder))["loss"]
+        assert reported < founder.status.loss_at_start - 0.01
+        running = await command("export", "--out", tmp_path / "running", *at_joiner)
+        for node in (founder, joiner):
+            await command("stop", "--home", node.home.data_folder)
+            assert await trio.to_thread.run_sync(node.process.wait, WAIT_S_MAX) == 0
+
+    stopped = await command("export", "--out", tmp_path / "stopped", *at_founder)
+    assert stopped["weights_hash"] == running["weights_hash"] == both[0].records.state
+    assert (
+        len({(tmp_path / name / "adapter_model.safetensors").read_bytes() for name in ("running", "stopped")})
+        == 1
+    )
+    assert loss_with_peft(base, tmp_path / "stopped") == pytest.approx(reported, rel=1e-4)
+    assert f"Held-out loss after | {reported:.4f}" in (tmp_path / "stopped" / "README.md").read_text()
+
+    await command("train", "continue", tmp_path / "more.toml", "--steps", "20", *at_founder)
+    with founder.running("--run", str(tmp_path / "more.toml"), "--data", str(data), *listen):
+        (more,) = await until(
+            [founder], lambda statuses: statuses[0].steps_total == 20 and statuses[0].loss_at_start
+        )
+        assert more.loss_at_start == pytest.approx(reported, rel=1e-4)
