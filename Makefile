@@ -2,7 +2,7 @@
 SHELL := /bin/bash
 .SHELLFLAGS := -euo pipefail -c
 .DELETE_ON_ERROR:
-.PHONY: install wheels demo docs compare test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning quality worth campaign homes clean
+.PHONY: install wheels demo docs compare test test-system test-slow test-gpu test-windows test-cpus test-lowest test-newest test-transformers check unit system stand-in bench experiments one-byte-learning one-byte-tuning quality worth campaign homes clean
 
 # Without cached bytecode, every test process would compile all test files and parts of transformers again.
 unexport PYTHONDONTWRITEBYTECODE
@@ -118,6 +118,9 @@ experiments: $(READY)  ## run the full experiments and write the tables and plot
 
 one-byte-learning: $(READY)  ## one byte per probe against fp32 MeZO on text, four nodes against one; resumable
 	$(BIN)/python -m benchmarks.one_byte.learning
+
+one-byte-tuning: $(READY)  ## one-byte adapters against LoRA, MeZO and merges on slow links; resumable. Options: ARGS=--help
+	for table in alone swarm links; do $(BIN)/python -m benchmarks.one_byte.fine_tuning $$table $(ARGS); done
 
 campaign: $(READY)  ## 500 simulated swarms with random faults; resumable
 	$(BIN)/python -m benchmarks.endurance.campaign

@@ -1,0 +1,144 @@
+"""The specs that ``train new`` writes for a model on a CPU, and production learners for them."""
+
+from __future__ import annotations
+
+import tempfile
+import time
+from collections.abc import Mapping
+from dataclasses import dataclass, replace
+from functools import cache
+from pathlib import Path
+
+import msgspec
+import trio
+from torch import Tensor
+
+from benchmarks.one_byte.fine_tuning.data import KINDS, data_file
+from benchmarks.quality.lockstep import with_overrides
+from gossamer.cli.length.plan import with_warmup_for
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.model import hub
+from gossamer.node.model.base import spec_based_on
+from gossamer.node.model.execution_plan import plan_execution
+from gossamer.training.data.corpus import DataLocation
+from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.tasks import Task, build_task, load_data
+from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device
+from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.one_byte.adapter_learner import AdapterLearner
+from gossamer.training.one_byte.adapter_model import AdapterModel
+from gossamer.training.one_byte.calibration import calibrate
+from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.spec import defaults
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import RunSpec
+
+MODELS = {
+    "distilgpt2": ("distilbert/distilgpt2", "2290a62682d06624634c1f46a6ad5be0f47f38aa"),
+    "pythia-70m": ("EleutherAI/pythia-70m", "a39f36b100fe8a5377810d56c3f4789b9c53ac42"),
+    "pythia-14m": ("EleutherAI/pythia-14m", "cf967c0a9a04383db6f7b1108d86b2962634b4ac"),
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Job:
+    model: str
+    seed: int
+    steps: int
+    changes: tuple[str, ...] = ()
+    """Overrides of the one-byte spec, such as ``one_byte.step_size=0.05``."""
+
+    def spec(self, *, one_byte: bool, lora: bool = True) -> RunSpec:
+        based = _based(self.model)[0].model
+        assert isinstance(based, HuggingFaceSpec)
+        model = msgspec.structs.replace(based, lora=LoraSpec() if lora else msgspec.UNSET)
+        spec = defaults.fine_tuning_run(
+            "compared",
+            model=model,
+            source="jsonl",
+            parameters=model.parameters,
+            accelerated=False,
+            one_byte=one_byte,
+        )
+        spec = msgspec.structs.replace(with_warmup_for(spec, self.steps), seed=self.seed)
+        return with_overrides(spec, self.changes) if one_byte else spec
+
+    def task(self, spec: RunSpec, kind: str) -> Task:
+        """All methods read the same batches, because their order depends only on the seed."""
+        _, pretrained, folder = _based(self.model)
+        location = DataLocation(
+            data_file(kind), cache=Path(tempfile.gettempdir()) / "gossamer-one-byte-tokens"
+        )
+        return build_task(
+            spec,
+            load_data(spec, location),
+            part=None,
+            seed=b"%d" % self.seed,
+            generator=init_generator(spec, ""),
+            device=resolve_device("cpu"),
+            pretrained=pretrained,
+            folder=folder,
+        )
+
+    def plan(self, spec: RunSpec, **settings: object) -> MemoryPlan:
+        config = NodeConfig(device="cpu", base_precision="fp32", **settings)
+        return plan_execution(config, spec, _based(self.model)[1].config)
+
+    def lora_trainer(self, kind: str, peer: str = "") -> Trainer:
+        spec = self.spec(one_byte=False)
+        task, run = self.task(spec, kind), b"%d" % self.seed
+        return Trainer(
+            spec,
+            DataLocation(None),
+            run=run,
+            peer=peer,
+            part=None,
+            device="cpu",
+            task=task,
+            plan=self.plan(spec),
+        )
+
+    def learner(self, kind: str, run: bytes, *, forward_only: bool = False) -> AdapterLearner:
+        spec = self.spec(one_byte=True)
+        model = AdapterModel(
+            self.task(spec, kind), self.plan(spec, forward_only=forward_only), batch=spec.train.batch
+        )
+        subspace = Subspace(self.calibration()[0], model.layers, spec.lora)
+        return AdapterLearner(spec, model, subspace, run=run, forward_only=forward_only)
+
+    def calibration(self) -> tuple[bytes, float]:
+        """Return the subspace for the first kind of data, and the CPU seconds that it took."""
+        return _calibration(replace(self, steps=1))
+
+    def loss(self, weights: Mapping[str, Tensor], kind: str, bytes_max: int | None) -> float:
+        """Return the held-out loss of the base model with the adapters that an export would hold."""
+        return held_out_loss(_judge(self.model, kind), dict(weights), bytes_max)
+
+
+@cache
+def _based(model: str) -> tuple[RunSpec, Pretrained, Path]:
+    name, revision = MODELS[model]
+    section = HuggingFaceSpec(
+        name=name, revision=revision, lora=LoraSpec(), context=defaults.CPU_SHORT_CONTEXT
+    )
+    spec = RunSpec(name="compared", init="shared", model=section)
+    if hub.downloaded(name, revision) is None:
+        trio.run(spec_based_on, spec, None)
+    folder = hub.downloaded(name, revision)
+    return trio.run(spec_based_on, spec, folder), Pretrained.read(folder), folder
+
+
+@cache
+def _calibration(job: Job) -> tuple[bytes, float]:
+    spec = job.spec(one_byte=True)
+    # A founder calibrates on other batches than the first ones that it trains on.
+    task = replace(job, seed=job.seed + 1000).task(spec, KINDS[0])
+    model, began_s = AdapterModel(task, job.plan(spec), batch=spec.train.batch), time.process_time()
+    return calibrate(model, spec.seed, lambda done, total: None), time.process_time() - began_s
+
+
+@cache
+def _judge(model: str, kind: str) -> Task:
+    job = Job(model, seed=0, steps=1)
+    return job.task(job.spec(one_byte=False), kind)
