@@ -147,7 +147,7 @@ def test_mixed_swarm(wine: Wine, linux: Process, tmp_path: Path) -> None:
         wine.gossamer("export", *home, "--out", "from-windows")
     assert_same_export(tmp_path / "from-linux", tmp_path / "from-windows")
     assert wine.ask("eval", *home)["loss"] > 0
-    assert wine.ask("sample", *home, "--prompt", "The café")["text"]
+    assert wine.ask("sample", *home, "The café")["text"]
     wine.gossamer("stop", *home)
     node.wait()
     assert not before & checkpoints(), "the checkpoint that was mapped on resuming has been deleted"
