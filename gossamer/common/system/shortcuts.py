@@ -11,6 +11,9 @@ import win32api
 import win32con
 from win32com.shell import shell, shellcon
 
+_CREATE_IF_MISSING = 0x8000
+"""CSIDL_FLAG_CREATE, which pywin32 does not define."""
+
 
 class Shortcut(NamedTuple):
     program: str
@@ -21,7 +24,7 @@ class Shortcut(NamedTuple):
 
 
 def startup_folder() -> Path:
-    return Path(shell.SHGetFolderPath(0, shellcon.CSIDL_STARTUP | shellcon.CSIDL_FLAG_CREATE, None, 0))
+    return Path(shell.SHGetFolderPath(0, shellcon.CSIDL_STARTUP | _CREATE_IF_MISSING, None, 0))
 
 
 def _new_link() -> Any:
