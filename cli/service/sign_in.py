@@ -83,10 +83,12 @@ def uninstall(common: CommandContext, name: str) -> None:
         raise ServiceError(
             f"{file} does not exist", why="there is nothing to remove", fix="select a service: --name N"
         )
+    text = f"removed   {file}\nnext      no node answered; close its window if one is open, or it may be started again"
     if _node_in(home := _home_of(file)) is not None:
         call(home.control_socket, "stop", Stop())
+        text = f"stopped and removed  {file}"
     file.unlink()
-    common.print({"removed": str(file)}, escape(f"stopped and removed  {file}"))
+    common.print({"removed": str(file)}, escape(text))
 
 
 def _file_of(name: str) -> Path:

@@ -285,7 +285,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         Literal["auto", "on", "off"],
         _about(
             "Activation checkpointing: recompute activations in the backward pass, which saves memory and takes"
-            " about a third more time. auto uses it in as few layers as memory allows, and on in all."
+            " about a third more time. With auto, as few layers as possible use it. With on, all do."
         ),
     ] = "auto"
     forward_only: Annotated[

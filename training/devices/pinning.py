@@ -57,13 +57,11 @@ class HostMemory:
         total = sum(self._pinned.copy().values()) + len(buffer)
         if has_windows_driver() and total > WINDOWS_SHARE_MAX * psutil.virtual_memory().total:
             return "Windows limits the RAM that a GPU may use"
-        with torch.cuda.device(
-            self._device
-        ):  # Another thread would otherwise create a context on the first GPU.
+        # Another thread would otherwise create a context on the first GPU.
+        with torch.cuda.device(self._device):
             if code := int(_runtime().cudaHostRegister(buffer.data_ptr(), len(buffer), _PORTABLE)):
-                with contextlib.suppress(
-                    RuntimeError
-                ):  # The next kernel raises the error again, and so clears it.
+                # The next kernel raises the error again, and so clears it.
+                with contextlib.suppress(RuntimeError):
                     torch.ones(1, device=self._device)
                 return f"the driver returned error {code}"
         self._pinned[buffer.data_ptr()] = len(buffer)

@@ -65,7 +65,10 @@ if sys.platform == "win32":
             time.sleep(KEY_POLL_S)
         keys = ""
         while len(keys) < READ_BYTES and msvcrt.kbhit():
-            keys += msvcrt.getwch()
+            if (key := msvcrt.getwch()) in "\0\xe0" and msvcrt.kbhit():
+                msvcrt.getwch()  # An arrow or a function key, whose second half would pass for a letter.
+            else:
+                keys += key
         if "\x03" in keys:  # While getwch runs, Ctrl-C is a key.
             raise KeyboardInterrupt
         return keys.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode()

@@ -132,9 +132,8 @@ class BaseReader:
         for source, tensors in self._packed.items():
             if next(iter(tensors.values()))[1][0] not in weights:
                 continue
-            with torch.inference_mode(
-                False
-            ):  # Weights that an evaluation unpacks may be used for training next.
+            # Weights that an evaluation unpacks may be used for training next.
+            with torch.inference_mode(False):
                 stored: Any = {
                     key: tensor.dequantize(*map(unpacked.pop, parts))
                     for key, (tensor, parts) in tensors.items()
