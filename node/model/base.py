@@ -157,7 +157,7 @@ def adapters_in_one_byte_mode(origin: object) -> PretrainedError:
         f"one-byte mode cannot start from the adapters in {origin}",
         why="it trains adapters of its own form",
         fix=[
-            "start from the whole tuned model, as gossamer export --merged writes it",
+            "start from the whole tuned model, which this writes: gossamer export --merged --out FOLDER",
             "or extend a one-byte run: gossamer train continue more.toml",
         ],
     )
