@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -84,12 +84,13 @@ async def open_training(
 ) -> AsyncIterator[Training]:
     """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     spec, config = context.spec, context.config
+    book = await _stored_book(context)
     if spec.is_custom:
         program = ProgramHandle(spec, compute, folder := context.home.run_folder(run_id(spec)))
         yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
     source = BaseSource(
-        path=config.base_path, store=store, providers=await _holders(context), downloading=downloading
+        path=config.base_path, store=store, providers=_holders(context, book), downloading=downloading
     )
     with ExitStack() as stack:
         if isinstance(spec.one_byte, OneByteSpec):
@@ -299,13 +300,25 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
     )
 
 
-async def _holders(context: DaemonContext) -> BaseProviders:
+async def _stored_book(context: DaemonContext) -> AddressBook:
+    """Load the address book, and store the bootstrap peers at once. A joiner that is killed early needs them."""
     book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
     await book.load()
-    known = [record for peer in book.peers()[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
+    for record in parse_bootstrap(context.bootstrap, context.limits):
+        book.add(record.peer, record.addresses, "bootstrap")
+    if context.bootstrap:
+        with suppress(OSError):  # The node tries again, and reports a failure.
+            await book.save()
+    return book
+
+
+def _holders(context: DaemonContext, book: AddressBook) -> BaseProviders:
+    given = parse_bootstrap(context.bootstrap, context.limits)
+    others = [peer for peer in book.peers() if peer not in {record.peer for record in given}]
+    known = [record for peer in others[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
     return BaseProviders(
         transport=context.transport,
-        seeds=[*parse_bootstrap(context.bootstrap, context.limits), *known],
+        seeds=[*given, *known],
         run=run_id(context.spec),
         agent=AGENT,
         limits=context.limits,

@@ -61,7 +61,7 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
         with joiner.running(invite, *joining, "--forward-only", verb="join"):
             await until([founder, joiner], lambda statuses: all(each.checkpoint_step for each in statuses))
     # Both were killed. The spec file finds its run again, and the joiner remembers its options.
-    with founder.running(*start), joiner.running("--bootstrap", f"{listen[1]}/p2p/{founder.peer}"):
+    with founder.running(*start), joiner.running():
         both = await until(
             [founder, joiner],
             lambda statuses: (

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import random
 import sys
 from collections.abc import AsyncIterator, Sequence
 from dataclasses import dataclass
@@ -14,11 +15,14 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.limits import Limits
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.discovery.address_book import AddressBook
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.daemon.context import open_daemon_context
 from gossamer.node.daemon.training_setup import open_training
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import build_builtin_model, files_ref, spec_based_on, start_ref
 from gossamer.node.model.files import segments_of
@@ -27,9 +31,10 @@ from gossamer.node.runtime import NodeOptions
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.p2p.identity.keys import Identity
+from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.exports import export_safetensors
 from tests.training.tiny_models import save_model
 
@@ -125,6 +130,15 @@ async def test_a_newcomer_needs_nothing_but_data(tmp_path: Path) -> None:
         assert torch.equal(newcomer.trainer.read(), weights)
         assert await Evaluator(newcomer.trainer, ()).loss() == await Evaluator(founder.trainer, ()).loss()
         assert newcomer.trainer.layout.total < spec.model.parameters
+        # A node that is killed from here on still knows its inviter.
+        book = AddressBook(
+            LocalDisk(newcomer.home.run_folder(run_id(spec))),
+            local=PeerId(""),
+            limits=Limits(),
+            rng=random.Random(),
+        )
+        await book.load()
+        assert book.peers() == [founder.address.rpartition("/")[2]]
     # After a restart, no peer is needed.
     async with open_setup(tmp_path / "newcomer", spec) as again:
         assert torch.equal(again.trainer.read(), weights)
