@@ -23,7 +23,7 @@ ASSEMBLY_S_MAX, RUN_S_MAX = 120.0, 4 * 3600.0
 @dataclass(frozen=True, slots=True)
 class SwarmOutcome:
     weights: dict[str, Tensor]
-    """What the founder would export."""
+    """What the founder would export. If the run does not finish within RUN_S_MAX, these are its own weights."""
     hashes_equal: bool
     time_s: float
     """From the first step until every node has finished."""
@@ -64,18 +64,19 @@ async def _train(spec: RunSpec, learners: Sequence[Any], bytes_per_s: float, ste
         for node in nodes:
             node.release_training()
         await _partition(world, spec.train.steps * step_s / 3)
-        with trio.move_on_after(RUN_S_MAX):
+        with trio.move_on_after(RUN_S_MAX) as waiting:
             for node in (*nodes, *nodes):  # A node that has finished may still receive what a later one made.
                 await node.mode.wait_finished()
         time_s = trio.current_time() - began_s
-        weights, chain = [await node.mode.weights("anchor") for node in nodes], nodes[0].mode.merge_chain()
+        which = "live" if waiting.cancelled_caught else "anchor"
+        weights, chain = [await node.mode.weights(which) for node in nodes], nodes[0].mode.merge_chain()
         outcome = SwarmOutcome(
             weights=weights[0].tensors,
             hashes_equal=len({each.hash for each in weights}) == 1,
             time_s=time_s,
             bytes_sent=sum(machine.bytes_sent for machine in world.machines),
             probes=0 if chain else nodes[0].mode.logs.probes,
-            merges=chain.head_record.record.height if chain else 0,
+            merges=chain.head_record.record.height if chain and chain.head_record else 0,
         )
         nursery.cancel_scope.cancel()
     return outcome
