@@ -16,6 +16,7 @@ from rich.markup import escape
 from gossamer.cli.common import CommandContext
 from gossamer.cli.service.home import ServiceError, check_startable, command_line, remembered_settings
 from gossamer.cli.service.unit import BOOTSTRAP_ONLY, MARK, Unit
+from gossamer.common.errors import GossamerError
 from gossamer.common.processes import module_command
 from gossamer.common.system import shortcuts
 from gossamer.node.home.folder import Home
@@ -70,7 +71,7 @@ def status(common: CommandContext, name: str, install_command: str) -> bool:
     if not file.exists():
         lines = [f"service   {file.name} is not installed", f"next      {install_command}"]
     else:
-        detail = f"next      {install_command} --now" if node is None else f"status    {result['says']}"
+        detail = f"next      to start it now, open {file}" if node is None else f"status    {result['says']}"
         lines = [f"service   {file.name}  {state}  starts when you sign in", detail]
     common.print(result, escape("\n".join(lines)))
     return node is not None
@@ -83,11 +84,13 @@ def uninstall(common: CommandContext, name: str) -> None:
         raise ServiceError(
             f"{file} does not exist", why="there is nothing to remove", fix="select a service: --name N"
         )
-    text = f"removed   {file}\nnext      no node answered; close its window if one is open, or it may be started again"
-    if _node_in(home := _home_of(file)) is not None:
-        call(home.control_socket, "stop", Stop())
-        text = f"stopped and removed  {file}"
+    home, text = _home_of(file), f"stopped and removed  {file}"
     file.unlink()
+    try:
+        call(home.control_socket, "stop", Stop())
+    except GossamerError:
+        advice = "no node answered; close its window if one is open, or it may be started again"
+        text = f"removed   {file}\nnext      {advice}"
     common.print({"removed": str(file)}, escape(text))
 
 

@@ -211,14 +211,14 @@ from gossamer.common.system.terminal import line_editor
 print("paste:", flush=True)
 pasted = read_pasted(lambda text: "end" in text)
 typed = line_editor()("chat:")
-print(f"read:{len(pasted.split())}:{typed[::-1]}")
+print(f"read:{sum(map(len, pasted.split()))}:{typed[::-1]}")
 """
     terminal = wine.in_terminal("-c", program)
     terminal.expect("paste:")
-    terminal.type("secret\rend\rmore\r")
+    terminal.type("secret\x1b[A\rend\rmore\r")
     terminal.expect("chat:")
     terminal.type("abx\x7fc\r")
-    terminal.expect("read:3:cba")
+    terminal.expect("read:13:cba")
     assert "secret" not in terminal.screen
 
 

@@ -20,6 +20,7 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.system.files import write_text
+from gossamer.common.system.locks import FOLDER_LOCK
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models import lora, pretrained_weights, token_deltas
 from gossamer.training.models.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS
@@ -163,7 +164,7 @@ def _check_destination(folder: Path) -> None:
     if not folder.exists():
         return
     if folder.is_dir():
-        others = [file.name for file in folder.iterdir() if file.name != STAGING]
+        others = [file.name for file in folder.iterdir() if file.name not in (STAGING, FOLDER_LOCK)]
         if not others or (CARD in others and f"\n- {TAG}\n" in (folder / CARD).read_text("utf-8", "replace")):
             return
     raise ModelFolderError(

@@ -76,11 +76,18 @@ if sys.platform == "win32":
                 raise
 
     def other_readers(path: Path) -> str:
+        wanted = win32security.DACL_SECURITY_INFORMATION | win32security.OWNER_SECURITY_INFORMATION
         with as_os_error(path):
-            descriptor = win32security.GetFileSecurity(str(path), win32security.DACL_SECURITY_INFORMATION)
+            descriptor = win32security.GetFileSecurity(str(path), wanted)
         if (entries := descriptor.GetSecurityDescriptorDacl()) is None:
             return "its drive has no permissions"
         trusted, readers = (_own_sid(), *_TRUSTED), []
+        # An owner can change the access list at any time.
+        if (
+            win32security.ConvertSidToStringSid(owner := descriptor.GetSecurityDescriptorOwner())
+            not in trusted
+        ):
+            readers.append(f"its owner, {_name_of(owner)}")
         for (kind, _), rights, *_, sid in map(entries.GetAce, range(entries.GetAceCount())):
             allows_reading = kind == win32security.ACCESS_ALLOWED_ACE_TYPE and rights & _READS
             if allows_reading and win32security.ConvertSidToStringSid(sid) not in trusted:
@@ -95,7 +102,9 @@ if sys.platform == "win32":
 
     def privacy_fix(path: Path) -> str:
         file, grant = shell.quote(str(path)), shell.quote(f"*{_own_sid()}:F")
-        return shell.in_order(f"icacls {file} /reset", f"icacls {file} /inheritance:r /grant:r {grant}")
+        return shell.in_order(
+            f"takeown /F {file}", f"icacls {file} /reset", f"icacls {file} /inheritance:r /grant:r {grant}"
+        )
 
     def permission_fix(folder: Path) -> str:
         return f"close the programs that use it, and check its permissions: {shell.permissions(folder)}    {_OWN_HOME}"

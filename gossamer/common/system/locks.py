@@ -14,6 +14,9 @@ from pathlib import Path
 
 from gossamer.common.system.files import SELF_DELETING, open_descriptor
 
+FOLDER_LOCK = ".writing.lock"
+"""On Windows, this file in a folder is locked in its place."""
+
 if sys.platform == "win32":
     import msvcrt
 
@@ -62,7 +65,7 @@ if sys.platform == "win32":
 
     def open_to_lock(path: Path) -> int:
         # A folder cannot be locked, and a file could not be renamed while it is.
-        lock_file = path / ".writing.lock" if path.is_dir() else path.with_name(f"{path.name}.lock")
+        lock_file = path / FOLDER_LOCK if path.is_dir() else path.with_name(f"{path.name}.lock")
         return open_descriptor(lock_file, os.O_RDWR | os.O_CREAT | SELF_DELETING)
 
 else:

@@ -113,7 +113,8 @@ def kill(pid: int | str) -> str:
 
 def stop(pid: int | str) -> str:
     """Say how to stop a process cleanly. Windows has no command for that."""
-    return _by_system(linux=f"kill {pid}", windows="press Ctrl-C in its window")
+    windows = f"press Ctrl-C in its window; if it has none, end it without a checkpoint: {kill(pid)}"
+    return _by_system(linux=f"kill {pid}", windows=windows)
 
 
 def port_owner(port: int) -> str:

@@ -55,7 +55,7 @@ if sys.platform == "win32":
             yield
         finally:
             while discard_unread and msvcrt.kbhit():
-                msvcrt.getwch()
+                msvcrt.getch()
 
     def read_keys(timeout_s: float | None) -> bytes | None:
         began_s = time.perf_counter()
@@ -63,15 +63,16 @@ if sys.platform == "win32":
             if timeout_s is not None and time.perf_counter() - began_s >= timeout_s:
                 return None
             time.sleep(KEY_POLL_S)
-        keys = ""
+        keys = b""
+        # Unlike getwch, getch lets kbhit see the second half of a key. Its callers need only ASCII.
         while len(keys) < READ_BYTES and msvcrt.kbhit():
-            if (key := msvcrt.getwch()) in "\0\xe0" and msvcrt.kbhit():
-                msvcrt.getwch()  # An arrow or a function key, whose second half would pass for a letter.
+            if (key := msvcrt.getch()) in b"\0\xe0" and msvcrt.kbhit():
+                msvcrt.getch()  # An arrow or a function key, whose second half would pass for a letter.
             else:
                 keys += key
-        if "\x03" in keys:  # While getwch runs, Ctrl-C is a key.
+        if b"\x03" in keys:  # While getch runs, Ctrl-C is a key.
             raise KeyboardInterrupt
-        return keys.encode("utf-16", "surrogatepass").decode("utf-16", "replace").encode()
+        return keys or None
 
     def line_editor() -> Callable[[str], str]:
         from prompt_toolkit import PromptSession

@@ -23,6 +23,7 @@ from msgspec import Meta
 
 from gossamer.common.private_file import create_private
 from gossamer.common.system import files, sockets
+from gossamer.common.system.access import other_readers
 
 LOOPBACK = "127.0.0.1"
 SECRET_BYTES = 32
@@ -113,6 +114,8 @@ class LoopbackEndpoint:
 
     async def connect(self) -> trio.SocketStream:
         refused = ConnectionRefusedError(errno.ECONNREFUSED, "the node's port is closed")
+        if other_readers(self._path):  # Another user has written it, to pass for the node.
+            raise refused
         try:
             access = msgspec.json.decode(self._path.read_bytes(), type=_Access)
         except msgspec.MsgspecError:

@@ -1,6 +1,7 @@
 """The control socket as Windows has it: a loopback port that only the home's owner can use."""
 
 import json
+import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -8,6 +9,7 @@ from pathlib import Path
 import pytest
 import trio
 
+from gossamer.common.private_file import create_private
 from gossamer.common.system import access, sockets
 from gossamer.node.daemon.control.endpoints import LOOPBACK, SECRET_BYTES, STRANGERS_MAX
 from gossamer.node.daemon.control.socket import NoDaemon, ask, serve_control
@@ -78,7 +80,7 @@ async def test_a_process_on_the_port_of_a_dead_node_receives_no_request(path: Pa
     async with serving(path):
         left_behind = json.loads(path.read_bytes())
     [listener] = await trio.open_tcp_listeners(0, host=LOOPBACK)
-    path.write_text(json.dumps(left_behind | {"port": listener.socket.getsockname()[1]}))
+    create_private(path, json.dumps(left_behind | {"port": listener.socket.getsockname()[1]}).encode())
     received = bytearray()
 
     async def echo() -> None:
@@ -99,8 +101,17 @@ async def test_a_process_on_the_port_of_a_dead_node_receives_no_request(path: Pa
 @pytest.mark.parametrize("content", [None, b"", b'{"port": 0}'])
 async def test_a_missing_or_damaged_file_means_that_no_node_runs(path: Path, content: bytes | None) -> None:
     if content is not None:
-        path.write_bytes(content)
+        create_private(path, content)
     with pytest.raises(NoDaemon):
         await ask(path, "stop")
     async with serving(path):
         assert await ask(path, "stop") == {"stopping": True}
+
+
+@pytest.mark.skipif(sys.platform == "win32", reason="Wine does not enforce access lists")
+async def test_a_file_that_others_could_have_written_is_not_followed(path: Path) -> None:
+    async with serving(path) as requests:
+        path.chmod(0o666)
+        with pytest.raises(NoDaemon):
+            await ask(path, "stop")
+    assert requests == []
