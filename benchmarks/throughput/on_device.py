@@ -33,8 +33,8 @@ from gossamer.training.data.windows import Batch
 from gossamer.training.inner.execution import micro_batches, with_dense_targets
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.precision import HALF_DTYPES
-from gossamer.training.inner.tasks import build_task
-from gossamer.training.inner.trainer import Trainer, resolve_device
+from gossamer.training.inner.standalone import standalone_trainer
+from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
@@ -67,23 +67,12 @@ def compare(device_name: str, shape: Shape, *, adapters: bool, rounds: int, step
     with tempfile.TemporaryDirectory() as folder:
         data = _write_text(Path(folder))
         for _ in range(rounds):
-            task = build_task(
-                spec,
-                data,
-                part=None,
-                seed=b"",
-                generator=torch.Generator(),
-                device=device,
-                pretrained=pretrained,
-                folder=base,
-                base_dtype=plan.base_dtype,
-            )
-            trainer = Trainer(
-                spec, data, run=b"", peer="", part=None, device=device_name, task=task, plan=plan
-            )
-            batches = [with_dense_targets(task.batch(number)) for number in range(max(steps, WARM_UP_STEPS))]
+            trainer = standalone_trainer(spec, plan, device_name, data, base)
+            batches = [
+                with_dense_targets(trainer.task.batch(number)) for number in range(max(steps, WARM_UP_STEPS))
+            ]
             result.trainer.append(tokens / _seconds(trainer.run_slice, steps))
-            del task, trainer
+            del trainer
             gc.collect()
             result.plain_loop.append(tokens / _seconds(_plain_loop(spec, plan, base, device, batches), steps))
             gc.collect()
@@ -109,7 +98,7 @@ def _plain_model(spec: RunSpec, plan: MemoryPlan, base: Path, device: torch.devi
     assert isinstance(spec.model, HuggingFaceSpec)
     dtype = {"fp32": torch.float32, **HALF_DTYPES}[plan.base_dtype]
     model = transformers.AutoModelForCausalLM.from_pretrained(base, dtype=dtype).to(device).train()
-    if plan.checkpoint_activations and not plan.stored_layers:
+    if plan.checkpoint_activations:
         model.gradient_checkpointing_enable({"use_reentrant": False})
     if (lora := spec.model.lora) is UNSET:
         return model

@@ -4,15 +4,12 @@ from __future__ import annotations
 
 from pathlib import Path
 
-import torch
-
 from benchmarks.throughput.rival_job import WARM_UP_STEPS, Job
 from gossamer.node.heap import keep_freed_memory
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.tasks import build_task, load_data
-from gossamer.training.inner.trainer import Trainer, resolve_device
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.inner.standalone import standalone_trainer
+from gossamer.training.inner.tasks import load_data
 from gossamer.training.spec.run_spec import parse_run_spec
 
 
@@ -22,18 +19,7 @@ def main(job: Job) -> None:
     data = load_data(
         spec, DataLocation(Path(job.folder, "questions.jsonl"), cache=Path(job.folder, "tokens"))
     )
-    task = build_task(
-        spec,
-        data,
-        part=None,
-        seed=b"",
-        generator=torch.Generator(),
-        device=resolve_device(job.device),
-        pretrained=Pretrained.read(base),
-        folder=base,
-        base_dtype=plan.base_dtype,
-    )
-    trainer = Trainer(spec, data, run=b"", peer="", part=None, device=job.device, task=task, plan=plan)
+    trainer = standalone_trainer(spec, plan, job.device, data, base)
     trainer.reader = None  # Take the batches by their numbers, which is how TRL's rows were chosen.
     first_loss = trainer.run_slice(WARM_UP_STEPS).loss
     began_s = job.now_s()

@@ -39,7 +39,7 @@ def settings(job: Job, spec: dict[str, Any]) -> Any:
         max_steps=WARM_UP_STEPS + job.steps,
         per_device_train_batch_size=job.plan["rows"],
         gradient_accumulation_steps=spec["train"]["batch"] // job.plan["rows"],
-        gradient_checkpointing=job.plan["checkpoint_activations"] and not job.plan["stored_layers"],
+        gradient_checkpointing=job.plan["checkpoint_activations"],
         bf16=job.plan["autocast"] == "bf16",
         fp16=job.plan["autocast"] == "fp16",
         optim="adamw_torch_fused",

@@ -22,7 +22,6 @@ from typing import Any
 
 import psutil
 import structlog
-import torch
 import trio
 
 from benchmarks.harness import Figure, ratios
@@ -31,9 +30,8 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.base import spec_based_on
 from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.data.corpus import DataLocation
-from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan
-from gossamer.training.inner.tasks import build_task
+from gossamer.training.inner.standalone import standalone_trainer
 from gossamer.training.inner.trainer import Trainer, resolve_device
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import stream_of
@@ -99,31 +97,17 @@ def compare(device: str, shape: LlamaShape, *, rounds: int) -> Comparison:
 def _trainers(spec: RunSpec, plan: MemoryPlan, device: str, folder: Path) -> dict[str, Trainer]:
     data, base = DataLocation(write_text(folder / "text.txt"), cache=folder / "tokens"), folder / "base"
     trainers = {
-        RESIDENT: _trainer(spec, replace(plan, stream_from=None), device, data, base),
-        FROM_RAM: _trainer(spec, replace(plan, stream_from="ram"), device, data, base),
-        FROM_CACHE: _trainer(spec, plan, device, data, base),
+        RESIDENT: standalone_trainer(spec, replace(plan, stream_from=None), device, data, base),
+        FROM_RAM: standalone_trainer(spec, replace(plan, stream_from="ram"), device, data, base),
+        FROM_CACHE: standalone_trainer(spec, plan, device, data, base),
     }
     if hasattr(os, "posix_fadvise"):
         # It needs a copy, because pages that the resident model has mapped cannot be dropped.
-        trainers[FROM_COLD_DISK] = _trainer(spec, plan, device, data, shutil.copytree(base, folder / "cold"))
+        trainers[FROM_COLD_DISK] = standalone_trainer(
+            spec, plan, device, data, shutil.copytree(base, folder / "cold")
+        )
         _keep_cold(trainers[FROM_COLD_DISK])
     return trainers
-
-
-def _trainer(spec: RunSpec, plan: MemoryPlan, device: str, data: DataLocation, base: Path) -> Trainer:
-    task = build_task(
-        spec,
-        data,
-        part=None,
-        seed=b"",
-        generator=torch.Generator(),
-        device=resolve_device(device),
-        pretrained=Pretrained.read(base),
-        folder=base,
-        base_dtype=plan.base_dtype,
-        streaming=streaming_of(plan),
-    )
-    return Trainer(spec, data, run=b"", peer="", part=None, device=device, task=task, plan=plan)
 
 
 def _keep_cold(trainer: Trainer) -> None:

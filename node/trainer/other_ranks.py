@@ -36,6 +36,8 @@ COMMAND = [*module_command("gossamer.node.trainer.main"), "--follower"]
 JOIN_S = 120.0
 POLL_S = 0.05
 RENDEZVOUS_FILE = "ranks.rendezvous"
+EXCLUSIVE_MODE = "busy or unavailable"
+"""CUDA's error for a second process on a GPU that allows only one. The backend is then used without a probe."""
 
 log = structlog.get_logger()
 
@@ -159,7 +161,7 @@ def choose_backend(devices: Sequence[str]) -> Backend:
             reason = probe(backend, devices)
         except OSError as error:
             raise cannot_communicate(error) from error
-        if reason is None:
+        if reason is None or EXCLUSIVE_MODE in reason:
             if failures:
                 fix = "to skip a test that hangs, set NCCL_P2P_DISABLE=1; in Docker, raise --shm-size"
                 log.warning(

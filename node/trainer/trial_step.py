@@ -24,8 +24,8 @@ from gossamer.node.model.execution_plan import plan_execution
 from gossamer.training.data.corpus import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan
-from gossamer.training.inner.tasks import build_task
-from gossamer.training.inner.trainer import Trainer, resolve_device
+from gossamer.training.inner.standalone import standalone_trainer
+from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
@@ -78,18 +78,7 @@ def _write_model(folder: Path) -> None:
 
 
 def _step(spec: RunSpec, plan: MemoryPlan, device: str, base: Path, data: DataLocation) -> None:
-    task = build_task(
-        spec,
-        data,
-        part=None,
-        seed=b"",
-        generator=torch.Generator(),
-        device=resolve_device(device),
-        pretrained=Pretrained.read(base),
-        folder=base,
-        base_dtype=plan.base_dtype,
-    )
-    trainer = Trainer(spec, data, run=b"", peer="", part=None, device=device, task=task, plan=plan)
+    trainer = standalone_trainer(spec, plan, device, data, base)
     before = trainer.read().clone()
     loss = trainer.run_slice(1).loss
     assert loss is not None

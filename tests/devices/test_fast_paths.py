@@ -3,11 +3,14 @@
 import gc
 from dataclasses import replace
 from functools import partial
+from unittest import mock
 
 import pytest
 import torch
 from torch.utils._python_dispatch import TorchDispatchMode
 
+from gossamer.common.errors import GossamerError
+from gossamer.training.devices import agreement
 from gossamer.training.inner import fast_paths
 from gossamer.training.models import fused_layers, packed_attention
 from gossamer.training.models.packed_attention import Documents, attention_by_document
@@ -26,9 +29,9 @@ def run(tmp_path_factory):
 
 @pytest.fixture(autouse=True)
 def unchecked_kernels():
-    packed_attention.checked_kernel.cache_clear()
+    (clear := packed_attention.checked_kernel.cache_clear)()
     yield
-    packed_attention.checked_kernel.cache_clear()
+    clear()
 
 
 def warnings_in(log_entries):
@@ -46,14 +49,16 @@ def test_gradients_in_fp32_are_those_of_the_plain_layers(device, run, log_entrie
 
 
 @pytest.mark.parametrize(
-    ("base_dtype", "autocast"), [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None)]
+    ("base_dtype", "autocast"),
+    [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None), ("nf4", "bf16")],
 )
 def test_gradients_in_16_bits_are_as_accurate_as_the_plain_ones(
     device, run, log_entries, base_dtype, autocast
 ):
     if device == "mps" and autocast:
         pytest.skip("Apple GPUs do not use autocast")
-    exact = gradient_of(run.trainer(device, fast_paths=False))[1]
+    exact_dtype = "nf4" if base_dtype == "nf4" else "fp32"
+    exact = gradient_of(run.trainer(device, base_dtype=exact_dtype, fast_paths=False))[1]
     fast, plain = (
         gradient_of(run.trainer(device, base_dtype=base_dtype, autocast=autocast, fast_paths=each))[1]
         for each in (True, False)
@@ -133,6 +138,25 @@ def test_a_faulty_layer_is_reported_and_left_out(run, monkeypatch, log_entries, 
     (warning,) = warnings_in(log_entries)
     assert layer.name in warning["event"]
     assert reason in warning["reason"]
+
+
+def test_a_kernel_that_crashes_the_gpu_is_not_reported_as_a_fallback(monkeypatch):
+    monkeypatch.setattr(torch.cuda, "is_initialized", lambda: True)
+    monkeypatch.setattr(torch.cuda, "synchronize", without_a_kernel)
+    with pytest.raises(GossamerError) as crashed:
+        agreement.disagreement(without_a_kernel, list, torch.float32)
+    assert "fast_paths = false" in crashed.value.fix
+
+
+@pytest.mark.parametrize(("lengths", "calls"), [([20, 12, 16], 1), ([40, *[1] * 8], 0)])
+def test_the_memory_efficient_kernel_skips_uneven_batches(monkeypatch, lengths, calls):
+    kernel = mock.Mock(wraps=attention_by_document)
+    monkeypatch.setattr(packed_attention, "efficient_attention", kernel)
+    monkeypatch.setattr(packed_attention, "checked_kernel", lambda *_: kernel)
+    packed_attention._attention(
+        mock.Mock(), None, *torch.ones(3, 1, 2, 48, 4), Documents.of(lengths, CPU, list)
+    )
+    assert kernel.call_count == calls
 
 
 def across_documents(query, key, value, documents, scale):

@@ -194,6 +194,8 @@ def test_gpus_use_the_first_backend_that_passes(monkeypatch, log_entries, has_nc
     with pytest.raises(RankError) as failed:
         other_ranks.choose_backend(["cuda:0", "cuda:1"])
     assert "gloo: it hung" in failed.value.why
+    monkeypatch.setattr(other_ranks, "probe", lambda *_: "CUDA-capable device(s) is/are busy or unavailable")
+    assert other_ranks.choose_backend(["cuda:0", "cuda:1"]) == ("nccl" if has_nccl else "gloo")
 
 
 def test_a_process_in_which_nccl_has_failed_does_not_train(build, monkeypatch):

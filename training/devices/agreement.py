@@ -8,6 +8,7 @@ from typing import TypeAlias
 import torch
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import is_out_of_memory
 
 TOLERANCES = {torch.float32: 1e-3, torch.float16: 1e-2, torch.bfloat16: 4e-2}
@@ -30,10 +31,20 @@ def disagreement(fast: Computation, plain: Computation, dtype: torch.dtype) -> s
 
 
 def reason_of(error: Exception) -> str:
-    """Describe the failure of a fast path in one line. Raises ``error`` if it is a lack of memory."""
-    if is_out_of_memory(error):
+    """Describe the failure of a fast path in one line. Raises it if the plain path would fail too."""
+    if is_out_of_memory(error) or isinstance(error, GossamerError):
         raise error
-    return f"{type(error).__name__}: {str(error).strip()}".splitlines()[0][:200]
+    reason = f"{type(error).__name__}: {str(error).strip()}".splitlines()[0][:200]
+    if torch.cuda.is_initialized():  # type: ignore[no-untyped-call]
+        try:
+            torch.cuda.synchronize()  # After an illegal memory access, every call fails.
+        except RuntimeError:
+            raise GossamerError(
+                "the self-test of a fast path has crashed the GPU",
+                why=reason,
+                fix="set fast_paths = false in config.toml, and start the node again",
+            ) from error
+    return reason
 
 
 def sample(*shape: int, seed: int) -> Tensor:

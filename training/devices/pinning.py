@@ -55,7 +55,8 @@ class HostMemory:
 
     def _pin(self, buffer: Tensor) -> str | None:
         total = sum(self._pinned.copy().values()) + len(buffer)
-        if has_windows_driver() and total > WINDOWS_SHARE_MAX * psutil.virtual_memory().total:
+        share = WINDOWS_SHARE_MAX / max(1, torch.cuda.device_count())  # Each GPU has its own process.
+        if has_windows_driver() and total > share * psutil.virtual_memory().total:
             return "Windows limits the RAM that a GPU may use"
         # Another thread would otherwise create a context on the first GPU.
         with torch.cuda.device(self._device):

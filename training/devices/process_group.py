@@ -11,6 +11,7 @@ from __future__ import annotations
 import contextlib
 import faulthandler
 import os
+import re
 import subprocess
 import sys
 import tempfile
@@ -90,7 +91,9 @@ def _first_failure(ranks: dict[subprocess.Popen[bytes], Path]) -> str | None:
                 text = output.read_text(encoding="utf-8", errors="replace").strip()
                 if "Timeout (" in text:  # From faulthandler.
                     return f"it hung for {TEST_S:.0f} s"
-                return text.rpartition("\n")[2][:200] or f"it ended with code {process.returncode}"
+                # CUDA's errors end with several lines of general advice.
+                lines = re.findall(r"^[\w.]+Error: .*", text, re.MULTILINE) or text.splitlines()
+                return lines[-1][:200] if lines else f"it ended with code {process.returncode}"
         if time.perf_counter() > deadline_s:
             return f"it did not start within {START_S:.0f} s"
         time.sleep(POLL_S)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import gc
 from collections.abc import Callable, Iterable, Iterator
+from functools import partial
 from typing import TypeVar
 
 import structlog
@@ -14,6 +15,7 @@ from torch import Tensor, nn
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.data.windows import Batch
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, rows_in, storing_layers
+from gossamer.training.inner.fast_paths import use_fast_paths
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.streaming.layer_stream import using_weights
@@ -58,6 +60,11 @@ class BatchRunner:
     @property
     def is_streaming(self) -> bool:
         return self._stream is not None and bool(self._stream.streamed)
+
+    def use_fast_paths(self) -> None:
+        """Install those that pass their self-tests. Raises StreamingError if streamed layers fail with them."""
+        self.within_memory(partial(use_fast_paths, self._model, self._precision))
+        self.within_memory(self._check_streaming)
 
     def train(self, batches: Iterable[Batch], work: Callable[[Batch], T]) -> list[T]:
         """Return ``work`` for each micro-batch. It must call the model once, and run the backward pass."""
@@ -112,10 +119,14 @@ class BatchRunner:
         if self._stream is not None:
             self._stream.check_files()
 
-    def _self_test_once(self) -> None:
-        if self._passes is not None and self.is_streaming and not self._has_passed_self_test:
+    def _check_streaming(self) -> None:
+        if self._passes is not None and self.is_streaming:
             with torch.inference_mode(False), torch.enable_grad():
                 check_streaming(self._model, self._passes, self._precision.autocast)
+
+    def _self_test_once(self) -> None:
+        if self.is_streaming and not self._has_passed_self_test:
+            self._check_streaming()
             self._has_passed_self_test = True
             log.info("layer streaming passed its self-test")
 

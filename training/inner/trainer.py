@@ -38,7 +38,6 @@ from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu, has
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import micro_batches, with_dense_targets
-from gossamer.training.inner.fast_paths import use_fast_paths
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
@@ -151,7 +150,7 @@ class Trainer:
         if autocast == "fp16":
             self._check_fp16_range()
         if plan and plan.uses_fast_paths and isinstance(spec.model, HuggingFaceSpec):
-            self._runner.within_memory(partial(use_fast_paths, self._model, self.precision))
+            self._runner.use_fast_paths()
         if plan and plan.compile and not self._runner.is_streaming:
             self._compile()
 

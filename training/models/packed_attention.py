@@ -29,6 +29,7 @@ from gossamer.training.models.huggingface import attention_registries
 
 CHECKED_LENGTHS = (70, 1, 150, 35)
 """The documents with which kernels are checked. They start and end inside the kernels' tiles."""
+PADDING_FACTOR_MAX = 4
 
 log = structlog.get_logger()
 
@@ -41,6 +42,11 @@ class Documents:
     offsets: Tensor
     """The index of each document's first token, followed by the number of tokens. In int32, on the device."""
     dense_mask: Callable[[], Tensor | None]
+
+    @property
+    def is_uneven(self) -> bool:
+        """The memory-efficient kernel's backward pass takes memory as if all documents were as long as the longest."""
+        return len(self.lengths) * max(self.lengths) > PADDING_FACTOR_MAX * sum(self.lengths)
 
     @classmethod
     def of(
@@ -171,7 +177,8 @@ def _attention(
     changes_scores = any(options.get(name) is not None for name in ("position_bias", "softcap"))
     is_plain = not (args or changes_scores or options.get("dropout")) and key.shape[2] == query.shape[2]
     heads = tuple((each.shape[1], each.shape[3]) for each in tensors)
-    if not is_plain or (kernel := checked_kernel(device, dtype, heads)) is None:
+    kernel = checked_kernel(device, dtype, heads) if is_plain else None
+    if kernel is None or (kernel is efficient_attention and attention_mask.is_uneven):
         return original(module, query, key, value, attention_mask.dense_mask(), *args, **options)
     query_NHD, key_NHD, value_NHD = (each.transpose(1, 2).flatten(0, 1).to(dtype) for each in tensors)
     outputs_NHD = kernel(query_NHD, key_NHD, value_NHD, attention_mask, options.get("scaling"))

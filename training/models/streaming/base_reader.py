@@ -43,6 +43,8 @@ class BaseReader:
         self._names: dict[nn.Parameter, str] = {}
         self._four_bit: dict[str, Linear4bit] = {}
         self._quantizing_device = torch.device("cpu")
+        self.unpacks_on_host = False
+        """True if the checkpoint has packed tensors, but the device cannot dequantize them."""
         self._packed: dict[Source, dict[str, tuple[PackedTensor, list[nn.Parameter]]]] = {}
         """The packed tensors of sources by their keys, with parameters on ``meta`` that stand for their parts."""
 
@@ -96,7 +98,8 @@ class BaseReader:
             self._quantizing_device = device
         stored = self.checkpoint.tensors
         packed = {key: each for key, each in stored.items() if isinstance(each, PackedTensor)}
-        if packed and dequantizes_on(device):
+        self.unpacks_on_host = bool(packed) and not dequantizes_on(device)
+        if packed and not self.unpacks_on_host:
             self._packed = {
                 source: {key: (packed[key], list(map(_key_for, packed[key].parts))) for key in source.keys}
                 for source in dict.fromkeys(self._sources.values())

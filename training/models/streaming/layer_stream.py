@@ -78,9 +78,10 @@ class LayerStream:
                 for parameter, values in self.fresh_weights(index).items():
                     parameter.data = values
             elif streaming is not None and streaming.source == "ram":
-                self._in_ram[index] = self.reader.read(
-                    self._parameters_of(index), self._pool.allocate_lasting
-                )
+                parameters = self._parameters_of(index)
+                # The plan counts on packed layers, but a failed self-test leaves them in 16 bits.
+                if not self.reader.unpacks_on_host or _fits_in_host_memory(parameters):
+                    self._in_ram[index] = self.reader.read(parameters, self._pool.allocate_lasting)
         if streaming is not None and streaming.source == "disk":
             self._evicts_to_ram = False
         self._add_streamed(streamed)
