@@ -316,10 +316,11 @@ class BlobStore:
         for entry in self._entries.values():
             entry.owners.discard(owner)
 
-    def in_demand(self, owner: str, within_s: float = IN_DEMAND_S) -> bool:
-        """Return whether a peer has recently requested a chunk of a blob that ``owner`` has pinned."""
+    def in_demand(self, *owners: str, within_s: float = IN_DEMAND_S) -> bool:
+        """Return whether a peer has recently requested a chunk of a blob that one of ``owners`` has pinned."""
         since_s = trio.current_time() - within_s
-        return any(owner in entry.owners and entry.requested_s > since_s for entry in self._entries.values())
+        requested = (entry for entry in self._entries.values() if entry.requested_s > since_s)
+        return any(not entry.owners.isdisjoint(owners) for entry in requested)
 
     def has_spare_capacity(self) -> bool:
         return 2 * self.statistics().bytes_pinned <= self._quota_bytes

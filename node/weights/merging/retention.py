@@ -134,9 +134,10 @@ class ResultRetention:
     def serves_catch_up(self) -> bool:
         """Return whether a peer is fetching whole results, or updates that are more than two merges old."""
         since_adoption_s = min(CATCH_UP_PAUSE_S, trio.current_time() - self._adopted_s)
-        return any(
-            self._store.in_demand(owner, CATCH_UP_PAUSE_S) for _, owner in self._pinned_results
-        ) or any(self._store.in_demand(owner, since_adoption_s) for owner in list(self._pinned_updates)[:-2])
+        results, updates = [owner for _, owner in self._pinned_results], list(self._pinned_updates)[:-2]
+        return self._store.in_demand(*results, within_s=CATCH_UP_PAUSE_S) or self._store.in_demand(
+            *updates, within_s=since_adoption_s
+        )
 
     async def release(self, owner: str) -> None:
         # A failed deletion is no reason to repeat the whole adoption.
