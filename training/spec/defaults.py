@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.recipe import LATEST, MERGE_STEPS_MIN, recipe_defaults, with_defaults
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec, spec_from_fields
 from gossamer.training.spec.sections import NesterovSpec
@@ -26,6 +26,8 @@ CPU_SHORT_CONTEXT = 256
 
 CONTEXT_MAX, CPU_CONTEXT_MAX = 8192, 4096
 """The longest context that is chosen unasked. Beyond it, attention dominates the cost of a step."""
+
+SHALLOW_LAYERS, SHALLOW_RANK = 12, 24
 
 CPU_WORK_BUDGET = 3_000_000_000_000
 """CPU budget in parameters times tokens: about 15 minutes for four members and a baseline node on two cores."""
@@ -91,6 +93,11 @@ def tuning_context(positions: int | None, *, accelerated: bool, short_examples: 
     on_cpu = CPU_SHORT_CONTEXT if short_examples else CPU_TOKENS_PER_STEP
     context = TOKENS_PER_STEP // 2 if accelerated else on_cpu
     return min(context, positions or context)
+
+
+def one_byte_adapters(layers: int) -> LoraSpec:
+    """A run trains rank² values per adapter, which at the usual rank are too few if the model has few ``layers``."""
+    return LoraSpec(rank=SHALLOW_RANK) if layers < SHALLOW_LAYERS else LoraSpec()
 
 
 def fine_tuning_run(

@@ -65,7 +65,7 @@ def alone(results: Results, tuning: Results) -> None:
     def figures(train: Callable[..., Trained], **options: bool) -> dict[str, float]:
         trained = train(job, kind, **options)
         return {
-            "loss": job.loss(trained.weights, kind, ALONE_BYTES),
+            "loss": job.loss(trained.weights, kind, ALONE_BYTES, one_byte=train is train_probes),
             "cpu_s": trained.cpu_s,
             "probes": trained.probes,
         }
@@ -101,8 +101,8 @@ def _best_mezo_rate(results: Results, cpu_s: float) -> float:
     return MEZO_FIRST_RATE * MEZO_RATE_FACTOR**best
 
 
-def _losses(job: Job, weights: dict[str, torch.Tensor]) -> dict[str, float]:
-    losses = {kind: job.loss(weights, kind, SWARM_BYTES) for kind in KINDS}
+def _losses(job: Job, weights: dict[str, torch.Tensor], *, one_byte: bool = False) -> dict[str, float]:
+    losses = {kind: job.loss(weights, kind, SWARM_BYTES, one_byte=one_byte) for kind in KINDS}
     return {"loss": statistics.fmean(losses.values()), **losses}
 
 
@@ -123,7 +123,9 @@ def _swarm(results: Results, bits_per_s: float, *, one_byte: bool) -> dict[str, 
             for name in ("hashes_equal", "time_s", "bytes_sent", "probes", "merges")
         }
         facts["subspace_bytes"] = len(job.calibration()[0]) if one_byte else 0
-        return _losses(job, swarm.weights) | {name: float(value) for name, value in facts.items()}
+        return _losses(job, swarm.weights, one_byte=one_byte) | {
+            name: float(value) for name, value in facts.items()
+        }
 
     return results.get(
         f"{'probes' if one_byte else 'merges'} at {bits_per_s / 1e3:g} kbit/s", measure, one_byte=one_byte

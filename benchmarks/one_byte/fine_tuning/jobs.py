@@ -25,6 +25,7 @@ from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import Task, build_task, load_data
 from gossamer.training.inner.trainer import Trainer, init_generator, resolve_device
+from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.adapter_model import AdapterModel
@@ -52,7 +53,9 @@ class Job:
     def spec(self, *, one_byte: bool, lora: bool = True) -> RunSpec:
         based = _based(self.model)[0].model
         assert isinstance(based, HuggingFaceSpec)
-        model = msgspec.structs.replace(based, lora=LoraSpec() if lora else msgspec.UNSET)
+        layers = inspect_config(_based(self.model)[1].config, based.context).layers
+        adapters = defaults.one_byte_adapters(layers) if one_byte else LoraSpec()
+        model = msgspec.structs.replace(based, lora=adapters if lora else msgspec.UNSET)
         spec = defaults.fine_tuning_run(
             "compared",
             model=model,
@@ -111,9 +114,11 @@ class Job:
         """Return the subspace for the first kind of data, and the CPU seconds that it took."""
         return _calibration(replace(self, steps=1))
 
-    def loss(self, weights: Mapping[str, Tensor], kind: str, bytes_max: int | None) -> float:
+    def loss(
+        self, weights: Mapping[str, Tensor], kind: str, bytes_max: int | None, *, one_byte: bool = False
+    ) -> float:
         """Return the held-out loss of the base model with the adapters that an export would hold."""
-        return held_out_loss(_judge(self.model, kind), dict(weights), bytes_max)
+        return held_out_loss(_judge(replace(self, seed=0, steps=1), kind, one_byte), dict(weights), bytes_max)
 
 
 @cache
@@ -139,6 +144,6 @@ def _calibration(job: Job) -> tuple[bytes, float]:
 
 
 @cache
-def _judge(model: str, kind: str) -> Task:
-    job = Job(model, seed=0, steps=1)
-    return job.task(job.spec(one_byte=False), kind)
+def _judge(job: Job, kind: str, one_byte: bool) -> Task:
+    """The adapters' rank differs between the modes, and with it their scaling."""
+    return job.task(job.spec(one_byte=one_byte), kind)

@@ -17,7 +17,7 @@ from gossamer.node.costs import Costs
 from gossamer.training.spec.run_spec import RunSpec
 
 LATENCY_S = 0.1
-ASSEMBLY_S_MAX, RUN_S_MAX = 120.0, 4 * 3600.0
+ASSEMBLY_S_MAX, RUN_S_MAX = 120.0, 1800.0
 
 
 @dataclass(frozen=True, slots=True)
