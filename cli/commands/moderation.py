@@ -111,6 +111,8 @@ def rollback(
     if cancel or height is not None:
         common.request("rollback", Rollback(height=height))
     current = _status(common)
+    if current.records:
+        raise GossamerError("one-byte mode has no merges to return to", fix="start a new run")
     if current.rollback is None:
         raise cannot_roll_back()
     common.print(current.rollback, Text(common.target.adapt(rollback_text(current, current.rollback))))

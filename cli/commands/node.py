@@ -123,6 +123,10 @@ def run(
         raise typer.BadParameter("a swarm cannot be both private and public: leave out --private or --public")
     if tuning.model is not None and spec is not None:
         raise typer.BadParameter("--model writes its own run spec: leave out --run or --model")
+    if tuning.model is not None and flags.forward_only:
+        raise typer.BadParameter(
+            "--forward-only needs one-byte mode: write the run spec with gossamer train new run.toml --one-byte"
+        )
     request = None if tuning.model is None else quick_start.request_of(tuning.model, shaping, flags, config)
     run_spec, run_id = _parse_run(home, spec)
     if for_program or ((request or run_spec) and home.remembered_run() is None):
@@ -180,8 +184,9 @@ def _start_node(common: CommandContext, flags: NodeFlags, start: _Start, *, priv
         startup.begin(start.peer, "" if spec is None else spec.name)
         start.launch.announce_inherited()
         trainer = None
-        if spec is not None and spec.one_byte and spec.lora and not spec.one_byte.base:
-            _warn_of_own_run(common, is_private=bool(private), has_peers=bool(flags.bootstrap))
+        calibrates = spec is not None and spec.needs_subspace
+        if calibrates and flags.bootstrap:
+            _warn_of_own_run(common)
         if spec is not None:
             trainer = startup.enter_context(inspecting_trainer(spec, home.adapt_commands))
             spec = resolve_base_model(
@@ -195,6 +200,8 @@ def _start_node(common: CommandContext, flags: NodeFlags, start: _Start, *, priv
             _explain_custom_run(common, start.run)
         if private is not None:
             _set_privacy(common, spec, start.run, private=private)
+        if spec is not None and calibrates:
+            _hint_unless_private(common, spec)
         _serve(
             home,
             config,
@@ -308,13 +315,17 @@ def _needs_consent(common: CommandContext, config: NodeConfig, swarm: FoundSwarm
     return is_public and is_attended and not (common.home.run_folder(swarm.run) / SPEC_FILE).exists()
 
 
-def _warn_of_own_run(common: CommandContext, *, is_private: bool, has_peers: bool) -> None:
-    if has_peers:
-        common.warn(
-            "warning   the run is calibrated on this machine's data, so its file starts another run elsewhere\n"
-            "fix       to train with others, stop, and use their invite: gossamer join 'INVITE'"
-        )
-    if not is_private:
+def _warn_of_own_run(common: CommandContext) -> None:
+    common.warn(
+        "warning   the run is calibrated on this machine's data, so its file starts another run elsewhere\n"
+        "fix       to train with others, stop, and use their invite: gossamer join 'INVITE'"
+    )
+
+
+def _hint_unless_private(common: CommandContext, spec: RunSpec) -> None:
+    from gossamer.training.spec.run_spec import run_id
+
+    if not common.home.swarm_key_file(run_id(spec)).exists():
         common.hint(
             "trust     no member can check another's probes; --private admits only those whom you invite"
         )

@@ -69,7 +69,7 @@ _WAIT_FOR = _training(
 )
 _DISPLAY_NAME = _network("--display-name", "Name to show to the other members.", metavar="NAME")
 _LINGER = _training(
-    "--linger/--no-linger", "Keep running after the final merge, to serve it to other members."
+    "--linger/--no-linger", "Keep running after the run has finished, to serve its result to other members."
 )
 
 BootstrapOnly = Annotated[

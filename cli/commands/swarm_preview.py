@@ -116,6 +116,7 @@ def _preview(run: bytes, spec: RunSpec, overview: Overview | None, about: str) -
         needs_own_data=not (shared or isinstance(spec.data, StdlibDataSpec)),
         needs_program=spec.is_custom,
         for_strangers=is_for_strangers(spec),
+        is_one_byte=bool(spec.one_byte),
         steps_total=0 if spec.is_custom else spec.train.steps,
     )
     if overview is None:

@@ -388,9 +388,14 @@ def _tuning_spec(
     from gossamer.training.spec import defaults
 
     def tuning(context: int, gpu_tokens: int = defaults.TOKENS_PER_STEP) -> RunSpec:
+        model = model_info.spec(lora=lora, context=context)
+        if one_byte:
+            model = msgspec.structs.replace(
+                model, lora=defaults.one_byte_adapters(model_info.config_info.layers)
+            )
         return defaults.fine_tuning_run(
             name,
-            model=model_info.spec(lora=lora, context=context),
+            model=model,
             source="text" if data_info is None else data_info.source,
             parameters=model_info.config_info.parameters,
             accelerated=sizing.for_gpus,
@@ -464,11 +469,11 @@ def _gguf_lines(pretrained: Pretrained) -> list[str]:
 def _memory_line(spec: RunSpec, config: str, directory: Path | None) -> str:
     """Report whether the run fits in memory. It need not: the file may be meant for other machines."""
     from gossamer.node.home.config import NodeConfig
-    from gossamer.node.model.execution_plan import plan_execution
+    from gossamer.node.model.execution_plan import plan_for_founder
     from gossamer.training.inner.memory_plan import FitError
 
     try:
-        plan = plan_execution(NodeConfig(base_path=directory), spec, config)
+        plan = plan_for_founder(NodeConfig(base_path=directory), spec, config)
     except FitError as error:
         return f"memory   {error.what}, {error.why}; {error.fix}"
     assert plan is not None

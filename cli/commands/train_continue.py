@@ -114,6 +114,10 @@ def continue_last(
         )
     if past.spec.one_byte and (share_data or asked.patience):
         raise typer.BadParameter("one-byte mode supports neither --share-data nor --patience")
+    if past.spec.one_byte and learning_rate is not None:
+        raise typer.BadParameter(
+            "one-byte mode has no learning rate: change step_size under [one_byte] in the new file instead"
+        )
     if home.lock_holder() is not None:
         raise AlreadyRunning(
             "the node in this home is running",

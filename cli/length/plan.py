@@ -165,7 +165,7 @@ class Length:
             )
             lines.append(f"         one member alone covers {replace(self, members=1).coverage()}")
         if self.held_out_bytes == 0:
-            lines.append("held out nothing, so the run measures no held-out loss and keeps no best merge")
+            lines.append("held out nothing, so the run measures no held-out loss")
         elif self.held_out_bytes:
             lines.append(
                 f"held out {self.held_out_bytes:,} bytes, which are not trained on; set it with --held-out"

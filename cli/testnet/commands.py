@@ -164,7 +164,7 @@ def up(
         return
     import trio
 
-    from gossamer.cli.testnet.folder import LaunchPlan, supervisor_home, with_legacy_defaults
+    from gossamer.cli.testnet.folder import LaunchPlan, lock_folder, supervisor_home, with_legacy_defaults
     from gossamer.cli.testnet.live_view import view_for
     from gossamer.cli.testnet.report import FinalReport, check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
@@ -178,16 +178,15 @@ def up(
         from gossamer.node.model.subspace_files import FOLDER
         from gossamer.node.one_byte.building import with_subspace
 
-        if fresh:
-            shutil.rmtree(supervisor_home(folder).data_folder / FOLDER, ignore_errors=True)
-
         config = NodeConfig(
             base_path=base,
             data_path=data_path,
             columns=tuple(map("=".join, columns.pairs)),
             device=device or "auto",
         )
-        with common.activity("calibrating the run"):
+        with lock_folder(folder), common.activity("calibrating the run"):
+            if fresh:
+                shutil.rmtree(supervisor_home(folder).data_folder / FOLDER, ignore_errors=True)
             spec = trio.run(with_subspace, spec, config, supervisor_home(folder))
     plan = LaunchPlan(
         folder,
@@ -250,7 +249,7 @@ def _finished_notice(folder: Path, data: Path | None) -> str:
 
 @command(testnet_app, "status")
 def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
-    """Show the state of each node and, after the final merge, the report."""
+    """Show the state of each node and, once the run has finished, the report."""
     from gossamer.cli.testnet.live_view import NodeRow, nodes_table
     from gossamer.cli.testnet.report import FinalReport, report_view
 
@@ -396,13 +395,13 @@ def _spec(
         spec = with_warmup_for(spec, steps)
     elif steps is not None:
         spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
-    if spec.start and base is None:
+    if spec.start and (base is None or spec.one_byte):
         raise GossamerError(
             f"the run {spec.name} continues from weights that a testnet does not have",
             why="they are in the home of a node that has trained before",
             fix=[
                 f"start it there: gossamer run --run {run}",
-                "or export the weights and pass the file: --base FILE",
+                *([] if spec.one_byte else ["or export the weights and pass the file: --base FILE"]),
             ],
         )
     with inspecting_trainer(spec) as trainer:

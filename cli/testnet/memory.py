@@ -40,7 +40,7 @@ def with_shares(configs: Sequence[NodeConfig], devices: Devices) -> list[NodeCon
 
 
 def check_node_count(configs: Sequence[NodeConfig], devices: Devices, spec: RunSpec, work: Workload) -> None:
-    """Raise FitError if the nodes do not fit. Warn if fewer nodes would not have to stream the model's layers."""
+    """Raise FitError if the nodes do not fit. Warn if fewer nodes would train faster."""
     fitting, resident, nodes = 0, 0, len(configs)
     for count in range(1, nodes + 1):
         try:
@@ -54,11 +54,13 @@ def check_node_count(configs: Sequence[NodeConfig], devices: Devices, spec: RunS
                 fix=_fewer(resident or fitting),
             ) from error
         fitting = count
-        if not any(plan.stream_from for plan in plans):
+        if not any(plan.stream_from or plan.forward_only for plan in plans):
             resident = count
     if 0 < resident < nodes:
+        streams = any(plan.stream_from for plan in plans)
+        how = "stream the model's layers" if streams else "train with forward passes only"
         log.warning(
-            f"{nodes} nodes share this machine's memory, so they stream the model's layers, which is slow",
+            f"{nodes} nodes share this machine's memory, so they {how}, which is slow",
             fix=_fewer(resident),
         )
 

@@ -157,7 +157,7 @@ def report_view(report: FinalReport) -> RenderableType:
     facts += [("warn", one_line(warning)) for warning in report.warnings]
     parts += [Text(f"{label:<9}{text}") for label, text in facts]
     if report.sample is not None:
-        parts += [Text("\nThe merged model writes:", style="bold"), Text(printable(report.sample))]
+        parts += [Text("\nThe model writes:", style="bold"), Text(printable(report.sample))]
     return Group(*parts)
 
 
@@ -185,7 +185,8 @@ def _losses_table(report: FinalReport) -> Table:
     if best is not None and report.merged_loss is not None:
         gain = f"{abs(best - report.merged_loss):.4f} {'below' if report.merged_loss < best else 'ABOVE'}"
         gain += " the node alone" if len(report.alone) == 1 else " the best node alone"
-    table.add_row("[bold]merged model[/]", "", f"[bold]{loss(report.merged_loss)}[/]", "", "", escape(gain))
+    label = "merged model" if report.records is None else "shared model"
+    table.add_row(f"[bold]{label}[/]", "", f"[bold]{loss(report.merged_loss)}[/]", "", "", escape(gain))
     return table
 
 

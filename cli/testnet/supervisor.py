@@ -232,8 +232,8 @@ class Supervisor:
         reporter = next((node for node in self._swarm if node.finished), None)
         if report.weights_hash is None or reporter is None:
             return report
-        self._view.print_line("all nodes have merged; measuring and writing the merged model")
-        async with self._showing("writing the merged model"):
+        self._view.print_line("all nodes have finished; measuring and writing the model")
+        async with self._showing("writing the model"):
             exported = await reporter.ask("export", Export(path=str(prepare_export_path(plan))))
         if reporter.status is None or reporter.status.held_out_bytes != 0:
             async with self._showing("measuring its held-out loss"):

@@ -37,6 +37,7 @@ class SwarmPreview(msgspec.Struct, frozen=True, kw_only=True):
     """True if the members' own programs train the run."""
     for_strangers: bool
     """True if the run has the rules that limit what newcomers can do."""
+    is_one_byte: bool = False
     state: str | None = None
     """``waiting``, ``training`` or ``finished``."""
     members: int | None = None
@@ -114,11 +115,17 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("progress", _progress_text(preview)),
         ("download", "unknown" if download is None else f"about {format_bytes(download)} before training"),
         ("traffic", _traffic_text(preview, config)),
-        ("rules", "" if preview.for_strangers else "made for friends: newcomers have a vote at once"),
+        ("rules", _rules_text(preview)),
         ("fits", f"{_FITS[preview.fits]}: {preview.fit_detail[:DETAIL_CHARS_MAX]}"),
         ("fix", adapt_commands(preview.fit_fix[:DETAIL_CHARS_MAX])),
     ]
     return "\n".join(f"{label:<9} {one_line(text)}" for label, text in rows if text)
+
+
+def _rules_text(preview: SwarmPreview) -> str:
+    if preview.is_one_byte:
+        return "made for friends: in one-byte mode, no member can check another's probes"
+    return "" if preview.for_strangers else "made for friends: newcomers have a vote at once"
 
 
 def _members_text(preview: SwarmPreview) -> str:
@@ -141,6 +148,8 @@ def _data_text(preview: SwarmPreview, config: NodeConfig) -> str:
 
 
 def _progress_text(preview: SwarmPreview) -> str:
+    if preview.state == "finished" and preview.is_one_byte:
+        return "finished: a newcomer still takes its own steps, which change everyone's model"
     if preview.state == "finished":
         return "finished: a newcomer receives the model, but contributes nothing"
     if preview.state == "waiting":
@@ -152,7 +161,7 @@ def _progress_text(preview: SwarmPreview) -> str:
 
 
 def _traffic_text(preview: SwarmPreview, config: NodeConfig) -> str:
-    if preview.state == "finished":
+    if preview.state == "finished" and not preview.is_one_byte:
         return "only what other newcomers fetch from you"
     daily, left_s = preview.bytes_per_day, preview.remaining_s
     if daily is None:

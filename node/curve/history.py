@@ -100,14 +100,14 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             return None
         return {"best": self.best.point, "latest": self.points[-1]}
 
-    def problem(self) -> str:
+    def problem(self, rate: str = "the learning rate") -> str:
         if self.lowest is None or not self.is_rising:
             return ""
         lowest, last = self.lowest.point, self.points[-1]
         export = " To export the best merge: gossamer export --which best --out best" if self.best else ""
         return (
             f"the held-out loss has risen from {lowest.loss:.4f} at step {lowest.step:,} to {last.loss:.4f} at step"
-            f" {last.step:,}: the model is overfitting, or the learning rate is too high. In the next run, use"
+            f" {last.step:,}: the model is overfitting, or {rate} is too high. In the next run, use"
             f" more data or fewer steps.{export}"
         )
 

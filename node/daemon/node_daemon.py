@@ -296,6 +296,8 @@ async def _finish(
     status = commands.snapshot()
     before = await node.mode.initial_loss()
     after = status.last_merge.loss_merged if status.last_merge else None
+    if status.records:
+        after = node.mode.provenance("anchor").loss
     if after is None and "merged" in node.options.measures and not node.pause.is_active:
         try:
             is_shared = status.last_merge or status.records

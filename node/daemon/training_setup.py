@@ -47,6 +47,7 @@ from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
 from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import Build, Built, Plan, Prepare, Progress, Restore, Skip
+from gossamer.training.devices.allocator import limit_allocator
 from gossamer.training.inner.tasks import Task, load_data
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.layout import ParameterLayout
@@ -84,14 +85,17 @@ async def open_training(
 ) -> AsyncIterator[Training]:
     """Build the learner, and put the base files that others may need in ``store``. Raises GossamerError."""
     spec, config = context.spec, context.config
-    book = await _stored_book(context)
+    if config.forward_only and not spec.one_byte:
+        log.warning(
+            "forward_only applies only to one-byte mode: this run backpropagates",
+            fix="write a spec for that mode: gossamer train new run.toml --one-byte",
+        )
+    providers = await _holders(context)
     if spec.is_custom:
         program = ProgramHandle(spec, compute, folder := context.home.run_folder(run_id(spec)))
         yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
-    source = BaseSource(
-        path=config.base_path, store=store, providers=_holders(context, book), downloading=downloading
-    )
+    source = BaseSource(path=config.base_path, store=store, providers=providers, downloading=downloading)
     with ExitStack() as stack:
         if isinstance(spec.one_byte, OneByteSpec):
             learner = await _build_one_byte(context, source)
@@ -288,6 +292,7 @@ async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteL
 
 def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> Task:
     config = context.config
+    limit_allocator(resolve_device(config.device))
     return build_one_byte_task(
         context.spec,
         load_data(context.spec, data_location(context.home.data_folder, config, context.spec)),
@@ -300,21 +305,17 @@ def _one_byte_task_of(context: DaemonContext, pretrained: Pretrained | None) -> 
     )
 
 
-async def _stored_book(context: DaemonContext) -> AddressBook:
-    """Load the address book, and store the bootstrap peers at once. A joiner that is killed early needs them."""
+async def _holders(context: DaemonContext) -> BaseProviders:
+    """Also store the bootstrap peers at once, because a joiner that is killed early needs them."""
+    given = parse_bootstrap(context.bootstrap, context.limits)
     book = AddressBook(context.disk, local=context.identity.peer, limits=context.limits, rng=random.Random())
     await book.load()
-    for record in parse_bootstrap(context.bootstrap, context.limits):
-        book.add(record.peer, record.addresses, "bootstrap")
-    if context.bootstrap:
+    for each in given:
+        book.add(each.peer, each.addresses, "bootstrap")
+    if given:
         with suppress(OSError):  # The node tries again, and reports a failure.
             await book.save()
-    return book
-
-
-def _holders(context: DaemonContext, book: AddressBook) -> BaseProviders:
-    given = parse_bootstrap(context.bootstrap, context.limits)
-    others = [peer for peer in book.peers() if peer not in {record.peer for record in given}]
+    others = [peer for peer in book.peers() if all(peer != each.peer for each in given)]
     known = [record for peer in others[:HOLDERS_KNOWN_MAX] if (record := book.get(peer)) is not None]
     return BaseProviders(
         transport=context.transport,

@@ -47,10 +47,6 @@ async def continue_run(
     spec = msgspec.structs.replace(spec, init="shared", start=start.root.hex())
     if learning_rate is None:
         return spec
-    if spec.one_byte:
-        return msgspec.structs.replace(
-            spec, one_byte=msgspec.structs.replace(spec.one_byte, step_size=learning_rate)
-        )
     return msgspec.structs.replace(spec, optimizer=with_learning_rate(spec.optimizer, learning_rate))
 
 

@@ -59,6 +59,20 @@ def plan_execution(
     return replace(plan, summary=f"{plan.summary}; {describe_cost(cost, work, plan, bytes_per_s)}")
 
 
+def plan_for_founder(config: NodeConfig, spec: RunSpec, model: str) -> MemoryPlan | None:
+    """Return the plan of the machine that starts the run, which may have to calibrate it. Raises FitError."""
+    if not spec.needs_subspace:
+        return plan_execution(config, spec, model)
+    plan = plan_execution(msgspec.structs.replace(config, forward_only=False), spec, model)
+    if plan is not None and plan.forward_only:
+        raise FitError(
+            "this machine cannot start a run in one-byte mode",
+            why="the founder calibrates the run with a few backward passes, and here only forward passes fit in memory",
+            fix="start the run on a machine with more memory, and join it from here",
+        )
+    return plan
+
+
 def plan_within_settings(
     config: NodeConfig, spec: RunSpec, work: Workload, machine: DeviceCapabilities
 ) -> MemoryPlan:

@@ -7,7 +7,7 @@ from pathlib import Path
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model.base import spec_based_on
-from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.execution_plan import plan_for_founder
 from gossamer.training.spec.run_spec import RunSpec
 
 
@@ -22,6 +22,6 @@ async def resolve_spec(spec: RunSpec, config: NodeConfig, data_folder: Path | No
 
     def check_fits(model: str) -> None:
         if not spec.probes_weights:
-            plan_execution(config, spec, model)
+            plan_for_founder(config, spec, model)
 
     return await spec_based_on(spec, config.base_path, has_run=has_run, before_download=check_fits)

@@ -58,16 +58,17 @@ class AdapterMode(OneByteMode):
         await self._losses.restore()
         await super().restore()
 
+    def start(self, nursery: trio.Nursery) -> None:
+        super().start(nursery)
+        nursery.start_soon(self._follow_result)
+
     async def persist(self) -> None:
         await super().persist()
-        await self._record_tokens()
+        await self._losses.record_tokens(self._all_tokens())
 
     def _stop_timeout_s(self) -> float:
         """Without a checkpoint, the steps since the last one would be repeated."""
         return super()._stop_timeout_s() + 2 * self._step_s
-
-    async def _record_tokens(self) -> None:
-        await self._losses.record(replace(self._losses.outcome, tokens=self._all_tokens()))
 
     # --- training -----------------------------------------------------------------------------------------------------
 
@@ -117,7 +118,7 @@ class AdapterMode(OneByteMode):
             await self._losses.after_step(self._step_s)
         if began_s >= self._count_tokens_s:
             self._count_tokens_s = began_s + CHECKPOINT_S
-            await self._record_tokens()
+            await self._losses.record_tokens(self._all_tokens())
 
     def _step_limits(self) -> StepLimits:
         now_s, own, members, is_split = trio.current_time(), self._node.steps_per_s, 1.0, False
@@ -163,8 +164,12 @@ class AdapterMode(OneByteMode):
 
     async def wait_finished(self) -> None:
         await super().wait_finished()
-        if not self._losses.curve.is_complete or self._losses.outcome.state != self.learner.digest().hex():
-            await self._losses.add_point(is_final=True)
+        await self._losses.measure_result()
+
+    async def _follow_result(self) -> None:
+        while True:
+            await self.wait_finished()
+            await self._node.changed.wait()
 
     # --- results ------------------------------------------------------------------------------------------------------
 
@@ -212,4 +217,4 @@ class AdapterMode(OneByteMode):
     def problems(self) -> list[str]:
         outcome = self._losses.outcome
         worse = merged_problem(self._node.spec, outcome.loss_after, outcome.loss_before)
-        return [*super().problems(), worse, self._losses.curve.problem()]
+        return [*super().problems(), worse, self._losses.curve.problem("step_size")]

@@ -18,11 +18,11 @@ from gossamer.node.heap import trim_heap
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
 from gossamer.node.model import hub
-from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.execution_plan import plan_for_founder
 from gossamer.node.model.subspace_files import calibrated_earlier, store_subspace
 from gossamer.node.trainer.building import load_task
-from gossamer.training.inner.fast_paths import use_fast_paths
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan, smaller_weights_remedy
+from gossamer.training.devices.allocator import limit_allocator
+from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
 from gossamer.training.inner.trainer import resolve_device
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_model import AdapterModel
@@ -43,12 +43,13 @@ def load_adapter_model(
     folder: Path,
 ) -> AdapterModel:
     """Load the data, and the model whose weights are in ``folder``. Raises GossamerError."""
-    remedy = smaller_weights_remedy(resolve_device(config.device).type, plan)
+    limit_allocator(device := resolve_device(config.device))
+    remedy = smaller_weights_remedy(device.type, plan)
     with explain_out_of_memory("loading the model", remedy=remedy):
         task = load_task(spec, config, data_folder, peer, pretrained, plan, folder)
         model = AdapterModel(task, plan, batch=spec.train.batch)
         if plan.uses_fast_paths:
-            model.runner.within_memory(lambda: use_fast_paths(task.model, model.precision))
+            model.runner.use_fast_paths()
         return model
 
 
@@ -56,8 +57,9 @@ async def with_subspace(
     spec: RunSpec, config: NodeConfig, home: Home, show: Callable[[str], None] = lambda text: None
 ) -> RunSpec:
     """Return ``spec`` with the hash of a subspace for the data in ``config``, if it needs one. Raises GossamerError."""
-    if not (spec.one_byte and spec.lora) or spec.one_byte.base:
+    if not spec.needs_subspace:
         return spec
+    assert spec.one_byte
     if not (root := calibrated_earlier(home, spec)):
         data = await in_thread(_calibrate, spec, config, home, show)
         gc.collect()
@@ -75,14 +77,8 @@ def _calibrate(spec: RunSpec, config: NodeConfig, home: Home, show: Callable[[st
     folder = config.base_path or hub.downloaded(base.name or "", base.revision or None)
     assert folder is not None, "the spec was resolved from this folder"
     pretrained = Pretrained.read(folder)
-    plan = plan_execution(msgspec.structs.replace(config, forward_only=False), spec, pretrained.config)
+    plan = plan_for_founder(config, spec, pretrained.config)
     assert plan is not None
-    if plan.forward_only:
-        raise FitError(
-            "this machine cannot start a run in one-byte mode",
-            why="the founder calibrates the run with a few backward passes, and here only forward passes fit in memory",
-            fix="start the run on a machine with more memory, and join it from here",
-        )
     show("loading the model to calibrate the run")
     # The fused layers would hide the inputs that calibration measures.
     model = load_adapter_model(

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Awaitable, Collection
+from contextlib import suppress
 from functools import partial
 
 import structlog
@@ -11,6 +12,7 @@ import trio
 from msgspec.structs import replace
 from torch import Tensor
 
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.node.curve.history import Curve
 from gossamer.node.curve.measuring import TimeBudget, is_point_due, measurement_of
@@ -36,7 +38,9 @@ class HeldOutLosses:
         self._measures = measures if learner.task.held_out_bytes else ()
         self._sample: HeldOutSample | None = None
         self._budget = TimeBudget()
-        self._lock = trio.Lock()
+        self._lock, self._result_lock = trio.Lock(), trio.Lock()
+        self._result = ""
+        """The hash of the state that ``measure_result`` last saw, hex."""
 
     async def restore(self) -> None:
         """Load what is stored, and discard the losses if the held-out data has changed."""
@@ -55,10 +59,38 @@ class HeldOutLosses:
         self._budget.training_s += seconds
         if is_point_due(self.curve, self._budget, self._learner.step):
             began_s = trio.current_time()
-            await self.add_point(is_final=False)
+            await self._add_point(is_final=False)
             self._budget.spend(trio.current_time() - began_s)
 
-    async def add_point(self, *, is_final: bool) -> None:
+    async def measure_result(self) -> None:
+        """Measure the shared weights of a finished run, unless that has been done. Late probes can change them."""
+        async with self._result_lock:
+            earlier, self._result = self._result, self._learner.digest().hex()
+            if self._result == earlier:
+                return
+            is_known = self.outcome.state == self._result
+            if not (is_known and self.curve.is_complete):
+                await self._add_point(is_final=True)
+            if not is_known:
+                state, loss = await self._keeper.on_training_worker(self._state_and_loss)
+                await self.record(replace(self.outcome, state=state, loss_after=loss))
+            if earlier:
+                log.info("late probes have changed the finished model", held_out_loss=self.outcome.loss_after)
+
+    def _state_and_loss(self) -> tuple[str, float | None]:
+        loss = math.nan
+        if "merged" in self._measures:
+            with suppress(GossamerError):  # The daemon tries again, and reports a failure.
+                loss = self._learner.evaluate()
+        return self._learner.digest().hex(), loss if math.isfinite(loss) else None
+
+    async def record_tokens(self, tokens: int) -> None:
+        """Also discard a loss that belongs to earlier weights."""
+        outcome = replace(self.outcome, tokens=tokens)
+        is_current = outcome.state == self._learner.digest().hex()
+        await self.record(outcome if is_current else replace(outcome, state="", loss_after=None))
+
+    async def _add_point(self, *, is_final: bool) -> None:
         """Measure the shared weights. The first time, measure the initial ones too."""
         if "curve" not in self._measures:
             return

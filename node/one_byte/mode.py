@@ -120,7 +120,11 @@ class OneByteMode:
         raise _nothing_to_merge()
 
     def request_finish(self, *, cancel: bool) -> FinishVotes:
-        raise _nothing_to_merge()
+        raise GossamerError(
+            "a run in one-byte mode cannot be ended for all members",
+            why="each member takes its own steps, and there is no final merge",
+            fix="stop each node, which loses nothing: gossamer stop",
+        )
 
     async def preview_merge(self, bytes_max: int) -> MergePreview:
         raise _nothing_to_merge()

@@ -28,9 +28,8 @@ async def command(*arguments):
 
 
 @torch.no_grad()
-def loss_with_peft(base, adapters):
-    tokenizer = transformers.AutoTokenizer.from_pretrained(adapters)
-    model = peft.PeftModel.from_pretrained(transformers.AutoModelForCausalLM.from_pretrained(base), adapters)
+def loss_of(model, folder):
+    tokenizer = transformers.AutoTokenizer.from_pretrained(folder)
     rows = [torch.tensor([[*tokenizer.encode(text), tokenizer.eos_token_id]]) for text in HELD_OUT]
     return sum(float(model(row, labels=row).loss) * (row.numel() - 1) for row in rows) / sum(
         row.numel() - 1 for row in rows
@@ -91,9 +90,19 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
         len({(tmp_path / name / "adapter_model.safetensors").read_bytes() for name in ("running", "stopped")})
         == 1
     )
-    assert loss_with_peft(base, tmp_path / "stopped") == pytest.approx(reported, rel=1e-4)
+    adapted = peft.PeftModel.from_pretrained(
+        transformers.AutoModelForCausalLM.from_pretrained(base), tmp_path / "stopped"
+    )
+    assert loss_of(adapted, tmp_path / "stopped") == pytest.approx(reported, rel=1e-4)
     assert f"Held-out loss after | {reported:.4f}" in (tmp_path / "stopped" / "README.md").read_text()
 
+    await command("export", "--out", tmp_path / "whole", "--merged", *at_founder)
+    whole = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "whole")
+    assert loss_of(whole, tmp_path / "whole") == pytest.approx(reported, rel=1e-3)
+    assert (await command("chat", "file 1", "--max-tokens", "4", *at_founder))["tokens"] <= 4
+
+    refused = gossamer("train", "continue", tmp_path / "more.toml", "--learning-rate", "1e-4", *at_founder)
+    assert "step_size" in refused.stderr
     await command("train", "continue", tmp_path / "more.toml", "--steps", "20", *at_founder)
     with founder.running("--run", str(tmp_path / "more.toml"), "--data", str(data), *listen):
         (more,) = await until(

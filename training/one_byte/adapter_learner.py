@@ -24,6 +24,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.inner.evaluation import held_out_loss, held_out_sample
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.optimizers import learning_rate
@@ -132,6 +133,7 @@ class AdapterLearner:
             else:
                 loss = self._take_adam_step(batch)
             self.step += 1
+            trim_cache(self._model.device, self.step)
             self.tokens += int((batch[1] != IGNORE_INDEX).sum())
         wide = directions.wide_probes(
             first + len(probes), min(limits.probes - len(probes), self.pending_probes), self._residual

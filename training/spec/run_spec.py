@@ -196,6 +196,11 @@ class RunSpec(Section, frozen=True):
         return (self.model.lora or None) if isinstance(self.model, HuggingFaceSpec) else None
 
     @property
+    def needs_subspace(self) -> bool:
+        """True for one-byte mode with adapters, until the founder has calibrated the run."""
+        return bool(self.one_byte and self.lora and not self.one_byte.base)
+
+    @property
     def probes_weights(self) -> bool:
         """True in one-byte mode without adapters, where the base model's own weights are the integer state."""
         return self.one_byte is not UNSET and self.lora is None

@@ -282,3 +282,10 @@ def test_any_overview_is_refused_or_printed_safely(
     lines = preview_text(_preview(run_id(SPEC), SPEC, received, about), NodeConfig(), str).split("\n")
     assert len(lines) <= 9
     assert all(line.isprintable() and len(line) < 500 for line in lines)
+
+
+def test_a_finished_run_in_one_byte_mode_is_not_described_as_closed() -> None:
+    preview = replace(_preview(run_id(SPEC), SPEC, None, ""), state="finished", is_one_byte=True)
+    text = preview_text(preview, NodeConfig(), str)
+    assert "change everyone's model" in text
+    assert "no member can check another's probes" in text

@@ -295,7 +295,7 @@ def test_one_byte_flag_writes_a_run_with_adapters(tmp_path: Path, capfd: pytest.
     file, model = tmp_path / "run.toml", ["--model", str(tmp_path / "base")]
     assert main(["train", "new", str(file), "--one-byte", *model, "--steps", "50"]) == ExitCode.OK
     spec, output = load_run_spec(file), capfd.readouterr().out
-    assert spec.lora
+    assert spec.lora.rank == 24
     assert not spec.probes_weights
     assert spec.train.steps == 50
     assert "[optimizer]" not in file.read_text()
@@ -303,3 +303,5 @@ def test_one_byte_flag_writes_a_run_with_adapters(tmp_path: Path, capfd: pytest.
     assert "--private" in output
     for flags in ([], [*model, "--public"], [*model, "--share-data"], [*model, "--patience", "5"]):
         assert main(["train", "new", str(tmp_path / "other.toml"), "--one-byte", *flags]) == ExitCode.USAGE
+    assert main(["run", *model, "--forward-only", "--home", str(tmp_path / "home")]) == ExitCode.USAGE
+    assert "needs one-byte mode" in capfd.readouterr().err

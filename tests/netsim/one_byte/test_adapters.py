@@ -105,3 +105,19 @@ async def test_a_run_that_makes_the_model_worse_says_what_to_do(tiny, autojump_c
         await node.mode.record_loss(await node.mode.weights("anchor"), 2 * before)
         assert "worse than the initial model" in node.current_problem()
         assert "lower step_size under [one_byte]" in node.current_problem()
+
+
+async def test_the_result_is_measured_once_and_again_after_a_late_member(tiny, autojump_clock):
+    async with world(tiny, tiny.changed(steps=6), 2, step_s=1.0, measures=("curve", "merged")) as sim:
+        first, losses = await sim.start(0), []
+        for late in (None, 1):
+            if late:
+                await sim.start(late, bootstrap=0)
+            await all_finish(sim, within_s=120)
+            await trio.sleep(60)
+            result = first.mode.provenance("anchor")
+            assert result.loss == pytest.approx(first.mode.learner.evaluate())
+            losses.append(result.loss)
+            assert len({point.loss for point in result.curve.points}) == len(result.curve.points)
+            assert result.curve.points[-1].loss == pytest.approx(result.loss, rel=0.01)
+        assert losses[0] != losses[1]
