@@ -65,6 +65,8 @@ def status_in(home: Path) -> dict[str, Any]:
     with pytest.MonkeyPatch.context() as patch:
         if (path := home / "control.json").exists():
             patch.setattr("gossamer.node.daemon.control.socket.endpoint_at", LoopbackEndpoint)
+            # Wine turns the administrators' access into permissions for the group.
+            patch.setattr("gossamer.node.daemon.control.endpoints.other_readers", lambda _: "")
         else:
             path = Home.at(home).control_socket
         try:

@@ -1,7 +1,6 @@
 """The control socket as Windows has it: a loopback port that only the home's owner can use."""
 
 import json
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
@@ -108,10 +107,9 @@ async def test_a_missing_or_damaged_file_means_that_no_node_runs(path: Path, con
         assert await ask(path, "stop") == {"stopping": True}
 
 
-@pytest.mark.skipif(sys.platform == "win32", reason="Wine does not enforce access lists")
-async def test_a_file_that_others_could_have_written_is_not_followed(path: Path) -> None:
+async def test_a_file_that_others_could_have_written_is_not_followed(path: Path, monkeypatch) -> None:
     async with serving(path) as requests:
-        path.chmod(0o666)
+        monkeypatch.setattr("gossamer.node.daemon.control.endpoints.other_readers", lambda _: "Everyone")
         with pytest.raises(NoDaemon):
             await ask(path, "stop")
     assert requests == []
