@@ -31,7 +31,7 @@ def disagreement(fast: Computation, plain: Computation, dtype: torch.dtype) -> s
 
 
 def reason_of(error: Exception) -> str:
-    """Describe the failure of a fast path in one line. Raises it if the plain path would fail too."""
+    """Describe the failure of a fast path in one line. Raises an error if the plain path would fail too."""
     if is_out_of_memory(error) or isinstance(error, GossamerError):
         raise error
     reason = f"{type(error).__name__}: {str(error).strip()}".splitlines()[0][:200]

@@ -28,6 +28,7 @@ CONTEXT_MAX, CPU_CONTEXT_MAX = 8192, 4096
 """The longest context that is chosen unasked. Beyond it, attention dominates the cost of a step."""
 
 SHALLOW_LAYERS, SHALLOW_RANK = 12, 24
+"""In one-byte mode, a model with fewer layers gets adapters of this rank."""
 
 CPU_WORK_BUDGET = 3_000_000_000_000
 """CPU budget in parameters times tokens: about 15 minutes for four members and a baseline node on two cores."""

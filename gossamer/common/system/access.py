@@ -82,11 +82,8 @@ if sys.platform == "win32":
         if (entries := descriptor.GetSecurityDescriptorDacl()) is None:
             return "its drive has no permissions"
         trusted, readers = (_own_sid(), *_TRUSTED), []
-        # An owner can change the access list at any time.
-        if (
-            win32security.ConvertSidToStringSid(owner := descriptor.GetSecurityDescriptorOwner())
-            not in trusted
-        ):
+        owner = descriptor.GetSecurityDescriptorOwner()  # It can change the access list at any time.
+        if win32security.ConvertSidToStringSid(owner) not in trusted:
             readers.append(f"its owner, {_name_of(owner)}")
         for (kind, _), rights, *_, sid in map(entries.GetAce, range(entries.GetAceCount())):
             allows_reading = kind == win32security.ACCESS_ALLOWED_ACE_TYPE and rights & _READS

@@ -114,7 +114,7 @@ class LoopbackEndpoint:
 
     async def connect(self) -> trio.SocketStream:
         refused = ConnectionRefusedError(errno.ECONNREFUSED, "the node's port is closed")
-        if other_readers(self._path):  # Another user has written it, to pass for the node.
+        if other_readers(self._path):  # Another user may have written it, to impersonate the node.
             raise refused
         try:
             access = msgspec.json.decode(self._path.read_bytes(), type=_Access)
