@@ -6,7 +6,8 @@ Two kinds of branch cannot be proven. A newcomer, or a node that was away for lo
 retained, has to trust the oldest record still available. And some records were decided by a minority that
 declared the other members absent. A single Byzantine member could forge either kind, so such a branch is
 accepted only if most other members follow it. Otherwise the members on it are *stranded*: they cannot vote in
-this node's round, and cannot return to it either.
+this node's round, and cannot return to it until this node's branch is the better one. A node that finds itself
+*outnumbered* like this therefore stops extending its own branch.
 """
 
 from __future__ import annotations
@@ -74,6 +75,9 @@ class MergeCatchUp:
         self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
         self._stranded: dict[PeerId, tuple[bytes, float]] = {}
         """For each stranded voter, this node's head and the time when it first rejected that voter's branch."""
+        self._rivals: frozenset[PeerId] = frozenset()
+        """The followers of the last valid branch that this node's outranked, of those whose heads count."""
+        self._rivals_merged_s = -math.inf
 
     @property
     def pending_hints(self) -> int:
@@ -86,6 +90,14 @@ class MergeCatchUp:
             return 0.0
         has_returned = self._chain.round_after(self._swarm.heads().get(peer, head)) is not None
         return 0.0 if has_returned else trio.current_time() - since_s
+
+    def is_outnumbered(self, within_s: float) -> bool:
+        """Return whether most members are on a worse branch than this node's, and extended it within ``within_s``."""
+        if trio.current_time() - self._rivals_merged_s > within_s:
+            return False
+        heads = self._swarm.heads()
+        rivals = sum(self._chain.round_after(heads[peer]) is None for peer in self._rivals & heads.keys())
+        return rivals > 1 + sum(self._chain.get(head) is not None for head in heads.values())
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
         """Note that ``peer`` holds the record ``head``. ``participants`` is the advertised total, if known."""
@@ -138,13 +150,16 @@ class MergeCatchUp:
             branch = await self._fetch_branch(peer, head)
         if not branch:
             return
-        heads = {**self._with_say(others, branch[0].record.parent), peer: head}.values()
-        round_ = await self._verify(branch, heads)
+        with_say = self._with_say(others, branch[0].record.parent)
+        round_ = await self._verify(branch, {**with_say, peer: head}.values())
         own_total = self._chain.current_round.participants_total
         if outranks(round_.participants_total, head, own_total, self._chain.head):
             await self._extend(branch)
         else:
             self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
+            digests = {record_hash(committed.record) for committed in branch}
+            self._rivals = frozenset(other for other, held in with_say.items() if held in digests)
+            self._rivals_merged_s = trio.current_time()
 
     def _with_say(self, heads: dict[PeerId, bytes], fork: bytes) -> dict[PeerId, bytes]:
         """Leave out newcomers that have yet to earn their vote, or a crowd of them could vouch for a forged branch.

@@ -114,6 +114,8 @@ class MergeMember:
         """Parents of the rounds in which this node may have voted but lost its vote to a damaged file."""
         self._called_after = b""
         """The parent of the last round in which this node has contributed, or has declined to."""
+        self._agreed = b"", 0
+        """The parent of the last round in which this node has promised, and the furthest point of those calls."""
         self._started_s = math.inf
         self.problem = ""
         """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
@@ -258,6 +260,7 @@ class MergeMember:
         if isinstance(reply, Nack):
             return reply
         self._called_after = round_.parent
+        self._agreed = round_.parent, max(request.point, self._agreed_point(round_))
         self._timeouts.is_final = 0 < self._shape.rules.points <= request.point
         try:
             return MergeOffer(contribution=await self._step.contribute(round_, request.point), accepted=reply)
@@ -339,7 +342,8 @@ class MergeMember:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
         self._check_turn(request.ballot)
-        self._check_point(round_, record.point, peer)
+        if record.point > self._agreed_point(round_):
+            self._check_point(round_, record.point, peer)
         self._check_keeping_up()
         self._check_record(record, round_)
         # A re-proposed record was checked by its first acceptors, and its absent members may have returned.
@@ -403,6 +407,16 @@ class MergeMember:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"no other member is near merge point {point}")
+
+    def _agreed_point(self, round_: MergeRound) -> int:
+        """Return the furthest point for which this node has promised or accepted in ``round_``.
+
+        The run's progress falls when fast members leave. A record for such a point may be binding by then, so refusing
+        it would block the round until the others get that far.
+        """
+        parent, called = self._agreed
+        accepted = self._acceptor(round_).accepted
+        return max(called if parent == round_.parent else 0, accepted.record.point if accepted else 0)
 
     def _check_keeping_up(self) -> None:
         """Raise CallRefused if this node is slow and behind, or catching up. It would need the full results."""

@@ -382,13 +382,17 @@ class Merger:
             behind, slow = self._adopter.is_behind, self._last_to_propose()
             at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=behind, slow=slow)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
-            if wait_s <= 0 and not self.is_established(self._local):
+            if wait_s <= 0 and not self._may_propose():
                 wait_s = TICK_S
             if wait_s <= 0:
                 await self._propose()
             else:
                 with trio.move_on_after(min(wait_s, TICK_S) if wait_s < math.inf else math.inf):
                     await self._changed.wait()
+
+    def _may_propose(self) -> bool:
+        """Return False without a vote, and while most members wait for their branch to overtake this node's."""
+        return self.is_established(self._local) and not self._catch_up.is_outnumbered(self._absent_after_s)
 
     def _last_to_propose(self) -> frozenset[PeerId]:
         """Return slow and banned members and, if a turn would cost several merges, those that may be catching up."""

@@ -224,3 +224,13 @@ async def test_decidable_record_cannot_be_replaced(roster, autojump_clock):
             await world[0].merger._answer(peer_named(1), accept)
         assert refused.value.code == "decidable"
         assert accepted_by(world, 0) == accepted
+
+
+async def test_a_record_is_accepted_although_the_run_has_fallen_behind_its_point(autojump_clock):
+    async with open_world(3) as world:
+        for member in world.up:
+            # The fast members leave the estimate of the run's progress just after the call.
+            member.merger.is_near = lambda point, proposer, step=member.merger.step: not step.has_contributed
+        world.due(5)
+        await world.committed(1, within_s=MERGE_S)
+        assert world[0].merger.head_record.record.point == 5

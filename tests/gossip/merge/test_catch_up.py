@@ -74,6 +74,31 @@ async def test_members_stranded_on_their_own_branches_do_not_block_the_others(au
         assert len(world[0].merger.head_record.record.contributors) == 6
 
 
+async def test_an_outnumbered_member_lets_the_branch_of_the_others_overtake_its_own(autojump_clock):
+    async with open_world(4) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        alone = world[3].merger
+        world.network.cut([peer_named(3)], [peer_named(n) for n in range(3)])
+        await trio.sleep(4 * PERIOD_S)
+        for point in range(2, 10):
+            alone.due(point)
+            await trio.sleep(10)
+        world.network.heal()
+        await trio.sleep(10)
+        for point in range(10, 15):
+            world.due(point)
+            for _ in range(5):  # Alone, it merges more often than the three others together contribute.
+                await trio.sleep(2)
+                if alone.head != world[0].merger.head:
+                    alone.merge_now()
+            if alone.head == world[0].merger.head:
+                break
+        await trio.sleep(10)
+        world.check_agreement()
+        assert len(alone.head_record.record.contributors) >= 3
+
+
 @pytest.mark.parametrize("favors_final_merge", [False, True])
 async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
     autojump_clock, monkeypatch, favors_final_merge
