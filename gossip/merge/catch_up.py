@@ -6,8 +6,8 @@ Two kinds of branch cannot be proven. A newcomer, or a node that was away for lo
 retained, has to trust the oldest record still available. And some records were decided by a minority that
 declared the other members absent. A single Byzantine member could forge either kind, so such a branch is
 accepted only if most other members follow it. Otherwise the members on it are *stranded*: they cannot vote in
-this node's round, and cannot return to it until this node's branch is the better one. A node that finds itself
-*outnumbered* like this therefore stops extending its own branch.
+this node's round. A stranded node that sees most members on another branch therefore *yields*: it gives up its own
+for theirs, although that ranks lower.
 """
 
 from __future__ import annotations
@@ -40,6 +40,7 @@ REFUSED_HEADS_MAX = 256
 """Number of remembered (peer, head) pairs that were invalid or outranked, and are not fetched again. The peer
 is part of the key, so that a peer that corrupts a record cannot stop this node from fetching it elsewhere.
 """
+FORMER_HEADS_MAX = 64
 
 
 class _MinorityBranch(GossamerError):
@@ -61,6 +62,7 @@ class MergeCatchUp:
         shape: MergeShape,
         ask: Callable[[PeerId, WantRecord], Awaitable[MergeReply]],
         extend: Callable[[list[CommittedRecord]], Awaitable[None]],
+        yield_to: Callable[[list[CommittedRecord]], Awaitable[None]],
         abstaining: Callable[[], Collection[PeerId]],
     ) -> None:
         self._abstaining = abstaining
@@ -70,14 +72,14 @@ class MergeCatchUp:
         self._limits = swarm.limits
         self._ask = ask
         self._extend = extend
+        self._yield_to = yield_to
+        self._former_heads: deque[bytes] = deque(maxlen=FORMER_HEADS_MAX)
+        """The heads that this node has left by catching up. It no longer knows its votes in their rounds."""
         self._hints: dict[PeerId, tuple[float, bytes]] = {}
         self._hinted = trio.Event()
         self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
         self._stranded: dict[PeerId, tuple[bytes, float]] = {}
         """For each stranded voter, this node's head and the time when it first rejected that voter's branch."""
-        self._rivals: frozenset[PeerId] = frozenset()
-        """The followers of the last valid branch that this node's outranked, of those whose heads count."""
-        self._rivals_merged_s = -math.inf
 
     @property
     def pending_hints(self) -> int:
@@ -91,13 +93,13 @@ class MergeCatchUp:
         has_returned = self._chain.round_after(self._swarm.heads().get(peer, head)) is not None
         return 0.0 if has_returned else trio.current_time() - since_s
 
-    def is_outnumbered(self, within_s: float) -> bool:
-        """Return whether most members are on a worse branch than this node's, and extended it within ``within_s``."""
-        if trio.current_time() - self._rivals_merged_s > within_s:
-            return False
-        heads = self._swarm.heads()
-        rivals = sum(self._chain.round_after(heads[peer]) is None for peer in self._rivals & heads.keys())
-        return rivals > 1 + sum(self._chain.get(head) is not None for head in heads.values())
+    def is_outnumbered(self) -> bool:
+        """Return whether more members have a head that this node lacks than are on its chain, itself included."""
+        heads = self._swarm.heads().values()
+        return sum(self._chain.round_after(head) is None for head in heads) > 1 + self._followers(heads)
+
+    def _followers(self, heads: Collection[bytes]) -> int:
+        return sum(self._chain.get(head) is not None for head in heads)
 
     def hint(self, peer: PeerId, head: bytes, participants: float = math.inf) -> None:
         """Note that ``peer`` holds the record ``head``. ``participants`` is the advertised total, if known."""
@@ -152,14 +154,36 @@ class MergeCatchUp:
             return
         with_say = self._with_say(others, branch[0].record.parent)
         round_ = await self._verify(branch, {**with_say, peer: head}.values())
-        own_total = self._chain.current_round.participants_total
-        if outranks(round_.participants_total, head, own_total, self._chain.head):
+        own = self._chain.current_round
+        if outranks(round_.participants_total, head, own.participants_total, own.parent):
+            self._former_heads.append(own.parent)
             await self._extend(branch)
-        else:
-            self._refused.append((peer, head))  # Worse than advertised, and this node's head only improves.
-            digests = {record_hash(committed.record) for committed in branch}
-            self._rivals = frozenset(other for other, held in with_say.items() if held in digests)
-            self._rivals_merged_s = trio.current_time()
+        elif self._should_yield(branch, with_say.values()):
+            self._former_heads.append(own.parent)
+            await self._yield_to(branch)
+        elif not self.is_outnumbered():
+            self._refused.append((peer, head))
+
+    def _should_yield(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> bool:
+        """Return whether most members are on ``branch``, and will not accept this node's better one.
+
+        They would overtake it only slowly, and never once their run has ended.
+        """
+        last = branch[-1].record
+        if record_hash(last) in self._former_heads and last.point < self._shape.rules.points:
+            return False  # This node might vote twice in the next round, so it waits for the one after.
+        is_majority = _followers_of(branch, heads) > 1 + self._followers(heads)
+        return is_majority and self._is_minority_branch(fork=branch[0].record.parent)
+
+    def _is_minority_branch(self, fork: bytes) -> bool:
+        """Return whether this node holds its branch back to ``fork``, and a minority has decided a record on it."""
+        digest, has_minority = self._chain.head, False
+        while digest != fork:
+            committed = self._chain.get(digest)
+            if committed is None or (round_ := self._chain.round_after(committed.record.parent)) is None:
+                return False
+            digest, has_minority = round_.parent, has_minority or not has_majority(committed, round_)
+        return has_minority
 
     def _with_say(self, heads: dict[PeerId, bytes], fork: bytes) -> dict[PeerId, bytes]:
         """Leave out newcomers that have yet to earn their vote, or a crowd of them could vouch for a forged branch.
@@ -219,8 +243,12 @@ class MergeCatchUp:
 
     def _is_followed(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> bool:
         """Return whether more ``heads`` are on ``branch`` than on this node's chain (for a newcomer: on any other)."""
-        digests = {record_hash(committed.record) for committed in branch}
-        followers = sum(head in digests for head in heads)
+        followers = _followers_of(branch, heads)
         if self._chain.current_round.is_genesis:
             return 2 * followers > sum(head != self._chain.head for head in heads)
-        return followers > sum(self._chain.get(head) is not None for head in heads)
+        return followers > self._followers(heads)
+
+
+def _followers_of(branch: list[CommittedRecord], heads: Collection[bytes]) -> int:
+    digests = {record_hash(committed.record) for committed in branch}
+    return sum(head in digests for head in heads)

@@ -76,11 +76,14 @@ class MergeChain:
         digest = record_hash(committed.record)
         if digest in self._records:
             return
+        await self._store(digest, committed)
+        self.follow(digest)
+
+    async def _store(self, digest: bytes, committed: CommittedRecord) -> None:
         data = SEALED_CBOR.encode(committed)
         await self._disk.write_atomic(_path(digest), data)
         self._records[digest], self._file_bytes[digest] = committed, len(data)
         self.lost.discard(digest)
-        self.follow(digest)
 
     async def add_branch(self, branch: list[CommittedRecord]) -> bool:
         """Store verified records, oldest first, and return whether the head changed."""
@@ -92,6 +95,27 @@ class MergeChain:
             self.extended.notify()
             return self.head != before
 
+    async def replace_branch(self, branch: list[CommittedRecord]) -> None:
+        """Make verified records the chain's only branch, although its own outranks them. Their fork must be held."""
+        async with self._writing:
+            try:
+                for committed in branch:
+                    await self.add(committed)
+                head = record_hash(branch[-1].record)
+                others = self._records.keys() - self._retained(head)
+                # The old head goes last, so that a crash leaves one of the two heads.
+                oldest_first = sorted(others, key=lambda digest: self._records[digest].record.height)
+                await self._disk.delete(*map(_path, oldest_first))
+                await self._store(head, branch[-1])  # This syncs the folder, and with it the deletions.
+                self.move_head(head)
+            finally:
+                await self._prune()
+            self.extended.notify()
+
+    def move_head(self, digest: bytes) -> None:
+        """Make a stored record the head, whatever its rank."""
+        self.head, self.current_round = digest, MergeRound.after(self._records[digest].record)
+
     def __len__(self) -> int:
         return len(self._records)
 
@@ -102,9 +126,15 @@ class MergeChain:
             self.head, self.current_round = digest, round_
 
     async def _prune(self) -> None:
+        for stale in self._records.keys() - self._retained(self.head):
+            await self._disk.delete(_path(stale))
+            del self._records[stale], self._file_bytes[stale]
+
+    def _retained(self, head: bytes) -> set[bytes]:
+        """Return ``head`` and as many of its ancestors as the limits allow."""
         limits = self._limits
         retained: set[bytes] = set()
-        size, digest = 0, self.head
+        size, digest = 0, head
         while digest in self._records and (
             len(retained) < limits.merge_records_kept
             or (len(retained) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
@@ -112,9 +142,7 @@ class MergeChain:
             retained.add(digest)
             size += self._file_bytes[digest] - DIGEST_BYTES
             digest = self._records[digest].record.parent
-        for stale in self._records.keys() - retained:
-            await self._disk.delete(_path(stale))
-            del self._records[stale], self._file_bytes[stale]
+        return retained
 
 
 def _path(digest: bytes) -> str:

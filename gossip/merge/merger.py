@@ -137,6 +137,7 @@ class Merger:
             shape=shape,
             ask=partial(self._request, timeout_s=limits.call_timeout_s),
             extend=self.extend,
+            yield_to=self._yield_to,
             abstaining=self.departures.abstaining,
         )
         self._push: MergePush | None = None
@@ -294,7 +295,8 @@ class Merger:
         self._changed.notify()
 
     def heads_changed(self, peer: PeerId, head: bytes, height: int, participants: int) -> None:
-        if height > 0 and outranks(participants, head, self.head_participants, self.head):
+        is_better = outranks(participants, head, self.head_participants, self.head)
+        if height > 0 and (is_better or (self.chain.get(head) is None and self._catch_up.is_outnumbered())):
             self._catch_up.hint(peer, head, participants)
 
     def status_changed(self, peer: PeerId, status: VotingStatus) -> None:
@@ -382,17 +384,13 @@ class Merger:
             behind, slow = self._adopter.is_behind, self._last_to_propose()
             at_s = self._rotation.turn_s(self.head, self._alive(), now_s, behind=behind, slow=slow)
             wait_s = at_s - now_s if self.departures.own is None else math.inf
-            if wait_s <= 0 and not self._may_propose():
+            if wait_s <= 0 and not self.is_established(self._local):
                 wait_s = TICK_S
             if wait_s <= 0:
                 await self._propose()
             else:
                 with trio.move_on_after(min(wait_s, TICK_S) if wait_s < math.inf else math.inf):
                     await self._changed.wait()
-
-    def _may_propose(self) -> bool:
-        """Return False without a vote, and while most members wait for their branch to overtake this node's."""
-        return self.is_established(self._local) and not self._catch_up.is_outnumbered(self._absent_after_s)
 
     def _last_to_propose(self) -> frozenset[PeerId]:
         """Return slow and banned members and, if a turn would cost several merges, those that may be catching up."""
@@ -600,9 +598,16 @@ class Merger:
         self._changed.notify()
 
     async def extend(self, branch: list[CommittedRecord]) -> None:
-        """Add verified records, oldest first. If the head changes, discard the state of the old round."""
-        if not await self.chain.add_branch(branch):
-            return
+        """Add verified records, oldest first."""
+        if await self.chain.add_branch(branch):
+            self._begin_round(branch)
+
+    async def _yield_to(self, branch: list[CommittedRecord]) -> None:
+        await self.chain.replace_branch(branch)
+        self._begin_round(branch)
+
+    def _begin_round(self, branch: list[CommittedRecord]) -> None:
+        """Discard the state of the old round, now that the head is the last record of ``branch``."""
         self._all_reduce.clear_sums()
         self.guard.decided(branch)
         self._held.decided(branch[-1].record)

@@ -26,7 +26,8 @@ class Monotonic(BaseChecker):
     """Incarnations, register versions, steps, passed merge points and the head's participant count never decrease.
 
     The incarnation also keeps increasing across every kind of stop and across disk damage, where the clock
-    replaces the lost value. The head survives every stop unless a record was damaged.
+    replaces the lost value. The head survives every stop unless a record was damaged. The count
+    falls only when a node yields to the branch of most members.
     """
 
     name = "monotonic"
@@ -36,6 +37,8 @@ class Monotonic(BaseChecker):
         super().__init__(world, report)
         self._incarnations: dict[int, int] = {}
         self._participants: dict[int, int] = {}
+        self._yielded_to: dict[int, int] = {}
+        """The participants of the branch to which a machine has begun to yield."""
         self._counters: dict[int, tuple[int, int, int]] = {}
         self._published: dict[int, tuple[int, ...]] = {}
 
@@ -70,6 +73,20 @@ class Monotonic(BaseChecker):
         table.on_change(on_change)
         self.hook(table.publish).before(publish)
         self.hook(node.mode.merger.load).after(lambda _: self._check_chain(machine, node))
+        chain = node.mode.merger.chain
+        # The old branch's files are deleted before the head moves, and the power may fail in between.
+        self.hook(chain.replace_branch).before(lambda branch: self._note_yield(number, branch[-1].record))
+        self.hook(chain.move_head).after(lambda *_: self._forget_participants(number))
+
+    def _note_yield(self, number: int, head: MergeRecord) -> None:
+        self._yielded_to[number] = head.participants_total
+
+    def _forget_participants(self, number: int) -> None:
+        self._participants[number] = self._yielded_to.pop(number)
+        if counters := self._counters.get(number):
+            self._counters[number] = *counters[:2], 0
+        if published := self._published.get(number):
+            self._published[number] = *published[:2], 0, *published[3:]
 
     def check(self, now_s: float) -> None:
         for machine, node in self.running():
@@ -99,7 +116,9 @@ class Monotonic(BaseChecker):
 
     def _check_chain(self, machine: MachineView, node: WeightsNode) -> None:
         held, before = node.mode.merger.head_participants, self._participants.get(machine.number, 0)
-        if held < before and not damaged_under(machine, RECORDS):
+        if self._yielded_to.pop(machine.number, None) == held:
+            self._participants[machine.number] = held
+        elif held < before and not damaged_under(machine, RECORDS):
             self.fail(f"restarted with {held} participants in its chain, down from {before}", machine.number)
 
 

@@ -74,29 +74,54 @@ async def test_members_stranded_on_their_own_branches_do_not_block_the_others(au
         assert len(world[0].merger.head_record.record.contributors) == 6
 
 
-async def test_an_outnumbered_member_lets_the_branch_of_the_others_overtake_its_own(autojump_clock):
-    async with open_world(4) as world:
-        world.due(1)
-        await world.committed(1, within_s=10)
-        alone = world[3].merger
-        world.network.cut([peer_named(3)], [peer_named(n) for n in range(3)])
-        await trio.sleep(4 * PERIOD_S)
-        for point in range(2, 10):
-            alone.due(point)
-            await trio.sleep(10)
+async def split_with_a_longer_minority_branch(world, minority):
+    """Let the last ``minority`` members merge eight times, and the others once. The network stays split."""
+    world.due(1)
+    await world.committed(1, within_s=10)
+    most, few = world.up[:-minority], world.up[-minority:]
+    world.network.cut([member.peer for member in most], [member.peer for member in few])
+    await trio.sleep(4 * PERIOD_S)
+    for point in range(2, 10):
+        for member in few:
+            member.merger.due(point)
+        await trio.sleep(10)
+    for member in most:
+        member.merger.due(9)
+    await trio.sleep(30)
+    assert few[0].merger.head_participants > most[0].merger.head_participants
+
+
+@pytest.mark.parametrize(("count", "minority"), [(3, 1), (5, 2)])
+async def test_a_minority_yields_its_longer_branch_to_members_that_merge_no_more(
+    count, minority, autojump_clock
+):
+    async with open_world(count) as world:
+        await split_with_a_longer_minority_branch(world, minority)
+        head = world[0].merger.head
+        world.network.heal()
+        await world.committed(2, within_s=10)
+        await trio.sleep(10)
+        assert {member.merger.head for member in world.up} == {head}
+        world.check_agreement()
+        world.crash(count - 1)
+        await trio.sleep(1)
+        world.network.cut([peer_named(count - 1)], [peer_named(n) for n in range(count - 1)])
+        await world.start(count - 1)
+        assert world[count - 1].merger.head == head
         world.network.heal()
         await trio.sleep(10)
-        for point in range(10, 15):
-            world.due(point)
-            for _ in range(5):  # Alone, it merges more often than the three others together contribute.
-                await trio.sleep(2)
-                if alone.head != world[0].merger.head:
-                    alone.merge_now()
-            if alone.head == world[0].merger.head:
-                break
-        await trio.sleep(10)
-        world.check_agreement()
-        assert len(alone.head_record.record.contributors) >= 3
+        world.due(10)
+        await world.committed(3, within_s=30)
+        assert len(world[0].merger.head_record.record.contributors) == count
+
+
+async def test_half_of_the_members_do_not_yield(autojump_clock):
+    async with open_world(4) as world:
+        await split_with_a_longer_minority_branch(world, 2)
+        head = world[3].merger.head
+        world.network.heal()
+        await trio.sleep(30)
+        assert {member.merger.head for member in world.up} == {head}
 
 
 @pytest.mark.parametrize("favors_final_merge", [False, True])
@@ -105,6 +130,7 @@ async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
 ):
     rules = partial(MergeRules, points=12, favors_final_merge=favors_final_merge)
     monkeypatch.setattr("tests.gossip.merge.world.MergeRules", rules)
+    monkeypatch.setattr(MergeCatchUp, "_should_yield", lambda *_: False)  # As after a very long separation.
     async with open_world(4) as world:
         world.due(1)
         await world.committed(1, within_s=10)
@@ -277,7 +303,9 @@ async def test_hints_from_dead_members_are_skipped(autojump_clock):
 
     swarm = SimpleNamespace(signer=None, limits=LIMITS, heads=lambda: {alive: bytes(32)})
     chain = MergeChain(MemoryDisk(), run=RUN, limits=LIMITS)
-    catch_up = MergeCatchUp(swarm, chain=chain, shape=None, ask=ask, extend=None, abstaining=set)
+    catch_up = MergeCatchUp(
+        swarm, chain=chain, shape=None, ask=ask, extend=None, yield_to=None, abstaining=set
+    )
     for peer in dead:
         catch_up.hint(peer, b"old", 5)
     catch_up.hint(alive, b"new", 100)
