@@ -28,7 +28,7 @@ install: $(READY)  ## install the command as .venv/bin/gossamer
 wheels: $(WHEELS_VENV)/.ready  ## wheels with the C kernels for Linux, macOS and Windows, in dist/. For one: PLATFORMS=win_amd64
 	$(WHEELS_VENV)/bin/python scripts/build_wheels.py $(PLATFORMS)
 
-demo: $(READY)  ## train four nodes and a single-node baseline on this machine (about two minutes)
+demo: $(READY)  ## train four nodes and a single-node baseline on this machine (about three minutes)
 	$(BIN)/gossamer testnet up --run examples/demo.toml --nodes 4 --alone 1 --fresh --dir demo
 	@echo "To watch a swarm train in your browser, run $(BIN)/gossamer testnet up and open the address that it prints."
 

@@ -40,7 +40,6 @@ REFUSED_HEADS_MAX = 256
 """Number of remembered (peer, head) pairs that were invalid or outranked, and are not fetched again. The peer
 is part of the key, so that a peer that corrupts a record cannot stop this node from fetching it elsewhere.
 """
-FORMER_HEADS_MAX = 64
 
 
 class _MinorityBranch(GossamerError):
@@ -73,8 +72,6 @@ class MergeCatchUp:
         self._ask = ask
         self._extend = extend
         self._yield_to = yield_to
-        self._former_heads: deque[bytes] = deque(maxlen=FORMER_HEADS_MAX)
-        """The heads that this node has left by catching up. It no longer knows its votes in their rounds."""
         self._hints: dict[PeerId, tuple[float, bytes]] = {}
         self._hinted = trio.Event()
         self._refused: deque[tuple[PeerId, bytes]] = deque(maxlen=REFUSED_HEADS_MAX)
@@ -154,36 +151,35 @@ class MergeCatchUp:
             return
         with_say = self._with_say(others, branch[0].record.parent)
         round_ = await self._verify(branch, {**with_say, peer: head}.values())
-        own = self._chain.current_round
-        if outranks(round_.participants_total, head, own.participants_total, own.parent):
-            self._former_heads.append(own.parent)
+        own_total = self._chain.current_round.participants_total
+        if outranks(round_.participants_total, head, own_total, self._chain.head):
             await self._extend(branch)
         elif self._should_yield(branch, with_say.values()):
-            self._former_heads.append(own.parent)
+            self._refused.clear()  # Heads that this node's outranked may now be better.
             await self._yield_to(branch)
-        elif not self.is_outnumbered():
+        else:
             self._refused.append((peer, head))
 
     def _should_yield(self, branch: list[CommittedRecord], heads: Collection[bytes]) -> bool:
-        """Return whether most members are on ``branch``, and will not accept this node's better one.
+        """Return whether to give up this node's branch for ``branch``, which ranks lower.
 
-        They would overtake it only slowly, and never once their run has ended.
+        Its followers would overtake this node only slowly, and never once their run has ended.
         """
-        last = branch[-1].record
-        if record_hash(last) in self._former_heads and last.point < self._shape.rules.points:
-            return False  # This node might vote twice in the next round, so it waits for the one after.
-        is_majority = _followers_of(branch, heads) > 1 + self._followers(heads)
-        return is_majority and self._is_minority_branch(fork=branch[0].record.parent)
+        own, fork = self._chain.head_record, self._chain.round_after(branch[0].record.parent)
+        if own is None or fork is None or fork.is_genesis:
+            return False
+        if branch[-1].record.point < self._shape.rules.points <= own.record.point:
+            return False  # Only another finished model may replace a finished one.
+        # The last contributors count even if they are offline, or a few latecomers could erase a large swarm's work.
+        supporters = max(1 + self._followers(heads), len(own.record.contributors))
+        return _followers_of(branch, heads) > supporters and self._left_with_minority(fork)
 
-    def _is_minority_branch(self, fork: bytes) -> bool:
-        """Return whether this node holds its branch back to ``fork``, and a minority has decided a record on it."""
-        digest, has_minority = self._chain.head, False
-        while digest != fork:
-            committed = self._chain.get(digest)
-            if committed is None or (round_ := self._chain.round_after(committed.record.parent)) is None:
-                return False
-            digest, has_minority = round_.parent, has_minority or not has_majority(committed, round_)
-        return has_minority
+    def _left_with_minority(self, fork: MergeRound) -> bool:
+        """Return whether this node holds its own record of the round ``fork``, and a minority has decided it."""
+        committed = self._chain.head_record
+        while committed is not None and committed.record.parent != fork.parent:
+            committed = self._chain.get(committed.record.parent)
+        return committed is not None and not has_majority(committed, fork)
 
     def _with_say(self, heads: dict[PeerId, bytes], fork: bytes) -> dict[PeerId, bytes]:
         """Leave out newcomers that have yet to earn their vote, or a crowd of them could vouch for a forged branch.

@@ -1,11 +1,14 @@
 """The committed merge records that this node holds, on disk and in memory.
 
 Each record is a checksummed file, ``merges/records/<hash>``. The head is the record that outranks all others,
-so there is no head pointer that could disagree with the files. Callers verify records before adding them, and
-loading checks their hashes again. Only the head and its ancestors are retained, up to the limits.
+so there is no head pointer that could disagree with the files, and giving up a branch means deleting it. Callers verify
+records before adding them, and loading checks their hashes again. Only the head and its ancestors are retained, up to
+the limits.
 """
 
 from __future__ import annotations
+
+import contextlib
 
 import trio
 
@@ -28,6 +31,8 @@ class MergeChain:
         self._file_bytes: dict[bytes, int] = {}
         self._writing = trio.Lock()
         """Serializes changes, because a commit and a heartbeat may deliver the same record at once."""
+        self._abandoned = b""
+        """The head of the last branch that was replaced."""
         self._genesis = MergeRound.genesis(run)
         self.head = genesis_hash(run)
         """Hash of the newest record, or of genesis."""
@@ -88,6 +93,8 @@ class MergeChain:
     async def add_branch(self, branch: list[CommittedRecord]) -> bool:
         """Store verified records, oldest first, and return whether the head changed."""
         async with self._writing:
+            if branch[0].record.parent == self._abandoned and self._abandoned not in self._records:
+                return False  # A commit that arrived while its branch was being replaced.
             before = self.head
             for committed in branch:
                 await self.add(committed)
@@ -98,16 +105,20 @@ class MergeChain:
     async def replace_branch(self, branch: list[CommittedRecord]) -> None:
         """Make verified records the chain's only branch, although its own outranks them. Their fork must be held."""
         async with self._writing:
+            head = record_hash(branch[-1].record)
             try:
                 for committed in branch:
                     await self.add(committed)
-                head = record_hash(branch[-1].record)
                 others = self._records.keys() - self._retained(head)
-                # The old head goes last, so that a crash leaves one of the two heads.
-                oldest_first = sorted(others, key=lambda digest: self._records[digest].record.height)
-                await self._disk.delete(*map(_path, oldest_first))
-                await self._store(head, branch[-1])  # This syncs the folder, and with it the deletions.
+                # After a crash, what remains of the old branch still leads back to the fork.
+                newest_first = sorted(
+                    others, key=lambda digest: (-self._records[digest].record.height, digest)
+                )
+                await self._disk.delete(*map(_path, newest_first))
+                self._abandoned = self.head
                 self.move_head(head)
+                with contextlib.suppress(OSError):
+                    await self._store(head, branch[-1])  # This syncs the folder, and with it the deletions.
             finally:
                 await self._prune()
             self.extended.notify()

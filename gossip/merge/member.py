@@ -110,8 +110,10 @@ class MergeMember:
         self._validated: tuple[MergeRound, MergeRecord] | None = None
         """The last record that passed validation, and its round."""
         self._acceptor_lock = trio.Lock()
-        self._cannot_vote_on: set[bytes] = set()
-        """Parents of the rounds in which this node may have voted but lost its vote to a damaged file."""
+        self._cannot_vote_on: dict[bytes, float] = {}
+        """Parents of the rounds in which this node may have cast a vote that it has lost, and when it lost it.
+        The cause is a damaged file, or a later vote on another branch.
+        """
         self._called_after = b""
         """The parent of the last round in which this node has contributed, or has declined to."""
         self._agreed = b"", 0
@@ -129,11 +131,12 @@ class MergeMember:
             return
         except OSError:
             # The promise is lost, so this node must not vote before the next round.
-            self._cannot_vote_on = {self._chain.head} | self._chain.lost
+            self._cannot_vote_on = dict.fromkeys({self._chain.head} | self._chain.lost, self._started_s)
             return
         if self._state.parent in self._chain.lost:
             # The promise is for a round after the surviving records, and it overwrote those for earlier rounds.
-            self._cannot_vote_on = ({self._chain.head} | self._chain.lost) - {self._state.parent}
+            earlier = ({self._chain.head} | self._chain.lost) - {self._state.parent}
+            self._cannot_vote_on = dict.fromkeys(earlier, self._started_s)
         if (accepted := self._acceptor(self._chain.current_round).accepted) is not None:
             self._host.pin_results(accepted.record)
 
@@ -462,12 +465,23 @@ class MergeMember:
             raise CallRefused("decided", "this round has been decided")
         if self._departures.own is not None:
             raise CallRefused("departed", "this member has stopped, and has not rejoined yet")
-        uptime_s = trio.current_time() - self._started_s
-        # After this wait, any record that the lost vote helped to decide is either known here or abandoned.
-        if round_.parent in self._cannot_vote_on and uptime_s <= ABSENT_PERIODS * self._shape.rules.period_s:
-            self.problem = "this node cannot vote on this merge: its stored promise is damaged"
+        if self._has_lost_vote(round_.parent):
+            self.problem = "this node cannot vote on this merge: its stored promise is damaged or overwritten"
             raise CallRefused("voiceless", self.problem)
         if state != self._state:
             await _PROMISE_FILE.write(self._disk, state)
+            if self._state.promised and self._chain.round_after(self._state.parent) is None:
+                self._note_lost_vote(
+                    self._state.parent
+                )  # This node has left that branch, but may return to it.
             self._state = state
         self.problem = ""
+
+    def _has_lost_vote(self, parent: bytes) -> bool:
+        # After this wait, any record that the lost vote helped to decide is either known here or abandoned.
+        wait_s = ABSENT_PERIODS * self._shape.rules.period_s
+        return trio.current_time() - self._cannot_vote_on.get(parent, -math.inf) <= wait_s
+
+    def _note_lost_vote(self, parent: bytes) -> None:
+        recent = {each: lost_s for each, lost_s in self._cannot_vote_on.items() if self._has_lost_vote(each)}
+        self._cannot_vote_on = recent | {parent: trio.current_time()}

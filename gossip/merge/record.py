@@ -4,7 +4,7 @@ A round is one instance of single-decree Paxos, and its *electorate* is the pare
 members (docs/PROTOCOL.md, "Rounds and electorates"). Members may disagree about who is absent, so the chain
 can fork: in a long network partition the quorums of two electorates need not intersect, and a record that was
 *abandoned* because its voters fell silent may have been decided by them. ``outranks`` chooses the surviving
-branch when the two sides meet.
+branch when the two sides meet, unless most members cannot trust it (``gossip.merge.catch_up``).
 """
 
 from __future__ import annotations
@@ -302,7 +302,7 @@ def participants_after(round_: MergeRound, point: int, contributors: int, rules:
 def outranks(participants: int, head: bytes, over_participants: int, over_head: bytes) -> bool:
     """The fork-choice rule: return whether ``head`` wins, by more total participants and then by lower hash.
 
-    A record always outranks its ancestors, so the best known record is always the head to follow.
+    A record always outranks its ancestors. ``gossip.merge.catch_up`` has the exceptions for branches of a minority.
     """
     return participants > over_participants or (participants == over_participants and head < over_head)
 

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections import OrderedDict, defaultdict
 from collections.abc import Sequence
 
@@ -116,7 +117,7 @@ class Monotonic(BaseChecker):
 
     def _check_chain(self, machine: MachineView, node: WeightsNode) -> None:
         held, before = node.mode.merger.head_participants, self._participants.get(machine.number, 0)
-        if self._yielded_to.pop(machine.number, None) == held:
+        if self._yielded_to.pop(machine.number, math.inf) <= held:
             self._participants[machine.number] = held
         elif held < before and not damaged_under(machine, RECORDS):
             self.fail(f"restarted with {held} participants in its chain, down from {before}", machine.number)

@@ -128,6 +128,13 @@ class MergeProgress(BaseChecker):
         """Each member's step at the last merge."""
         self._waiting_since_s: float | None = None
 
+    def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        self.hook(node.mode.merger.chain.move_head).after(lambda *_: self._forget_rank())
+
+    def _forget_rank(self) -> None:
+        """A node has yielded its branch, which may have been the best."""
+        self._rank = -1
+
     def check(self, now_s: float) -> None:
         nodes = [node for _, node in self.running()]
         rank = max((node.mode.merger.head_participants for node in nodes), default=-1)
@@ -234,7 +241,7 @@ def head_and_weights(node: WeightsNode) -> tuple[bytes, bytes]:
 
 
 def with_best_head(nodes: list[WeightsNode]) -> WeightsNode:
-    """Return the node whose head all others will follow."""
+    """Return the node whose head outranks all others."""
     return max(nodes, key=lambda node: (node.mode.merger.head_participants, node.mode.merger.head))
 
 

@@ -80,6 +80,17 @@ def test_a_device_that_cannot_dequantize_leaves_it_to_the_cpu(tmp_path, monkeypa
     assert sum("dequantizing on cpu failed" in entry["event"] for entry in log_entries) == 1
 
 
+def test_unpacked_layers_that_exceed_the_ram_stay_on_disk(tmp_path, monkeypatch):
+    run = make_run(tmp_path, PACKED["fp8"])
+    expected = gradient_of(run.trainer("cpu", rows=1))[1]
+    monkeypatch.setattr("gossamer.training.models.streaming.base_reader.dequantizes_on", lambda _: False)
+    assert stream_of(run.trainer("cpu", rows=1, stream_from="ram").task.model)._in_ram
+    monkeypatch.setattr("gossamer.training.models.streaming.layer_stream.free_in_cgroups", lambda: [0])
+    trainer = run.trainer("cpu", rows=1, stream_from="ram")
+    assert not stream_of(trainer.task.model)._in_ram
+    assert relative_error(gradient_of(trainer)[1], expected) < 1e-4
+
+
 def test_buffers_for_uploads_are_pinned(accelerator):
     device = torch.device(accelerator)
     buffer = HostMemory(device).allocate(5000).fill_(7)

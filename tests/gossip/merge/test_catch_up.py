@@ -10,7 +10,8 @@ import pytest
 import trio
 from msgspec import structs
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.gossip.merge.acceptor import AcceptorState
 from gossamer.gossip.merge.blob_sizes import MergeRules
 from gossamer.gossip.merge.catch_up import MergeCatchUp
 from gossamer.gossip.merge.chain import MergeChain
@@ -113,6 +114,78 @@ async def test_a_minority_yields_its_longer_branch_to_members_that_merge_no_more
         world.due(10)
         await world.committed(3, within_s=30)
         assert len(world[0].merger.head_record.record.contributors) == count
+
+
+async def test_a_member_keeps_a_branch_whose_many_contributors_are_offline(autojump_clock):
+    async with open_world(6) as world:
+        for late in (3, 4, 5):
+            world.crash(late)
+        world.due(1)
+        await world.committed(1, within_s=10)
+        world.network.cut([peer_named(0), peer_named(1)], [peer_named(n) for n in range(2, 6)])
+        await world.start(3, 4, 5)
+        await trio.sleep(4 * PERIOD_S)
+        for point in (2, 3, 4):
+            world.due(point)
+            await trio.sleep(30)
+        head = world[2].merger.head
+        assert len(world[2].merger.head_record.record.contributors) == 4
+        for late in (3, 4, 5):
+            world.crash(late)
+        world.network.heal()
+        await trio.sleep(30)
+        assert world[2].merger.head == head != world[0].merger.head
+
+
+async def test_a_finished_minority_yields_only_to_a_final_merge(autojump_clock, monkeypatch):
+    monkeypatch.setattr("tests.gossip.merge.world.MergeRules", partial(MergeRules, points=10))
+    async with open_world(3) as world:
+        await split_with_a_longer_minority_branch(world, 1)
+        world[2].merger.due(10)
+        await trio.sleep(10)
+        final = world[2].merger.head
+        world.network.heal()
+        await trio.sleep(30)
+        assert world[2].merger.head == final
+        world.due(10)
+        await trio.sleep(30)
+        assert world[2].merger.head == world[0].merger.head != final
+
+
+async def test_a_late_commit_does_not_undo_yielding(autojump_clock):
+    async with open_world(3) as world:
+        await split_with_a_longer_minority_branch(world, 1)
+        late = world[2].merger.head_record
+        chain = MergeChain(MemoryDisk(), run=RUN, limits=LIMITS)
+        await chain.add_branch(branch_of(world[2].merger.chain)[:-1])
+        await chain.replace_branch(branch_of(world[0].merger.chain)[1:])
+        assert not await chain.add_branch([late])
+        assert branch_of(chain) == branch_of(world[0].merger.chain)
+
+
+def branch_of(chain):
+    records = [chain.head_record]
+    while parent := chain.get(records[0].record.parent):
+        records.insert(0, parent)
+    return records
+
+
+async def test_a_member_that_returns_to_a_branch_does_not_vote_twice(autojump_clock):
+    async with open_world(3) as world:
+        await split_with_a_longer_minority_branch(world, 1)
+        merger, own = world[2].merger, branch_of(world[2].merger.chain)
+
+        async def promise():
+            round_ = merger.chain.current_round
+            ballot = Ballot(attempt=7, proposer=peer_named(2))
+            await merger.member.write(round_, AcceptorState(parent=round_.parent, promised=ballot))
+
+        await promise()
+        await merger.chain.replace_branch(branch_of(world[0].merger.chain)[1:])
+        await promise()
+        await merger.chain.add_branch(own[1:])
+        with pytest.raises(CallRefused, match="overwritten"):
+            await promise()
 
 
 async def test_half_of_the_members_do_not_yield(autojump_clock):

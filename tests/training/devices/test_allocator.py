@@ -108,11 +108,12 @@ def test_whole_pages_are_pinned_while_any_view_of_them_exists(driver):
     assert not driver
 
 
-@pytest.mark.parametrize(("system", "count"), [(LINUX, 2), (WSL, 1)])
+@pytest.mark.parametrize(("system", "gpus", "count"), [(LINUX, 2, 2), (WSL, 1, 1), (WSL, 2, 0)])
 def test_memory_that_cannot_be_pinned_is_pageable_with_one_warning(
-    driver, monkeypatch, log_entries, system, count
+    driver, monkeypatch, log_entries, system, gpus, count
 ):
     pretend(monkeypatch, system)
+    monkeypatch.setattr(torch.cuda, "device_count", lambda: gpus)
     monkeypatch.setattr(pinning.psutil, "virtual_memory", lambda: SimpleNamespace(total=4 * mmap.PAGESIZE))
     memory = HostMemory(CUDA)
     buffers = [memory.allocate(100) for _ in range(4)]
