@@ -125,7 +125,10 @@ class MergeJudge(Protocol):
         """Delete inputs that were fetched to check a sum. Those that are evidence stay available for a while."""
 
     async def is_plausible(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
-        """Return whether a stored update resembles this node's stored input, as an average that includes it does."""
+        """Return whether an update resembles this node's input, as an average that includes it does.
+
+        The answer is True if the input is no longer stored, and otherwise False if the update is not.
+        """
 
     async def worsens_loss(self, record: MergeRecord, *, keep_own: bool) -> bool:
         """Return whether the stored results of ``record`` clearly worsen this node's held-out loss.

@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import Blob
+from gossamer.gossip.blobs.manifests import Blob, BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord, Verdict
 from gossamer.gossip.merge.standings import Trust
@@ -64,7 +64,13 @@ class NodeMergeJudge:
             )
 
     async def is_plausible(self, partition: int, update: BlobRef, own: BlobRef) -> bool:
-        payloads = await self._store.view(update), await self._store.view(own)
+        payloads = []
+        for ref in (own, update):
+            try:
+                payloads.append(await self._store.view(ref))
+            except BlobMissing:
+                # A restart loses this node's input. A missing update is suspect, as its owner may withhold it.
+                return ref == own
 
         def compare() -> bool:
             values = (self._values.read_update(partition, data) for data in payloads)

@@ -223,6 +223,27 @@ def test_the_halves_of_a_public_run_reunite_after_each_has_removed_the_other():
     run(script, spec=PUBLIC, checked=False)
 
 
+def has_accepted(node):
+    merger = node.mode.merger
+    return merger.member._acceptor(merger.chain.current_round).accepted is not None
+
+
+def test_members_that_lost_their_inputs_in_a_power_cut_finish_the_interrupted_merge():
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        while sum(map(has_accepted, nodes)) < 3:
+            await trio.sleep(0.001)
+        height = max(node.mode.merger.head_height for node in nodes)
+        for machine in world.machines:
+            world.power_cut(machine.number)
+        await trio.sleep(5)
+        nodes = await world.start_all()
+        await until(lambda: all(node.mode.merger.head_height >= height + 2 for node in nodes), 30)
+
+    run(script, spec=PUBLIC)
+
+
 def test_a_majority_of_blocks_expels_a_member_until_they_are_withdrawn():
     async def script(world):
         *nodes, target = await start(world)
