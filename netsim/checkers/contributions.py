@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import functools
 import itertools
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Sequence
 from dataclasses import dataclass
 
@@ -25,7 +25,7 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 Values = npt.NDArray[np.float32]
 
 ROUNDS_TRACKED = 4
-"""The number of recent rounds remembered per member. A record is committed long before its round is dropped."""
+"""The number of recent rounds whose contributions are remembered per member."""
 RECORDS_TRACKED = 256
 """The number of records whose global weights are remembered. No node goes back further."""
 REF_CACHE_SIZE = 256
@@ -45,12 +45,18 @@ class ContributionLog:
 
     def __init__(self) -> None:
         self._by_peer: dict[str, OrderedDict[bytes, list[ObservedContribution]]] = {}
+        self._forgotten: dict[str, deque[bytes]] = {}
 
     def add(self, parent: bytes, observed: ObservedContribution) -> None:
         rounds = self._by_peer.setdefault(observed.contribution.peer, OrderedDict())
         rounds.setdefault(parent, []).append(observed)
         while len(rounds) > ROUNDS_TRACKED:
-            rounds.popitem(last=False)
+            forgotten = self._forgotten.setdefault(observed.contribution.peer, deque(maxlen=RECORDS_TRACKED))
+            forgotten.append(rounds.popitem(last=False)[0])
+
+    def has_forgotten(self, parent: bytes, peer: str) -> bool:
+        """Return whether ``peer`` contributed to that round long ago. Members that were away may still decide it."""
+        return parent in self._forgotten.get(peer, ())
 
     def find(self, parent: bytes, contribution: Contribution) -> ObservedContribution | None:
         wanted = contribution.weight, contribution.inputs

@@ -157,7 +157,8 @@ class ExactAverage(BaseChecker):
             self.fail(f"record {short_hash(name)} has unsorted or duplicate contributors", machine.number)
         for contribution in record.contributors:
             observed = self._contributions.find(record.parent, contribution)
-            if self.is_honest(contribution.peer) and observed is None:
+            is_forgotten = self._contributions.has_forgotten(record.parent, contribution.peer)
+            if self.is_honest(contribution.peer) and observed is None and not is_forgotten:
                 self.fail(
                     f"record {short_hash(name)} has a contribution that {contribution.peer} never made",
                     machine.number,
