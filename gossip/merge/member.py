@@ -13,6 +13,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Collection
+from contextlib import AbstractAsyncContextManager, nullcontext
 
 import trio
 
@@ -355,9 +356,7 @@ class MergeMember:
             self._check_founders(round_, record)
             self._check_abandoned(round_, record)
         self._merger.heard(request.ballot)
-        lists_present = bool(self._present(record.absent))
-        objections = self._guard.check_proposal(round_, request, lists_present=lists_present)
-        await self._step.prepare(request, objections)
+        await self._step.prepare(request, self._objections(round_, request))
         async with self._acceptor_lock:
             if record.ballot == request.ballot:
                 self._check_absent(record.absent)  # A departed member may have rejoined during the transfer.
@@ -365,6 +364,14 @@ class MergeMember:
             state, nack = accept(self._acceptor(round_), proposal)
             await self.write(round_, state)
         return nack or sign_acknowledgement(self._signer, record, request.ballot)
+
+    def _objections(self, round_: MergeRound, request: MergeAccept) -> AbstractAsyncContextManager[None]:
+        """A member does not object to a record that it has accepted, since that vote may have made it binding."""
+        accepted = self._acceptor(round_).accepted
+        if accepted is not None and accepted.record == request.record:
+            return nullcontext()
+        lists_present = bool(self._present(request.record.absent))
+        return self._guard.check_proposal(round_, request, lists_present=lists_present)
 
     async def _on_commit(self, peer: PeerId, committed: CommittedRecord) -> None:
         round_, record = self._chain.current_round, committed.record

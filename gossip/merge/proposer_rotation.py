@@ -57,6 +57,7 @@ class ProposerRotation:
         """Turns that each proposer has let expire since it last decided a round."""
         self._own_objected_s = -math.inf
         """When this node last objected to a record that it proposed itself, in this round."""
+        self._own_objections = 0
         self.model_bytes = 0
         """Size of a contribution, which determines how much time a proposer gets."""
         self._failures = 0
@@ -100,7 +101,7 @@ class ProposerRotation:
         self._expired_turns.pop(proposer, None)
         self._timeouts.decided(None if self._highest is None else now_s - self._round_began_s)
         self._highest = self._proposer_lost_s = None
-        self._failures = self._timed_out_turns = 0
+        self._failures = self._timed_out_turns = self._own_objections = 0
         self._own_objected_s = -math.inf
         self._unscheduled = False
         if self._due_point is not None and (self._this_round_only or self._due_point <= round_.point):
@@ -131,7 +132,7 @@ class ProposerRotation:
     def objected(self, proposer: PeerId, now_s: float) -> None:
         """End the turn of a proposer whose record this node objects to, as if it had let the turn expire."""
         if proposer == self._local:
-            self._own_objected_s = now_s
+            self._own_objected_s, self._own_objections = now_s, self._own_objections + 1
         if self.lost(proposer, now_s):
             self._count_expired(proposer)
 
@@ -208,9 +209,11 @@ class ProposerRotation:
         """
         # An objection to a binding record ends once a majority has proposed it. Members that do not object cannot
         # see that a turn has ended, so they would never get one if the objectors kept taking turns.
+        # Their timeouts may be longer than this node's, so it waits longer each time.
         rotation_s = self._timeouts.silence_s(self.model_bytes) + len(alive) * self._limits.merge_turn_s
         yields_until_s = min(
-            self._proposer_heard_s + rotation_s, self._own_objected_s + TURN_LIMIT_FACTOR * rotation_s
+            self._proposer_heard_s + self._own_objections * rotation_s,
+            self._own_objected_s + TURN_LIMIT_FACTOR * rotation_s,
         )
         return max(self._ranked_turn_s(parent, alive, now_s, behind, slow), yields_until_s)
 

@@ -6,6 +6,7 @@ import torch
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.merge.auditor import SumAuditor
 from gossamer.gossip.merge.record import restored_height
 from gossamer.gossip.merge.standings import ACCEPTED_TO_VOTE, ADMISSION_ROUNDS
 from gossamer.netsim.world import adversaries
@@ -228,18 +229,39 @@ def has_accepted(node):
     return merger.member._acceptor(merger.chain.current_round).accepted is not None
 
 
+async def cut_power_during_a_merge(world, acceptors):
+    """Restart all machines once that many have accepted a record. Return its height, and the new nodes."""
+    nodes = await start(world)
+    await merges(nodes, 2)
+    while sum(map(has_accepted, nodes)) != acceptors:
+        await trio.sleep(0.001)
+    height = max(node.mode.merger.head_height for node in nodes) + 1
+    for machine in world.machines:
+        world.power_cut(machine.number)
+    await trio.sleep(5)
+    return height, await world.start_all()
+
+
 def test_members_that_lost_their_inputs_in_a_power_cut_finish_the_interrupted_merge():
     async def script(world):
-        nodes = await start(world)
-        await merges(nodes, 2)
-        while sum(map(has_accepted, nodes)) < 3:
-            await trio.sleep(0.001)
-        height = max(node.mode.merger.head_height for node in nodes)
-        for machine in world.machines:
-            world.power_cut(machine.number)
-        await trio.sleep(5)
-        nodes = await world.start_all()
-        await until(lambda: all(node.mode.merger.head_height >= height + 2 for node in nodes), 30)
+        height, nodes = await cut_power_during_a_merge(world, acceptors=2)
+        await until(lambda: all(node.mode.merger.head_height > height for node in nodes), 30)
+
+    run(script, spec=PUBLIC)
+
+
+def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
+    objectors = set()
+
+    async def doubts(auditor, record, round_):
+        objectors.add(auditor._swarm.local)
+        return True
+
+    async def script(world):
+        height, nodes = await cut_power_during_a_merge(world, acceptors=2)
+        monkeypatch.setattr(SumAuditor, "doubts", doubts)
+        await until(lambda: any(node.mode.merger.head_height >= height for node in nodes), 300)
+        assert len(objectors) == 2
 
     run(script, spec=PUBLIC)
 
