@@ -199,6 +199,8 @@ class Merger:
         """The codes with which members refused the current attempt."""
         self._failed_with: tuple[frozenset[PeerId], frozenset[PeerId]] | None = None
         """The live and the absent members at the start of the last attempt, if it failed."""
+        self._interrupted_voters: frozenset[PeerId] = frozenset()
+        """The electorate of a record that has to be proposed again in this round, if one is known."""
 
     # --- interface to the node --------------------------------------------------------------------------------
 
@@ -433,7 +435,10 @@ class Merger:
                 await self._conclude(outcome.committed, proposal.called)
             case AttemptFailed():
                 self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())
+                if "objection" in self._refusals:
+                    self._rotation.met_objection(trio.current_time())
                 self._failed_with = alive, absent
+                self._interrupted_voters = proposal.interrupted_voters or self._interrupted_voters
                 problem = f"merge {round_.height}: {outcome.why}; list the members: gossamer peers"
                 self._problem = "" if outcome.nack_ballot or self._refusals & NOT_READY else problem
 
@@ -475,7 +480,8 @@ class Merger:
             }
             absent |= self.member.absent([peer for peer in missing if peer in idle])
         missing |= {peer for peer in round_.members if self._catch_up.stranded_s(peer) > self._absent_after_s}
-        if not can_decide(round_.voters(absent), missing):
+        electorates = round_.voters(absent), self._interrupted_voters or round_.voters(absent)
+        if not all(can_decide(voters, missing) for voters in electorates):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
 
@@ -611,7 +617,7 @@ class Merger:
         self._all_reduce.clear_sums()
         self.guard.decided(branch)
         self._held.decided(branch[-1].record)
-        self._failed_with = None
+        self._failed_with, self._interrupted_voters = None, frozenset()
         self._rotation.decided(self.chain.current_round, branch[-1].ballot.proposer, trio.current_time())
         self._problem = self.member.problem = self._adopter.problem = ""
         self._attempt.cancel()

@@ -175,6 +175,8 @@ class Proposal:
         """The members whose replies the current phase waits for."""
         self._voters = round_.voters(self._absent) or self._alive
         self.called = self._alive | self._voters
+        self.interrupted_voters: frozenset[PeerId] = frozenset()
+        """The electorate of the record that has to be proposed again, if there is one."""
         self._nack_ballot: Ballot | None = None
 
         self._call = MergeCall(
@@ -300,7 +302,7 @@ class Proposal:
         if (accepted := self._promises.to_propose_again()) is not None:
             # That record's electorate may differ from this attempt's. Unless a quorum of it has promised too,
             # it may have decided another record under a ballot in between.
-            members = electorate(accepted.record, self.round)
+            members = self.interrupted_voters = electorate(accepted.record, self.round)
             promised, needed = len(self._promises.promised_by & members), quorum(members)
             if promised < needed:
                 return self._fail(

@@ -56,7 +56,7 @@ class ProposerRotation:
         self._expired_turns: Counter[str] = Counter()
         """Turns that each proposer has let expire since it last decided a round."""
         self._own_objected_s = -math.inf
-        """When this node last objected to a record that it proposed itself, in this round."""
+        """When an attempt of this node last failed on an objection, in this round."""
         self._own_objections = 0
         self.model_bytes = 0
         """Size of a contribution, which determines how much time a proposer gets."""
@@ -131,10 +131,12 @@ class ProposerRotation:
 
     def objected(self, proposer: PeerId, now_s: float) -> None:
         """End the turn of a proposer whose record this node objects to, as if it had let the turn expire."""
-        if proposer == self._local:
-            self._own_objected_s, self._own_objections = now_s, self._own_objections + 1
         if self.lost(proposer, now_s):
             self._count_expired(proposer)
+
+    def met_objection(self, now_s: float) -> None:
+        """Let the others propose, because this node's attempt has failed on an objection, which may be its own."""
+        self._own_objected_s, self._own_objections = now_s, self._own_objections + 1
 
     def _count_expired(self, proposer: str) -> None:
         self._expired_turns[proposer] += 1
@@ -208,7 +210,7 @@ class ProposerRotation:
         ``slow`` members propose last.
         """
         # An objection to a binding record ends once a majority has proposed it. Members that do not object cannot
-        # see that a turn has ended, so they would never get one if the objectors kept taking turns.
+        # see that a turn has ended, so they would never get one if a proposer kept trying.
         # Their timeouts may be longer than this node's, so it waits longer each time.
         rotation_s = self._timeouts.silence_s(self.model_bytes) + len(alive) * self._limits.merge_turn_s
         yields_until_s = min(

@@ -234,3 +234,31 @@ async def test_a_record_is_accepted_although_the_run_has_fallen_behind_its_point
         world.due(5)
         await world.committed(1, within_s=MERGE_S)
         assert world[0].merger.head_record.record.point == 5
+
+
+async def test_a_record_that_needs_a_stranded_voter_is_abandoned(autojump_clock):
+    async with open_world(5) as world:
+        world.due(1)
+        await world.committed(1, within_s=5)
+        world.crash(4)
+        await trio.sleep(4 * PERIOD_S)
+        for number in (2, 3):
+            world[number].merger.member._on_accept = lambda *_: trio.sleep_forever()
+        lost = await die_after_acceptance(world, 0, 1)
+        assert lost.absent == [peer_named(4)]
+        world.crash(0)
+        world.crash(1)
+        await world.start(2)
+        world.due(2)
+        await world.committed(2, within_s=3 * PERIOD_S + RETRY_S)
+        alone = world[2].merger.head
+        # Three of five are a quorum again, but only two of them are among the record's four voters.
+        world.network.cut([peer_named(2)], [peer_named(n) for n in (0, 1, 4)])
+        await world.start(0, 1, 4)
+        await trio.sleep(2)
+        world.network.heal()
+        world.due(2)
+        await trio.sleep(4 * PERIOD_S + RETRY_S)
+        assert world[0].merger.head_height >= 2
+        assert world[0].merger.chain.get(alone) is None
+        world.check_agreement()

@@ -205,24 +205,24 @@ def test_request_for_this_round_only_gives_up_a_point_that_is_no_longer_near():
         assert rotation.point(ROUND) == point
 
 
-def test_each_objection_to_its_own_proposal_makes_a_member_wait_longer():
+def test_each_objection_makes_a_proposer_wait_longer():
     rotation = rotation_of(RANKED[0])
     rotation.due(1, ROUND, 0.0)
     waits_s, now_s = [], 0.0
     for attempt in range(5):
         rotation.heard(Ballot(attempt=attempt, proposer=RANKED[0]), now_s)
-        rotation.objected(RANKED[0], now_s)
+        rotation.met_objection(now_s)
         waits_s.append(turn_s(rotation, now_s) - now_s)
         now_s += waits_s[-1]
     assert [wait_s / waits_s[0] for wait_s in waits_s] == pytest.approx([1, 2, 3, 4, 4])
 
 
-def test_member_that_objects_to_its_own_proposal_lets_all_others_go_first():
+def test_proposer_that_meets_an_objection_lets_all_others_go_first():
     rotation = rotation_of(RANKED[0])
     rotation.due(1, ROUND, 0.0)
     rotation_s = MergeTimeouts(LIMITS).silence_s(0) + len(RANKED) * LIMITS.merge_turn_s
     rotation.heard(Ballot(attempt=0, proposer=RANKED[0]), 0.0)
-    rotation.objected(RANKED[0], 0.0)
+    rotation.met_objection(0.0)
     assert turn_s(rotation, 0.0) == rotation_s
     for attempt, now_s in enumerate((5.0, 10 * rotation_s), 1):
         rotation.heard(Ballot(attempt=attempt, proposer=RANKED[attempt]), now_s)
