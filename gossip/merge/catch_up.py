@@ -155,7 +155,7 @@ class MergeCatchUp:
         if outranks(round_.participants_total, head, own_total, self._chain.head):
             await self._extend(branch)
         elif self._should_yield(branch, with_say.values()):
-            self._refused.clear()  # Heads that this node's outranked may now be better.
+            self._refused.clear()  # Some of these heads outrank the new one.
             await self._yield_to(branch)
         else:
             self._refused.append((peer, head))
