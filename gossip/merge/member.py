@@ -478,9 +478,8 @@ class MergeMember:
         if state != self._state:
             await _PROMISE_FILE.write(self._disk, state)
             if self._state.promised and self._chain.round_after(self._state.parent) is None:
-                self._note_lost_vote(
-                    self._state.parent
-                )  # This node has left that branch, but may return to it.
+                # This node has left that branch, but may return to it.
+                self._note_lost_vote(self._state.parent)
             self._state = state
         self.problem = ""
 
