@@ -52,7 +52,7 @@ def plan_execution(
     if bytes_per_s is None:
         return plan
     if cost.is_hopeless and plan.stream_from == "disk" and config.base_streaming == "auto":
-        if spec.one_byte and not plan.forward_only:
+        if spec.one_byte and not (plan.forward_only or spec.needs_subspace):
             lighter = msgspec.structs.replace(config, forward_only=True)
             return plan_execution(lighter, spec, model, download_folder, machine)
         raise disk_too_slow(cost, bytes_per_s, folder)

@@ -1,21 +1,31 @@
-"""A streamed plan states its cost, and a disk that is far too slow is refused before the download."""
+"""A streamed plan states its cost, and a machine that cannot train is refused before the download."""
 
 from __future__ import annotations
 
 import json
 
 import pytest
+from msgspec.structs import replace
 
 from benchmarks.memory.models import MODELS, spec_of
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model import execution_plan
-from gossamer.node.model.execution_plan import plan_execution
+from gossamer.node.model.execution_plan import plan_execution, plan_for_founder
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.spec.run_spec import parse_run_spec
 
 GIB = 1 << 30
 CONFIG = json.dumps(MODELS["Llama-3.1-8B"])
+ONE_BYTE = """
+name = "one-byte"
+recipe = 2
+model = { kind = "huggingface", context = 1024, lora = {} }
+data.source = "text"
+train.batch = 2
+one_byte = {}
+"""
 
 
 @pytest.fixture
@@ -49,6 +59,27 @@ def test_a_hopeless_disk_is_refused_unless_the_user_insists(plan_with_disk):
     assert "30 MB/s" in refused.value.why
     assert "base_streaming = disk" in refused.value.fix
     assert plan_with_disk(lambda _: 30e6, base_streaming="disk").stream_from == "disk"
+
+
+@pytest.mark.parametrize(
+    ("memory_gib", "disk_bytes_per_s", "cause"),
+    [(4.5, 14e9, "only forward passes fit in memory"), (14.5, 30e6, "30 MB/s")],
+)
+def test_a_machine_that_can_only_join_a_one_byte_run_is_told_why(
+    monkeypatch, tmp_path, memory_gib, disk_bytes_per_s, cause
+):
+    machine = DeviceCapabilities("cuda", int(memory_gib * GIB), fast_bf16=True, host_memory=4 * GIB)
+    monkeypatch.setattr(execution_plan, "detect_capabilities", lambda _: machine)
+    monkeypatch.setattr(speed, "operations_per_s", lambda *_: 30e12)
+    monkeypatch.setattr(speed, "read_bytes_per_s", lambda _: disk_bytes_per_s)
+    config, spec = NodeConfig(device="cpu", base_path=tmp_path), parse_run_spec(ONE_BYTE)
+    with pytest.raises(FitError) as refused:
+        plan_for_founder(config, spec, CONFIG)
+    assert cause in refused.value.why
+
+    pinned = replace(spec.model, files="cd" * 32, files_bytes=16 * 10**9, parameters=8 * 10**9)
+    calibrated = replace(spec, model=pinned, one_byte=replace(spec.one_byte, base="ab" * 32))
+    assert plan_execution(config, calibrated, CONFIG).forward_only
 
 
 def test_a_disk_that_cannot_be_measured_does_not_prevent_training(plan_with_disk):
