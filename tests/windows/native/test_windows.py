@@ -35,6 +35,18 @@ def test_a_key_that_everyone_can_read_is_refused(tmp_path: Path) -> None:
     assert "icacls" in refused.value.fix
 
 
+def test_a_key_that_another_user_owns_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
+    create_private(key := tmp_path / "key", b"secret")
+    assert read_private(key, IdentityError, use="", risk="") == b"secret"
+    # Only an administrator can give a file away.
+    owner = "S-1-5-21-1-2-3-4000"
+    given = win32security.ConvertStringSecurityDescriptorToSecurityDescriptor(f"O:{owner}D:(A;;FA;;;SY)", 1)
+    monkeypatch.setattr(win32security, "GetFileSecurity", lambda *_: given)
+    with pytest.raises(IdentityError, match=f"its owner, {owner}") as refused:
+        read_private(key, IdentityError, use="", risk="")
+    assert "takeown" in refused.value.fix
+
+
 @pytest.mark.parametrize("path", ["..\\..\\x", "D:/x", "a:stream", "folder/NUL.safetensors"])
 async def test_paths_cannot_leave_the_disk(tmp_path: Path, path: str) -> None:
     with pytest.raises(ValueError, match="not a path inside"):
