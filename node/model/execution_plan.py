@@ -52,6 +52,7 @@ def plan_execution(
     if bytes_per_s is None:
         return plan
     if cost.is_hopeless and plan.stream_from == "disk" and config.base_streaming == "auto":
+        # Forward passes read less from the disk, but calibrating a run needs backward passes.
         if spec.one_byte and not (plan.forward_only or spec.needs_subspace):
             lighter = msgspec.structs.replace(config, forward_only=True)
             return plan_execution(lighter, spec, model, download_folder, machine)

@@ -65,7 +65,7 @@ def test_a_hopeless_disk_is_refused_unless_the_user_insists(plan_with_disk):
     ("memory_gib", "disk_bytes_per_s", "cause"),
     [(4.5, 14e9, "only forward passes fit in memory"), (14.5, 30e6, "30 MB/s")],
 )
-def test_a_machine_that_can_only_join_a_one_byte_run_is_told_why(
+def test_refusal_to_start_a_one_byte_run_names_the_cause(
     monkeypatch, tmp_path, memory_gib, disk_bytes_per_s, cause
 ):
     machine = DeviceCapabilities("cuda", int(memory_gib * GIB), fast_bf16=True, host_memory=4 * GIB)
