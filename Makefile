@@ -55,7 +55,7 @@ test-cpus: wheels  ## the kernels of the Linux wheels give equal results on ARM 
 # The kernels' DLLs come from the Windows wheel. The tests run one at a time, because each starts several processes.
 test-windows: WINE_FOLDER ?= .venv-windows
 test-windows: PLATFORMS := win_amd64
-test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet and an own loop under Wine (docs/WINDOWS.md)
+test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet and an own loop under Wine (docs/STATUS.md)
 	$(BIN)/python scripts/wine/install.py $(WINE_FOLDER)
 	rm -rf build/windows
 	$(BIN)/python -m zipfile -e "$$(ls -t dist/*-win_amd64.whl | sed -n 1p)" build/windows
@@ -106,11 +106,11 @@ system: $(READY)
 stand-in: $(READY)
 	$(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
 
-bench: $(READY)  ## the figures in docs/PERFORMANCE.md; gossipy calibrates the speed of this machine
+bench: $(READY)  ## the figures in docs/RESULTS.md; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl
 	$(BIN)/python -m benchmarks
 
-experiments: $(READY)  ## run the full experiments and write the tables and plots of docs/EXPERIMENTS.md
+experiments: $(READY)  ## run the full experiments and write the tables and plots of docs/RESEARCH.md
 	$(BIN)/python -m benchmarks.sim.experiments
 
 one-byte-learning: $(READY)  ## one byte per probe against fp32 MeZO on text, four nodes against one; resumable

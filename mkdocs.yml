@@ -38,24 +38,17 @@ nav:
   - Home: index.md
   - Start:
       - Installation: INSTALL.md
-      - Windows: WINDOWS.md
       - Tutorial: TUTORIAL.md
       - Concepts: CONCEPTS.md
-      - Comparison: COMPARISON.md
+      - Status: STATUS.md
   - Guides:
-      - Local testnet: TESTNET.md
-      - Joining: JOINING.md
-      - Fine-tuning: MODELS.md
-      - Your own loop: OWN-LOOP.md
-      - DPO and GRPO: TRL.md
+      - Fine-tuning: FINE-TUNING.md
       - Data: DATA.md
-      - Large and changing data: LARGE-DATA.md
-      - Chatting: CHAT.md
-      - GPUs: GPU.md
-      - Large models: LARGE-MODELS.md
+      - Joining: JOINING.md
+      - Your own loop: OWN-LOOP.md
+      - Hardware: HARDWARE.md
       - Operating a node: OPERATING.md
-      - Privacy: PRIVACY.md
-      - Threat model: THREATS.md
+      - Security and privacy: THREATS.md
       - One-byte mode: ONE-BYTE.md
       - Simulator: SIMULATOR.md
       - Troubleshooting: TROUBLESHOOTING.md
@@ -66,14 +59,12 @@ nav:
       - API: API.md
       - Compatibility: COMPATIBILITY.md
       - Changelog: CHANGELOG.md
-      - Algorithms: ALGORITHMS.md
-      - Other methods: OTHER-METHODS.md
   - Results:
-      - Quality: QUALITY.md
-      - Performance: PERFORMANCE.md
-      - Experiments: EXPERIMENTS.md
+      - Results: RESULTS.md
+      - Research: RESEARCH.md
   - Internals:
       - Architecture: ARCHITECTURE.md
+      - Algorithms: ALGORITHMS.md
       - Networking: NETWORKING.md
       - Storage: STORAGE.md
       - Protocol: PROTOCOL.md

@@ -1,4 +1,4 @@
-"""Plans large models for common graphics cards, and writes the table in docs/GPU.md.
+"""Plans large models for common graphics cards, and writes the table in docs/HARDWARE.md.
 
 Usage: ``python -m benchmarks.memory.cards``
 """
@@ -16,7 +16,7 @@ from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.workload import Workload
 
 GIB = 1 << 30
-PAGE = Path(__file__).parents[2] / "docs" / "GPU.md"
+PAGE = Path(__file__).parents[2] / "docs" / "HARDWARE.md"
 SIZES_GB = (8, 12, 16, 24)
 RESERVED_BYTES = 600 << 20
 """What the driver and the CUDA context occupy."""

@@ -239,7 +239,7 @@ async def measure(repeats: int = 5) -> list[Figure]:
 
 
 def main() -> None:
-    """Print the table of docs/PERFORMANCE.md."""
+    """Print the table of docs/RESULTS.md."""
     parser = argparse.ArgumentParser(
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )

@@ -1,4 +1,4 @@
-"""Compare training methods on equal work over home links, and write the tables to docs/OTHER-METHODS.md.
+"""Compare training methods on equal work over home links, and write the tables to docs/RESEARCH.md.
 
     python -m benchmarks.quality.methods [--tables NAME ...] [--methods NAME ...] [--seeds N] [--steps N]
         [-j N] [--page FILE]
@@ -41,7 +41,7 @@ from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.spec.run_spec import canonical_bytes
 
-PAGE = Path("docs/OTHER-METHODS.md")
+PAGE = Path("docs/RESEARCH.md")
 RESULTS_FILE = Path("benchmarks/results/methods.jsonl")
 BASELINE = "data-parallel"
 MUON_SWARM = "Muon, H = 15, NF2"

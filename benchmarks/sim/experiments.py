@@ -1,4 +1,4 @@
-"""Run the simulator's experiments at full size, and write their results and plots to docs/EXPERIMENTS.md.
+"""Run the simulator's experiments at full size, and write their results and plots to docs/RESEARCH.md.
 
 ``make experiments`` runs this. Only the parts of the page between markers are generated. If a criterion is
 not met, the script still writes the page and then fails.
@@ -16,7 +16,7 @@ from pathlib import Path
 from gossamer.netsim.plan.registry import builtin_names
 from gossamer.netsim.report.plots import plot_results
 
-PAGE = Path("docs/EXPERIMENTS.md")
+PAGE = Path("docs/RESEARCH.md")
 PICTURES = Path("docs/experiments")
 BEGIN, END = "<!-- {name}: written by {by} -->", "<!-- end of {name} -->"
 

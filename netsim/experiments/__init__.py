@@ -1,4 +1,4 @@
-"""Small-scale reproductions of published findings, and the criteria that judge them (see docs/EXPERIMENTS.md).
+"""Small-scale reproductions of published findings, and the criteria that judge them (see docs/RESEARCH.md).
 
 An experiment is a scenario with variants. Its criterion takes the results of all variants and seeds, and
 reports whether the finding was reproduced, with the supporting figures.

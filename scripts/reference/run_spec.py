@@ -34,7 +34,7 @@ gossamer config check run.toml    # validates it
 
 The **Default** columns give the value of a key that the file omits, unless [its recipe](#recipes) has another.
 Defaults never change, because they are part of the run id. Begin a handwritten spec with `recipe = 3`.
-[ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and [OTHER-METHODS.md](OTHER-METHODS.md) the
+[ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and [RESEARCH.md](RESEARCH.md#other-methods) the
 alternatives. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are experimental.
 """
 RECIPE = """

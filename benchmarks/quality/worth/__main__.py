@@ -1,4 +1,4 @@
-"""Measure how many machines a swarm is worth, and write the tables to docs/QUALITY.md.
+"""Measure how many machines a swarm is worth, and write the tables to docs/RESULTS.md.
 
     python -m benchmarks.quality.worth [--rows PATTERN ...] [--seeds N ...] [--only baselines|swarms]
         [--set KEY=VALUE ...] [--page FILE] [--kept FILE]
@@ -29,7 +29,7 @@ from benchmarks.quality.worth.store import NotMeasured, Trials
 from benchmarks.sim.experiments import replace_section
 from gossamer.node.heap import keep_freed_memory
 
-PAGE = Path("docs/QUALITY.md")
+PAGE = Path("docs/RESULTS.md")
 RESULTS_FILE = Path("benchmarks/results/worth.jsonl")
 
 

@@ -1,4 +1,4 @@
-"""Every model family in docs/MODELS.md goes through inspection, training, the packing probe and both exports."""
+"""Every model family in docs/FINE-TUNING.md goes through inspection, training, the packing probe and both exports."""
 
 from __future__ import annotations
 
@@ -31,7 +31,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec
 from tests.training.families import FAMILIES
 
-MANUAL = Path(__file__).parents[3] / "docs" / "MODELS.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "FINE-TUNING.md"
 CARD = ModelCard(run="families", run_id="ab12", data="examples", tokens=1)
 DOCUMENTS = [torch.arange(10, 17), torch.arange(40, 43), torch.arange(70, 76)]
 TOKENS = torch.cat(DOCUMENTS)[None]
