@@ -1,4 +1,4 @@
-"""Run the simulator's experiments at full size, and write their results and plots to docs/RESEARCH.md.
+"""Run the simulator's experiments, and write their results and plots to docs/RESEARCH.md.
 
 ``make experiments`` runs this. Only the parts of the page between markers are generated. If a criterion is
 not met, the script still writes the page and then fails.
@@ -6,6 +6,7 @@ not met, the script still writes the page and then fails.
 
 from __future__ import annotations
 
+import argparse
 import json
 import subprocess
 import sys
@@ -23,28 +24,34 @@ BEGIN, END = "<!-- {name}: written by {by} -->", "<!-- end of {name} -->"
 
 def main() -> int:
     """Run the experiments named on the command line, or all of them, and return the exit code."""
-    wanted = sys.argv[1:] or [name for name in builtin_names() if name.startswith("paper/")]
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument("names", nargs="*", metavar="paper/NAME", help="default: all")
+    parser.add_argument("--small", action="store_true", help="use fewer nodes, variants and seeds")
+    arguments = parser.parse_args()
+    options = ["--small"] if arguments.small else []
+    wanted = arguments.names or [name for name in builtin_names() if name.startswith("paper/")]
     PICTURES.mkdir(exist_ok=True)
-    failed = [name for name in wanted if not _run(name)]
+    failed = [name for name in wanted if not _run(name, options)]
     for name in failed:
         print(f"{name} did not meet its criterion", file=sys.stderr)
     return 1 if failed else 0
 
 
-def _run(name: str) -> bool:
+def _run(name: str, options: Sequence[str]) -> bool:
     """Run one experiment, write its plot and its part of the page, and return whether it met its criterion."""
     short = name.removeprefix("paper/")
+    arguments = ["sim", "run", name, *options]
     with tempfile.TemporaryDirectory() as folder:
         results = Path(folder, f"{short}.jsonl")
-        gossamer = Path(sys.executable).with_name("gossamer")
-        command = [gossamer, "--json", "sim", "run", name, "--out", str(results)]
+        command = [sys.executable, "-m", "gossamer", "--json", *arguments, "--out", str(results)]
         ended = subprocess.run(command, stdout=subprocess.PIPE, text=True, check=False)
         verdicts = [line for line in map(json.loads, ended.stdout.splitlines()) if "sentence" in line]
         if not verdicts:
             raise SystemExit(f"{name} produced no verdict (exit code {ended.returncode})")
         plot_results(results, PICTURES / f"{short}.png")
     verdict = verdicts[-1]
-    part = f"{as_markdown(verdict['table'])}\n\n![{name}](experiments/{short}.png)"
+    part = f"Measured with `gossamer {' '.join(arguments)}`:\n\n"
+    part += f"{as_markdown(verdict['table'])}\n\n![{name}](experiments/{short}.png)"
     page = PAGE.read_text(encoding="utf-8")
     PAGE.write_text(replace_section(page, short, part), encoding="utf-8")
     return bool(verdict["passed"])
