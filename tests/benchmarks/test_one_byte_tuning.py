@@ -1,4 +1,4 @@
-"""The comparisons of docs/ONE-BYTE.md run from start to finish, with tiny models."""
+"""The comparisons in docs/RESULTS.md run from start to finish, with tiny models."""
 
 import pytest
 

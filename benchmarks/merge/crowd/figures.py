@@ -1,4 +1,4 @@
-"""The figures of a finished case. docs/SIMULATOR.md defines them."""
+"""The figures of a finished case. The command's ``--help`` defines them."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Measures the figures of docs/ONE-BYTE.md. It stores each result, and resumes if it is interrupted.
+"""Measures the figures in docs/RESULTS.md. It stores each result, and resumes if it is interrupted.
 
     python -m benchmarks.one_byte.fine_tuning alone|swarm|links [--model NAME] [--seeds 1 2]
 

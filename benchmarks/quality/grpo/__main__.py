@@ -3,7 +3,7 @@
     python -m benchmarks.quality.grpo
 
 The members are real nodes in the simulator, with the merge settings that ``gossamer.Swarm`` gives a run. Every
-trial is printed to standard error, and the table of docs/OWN-LOOP.md to standard output.
+trial is printed to standard error, and the table of docs/RESULTS.md to standard output.
 """
 
 from __future__ import annotations
