@@ -67,7 +67,7 @@ DebugFlag = Annotated[
     bool, typer.Option("--debug", help="Log at debug level and show tracebacks.", rich_help_panel=PANEL)
 ]
 NoColorFlag = Annotated[
-    bool, typer.Option("--no-color", help="Disable coloured output.", rich_help_panel=PANEL)
+    bool, typer.Option("--no-color", help="Disable colored output.", rich_help_panel=PANEL)
 ]
 
 

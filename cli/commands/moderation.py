@@ -53,7 +53,7 @@ def block(common: CommandContext, peer: Peer) -> None:
 
 @command(peers_app, "unblock")
 def unblock(common: CommandContext, peer: Peer) -> None:
-    """Stop blocking a peer, and forget its offences."""
+    """Stop blocking a peer, and forget its offenses."""
     _set_blocked(common, peer, blocked=False)
 
 

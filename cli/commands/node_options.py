@@ -67,7 +67,8 @@ _BASE = _training(
 _PART = _training("--part", "Split the data into N parts and train on part K.", metavar="K/N")
 _WAIT_FOR = _training(
     "--wait-for",
-    "Delay training until N members are ready, including this one. `gossamer start` ends the wait.",
+    "Delay training until N members are ready, including this one. `gossamer start` ends the wait."
+    " A run that merges holds at most 32.",
     metavar="N",
     min=1,
     max=1024,

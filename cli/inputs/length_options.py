@@ -63,7 +63,8 @@ class LengthOptions(LengthRequest):
             "--members",
             min=1,
             max=MEMBERS_MAX,
-            help="Number of members that will hold this same data and divide each epoch between them.",
+            help="Number of members that will hold this same data and divide each epoch between them."
+            " A run that merges holds at most 32.",
             rich_help_panel=PANEL,
         ),
     ] = 1

@@ -210,7 +210,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
         int,
         _about(
             "Upload rate limit in bytes per second; 0 means unlimited. Lower it to share a slow uplink."
-            " Unlimited transfers on a LAN can halve the training speed.",
+            " Unlimited transfers on a LAN can slow training down.",
             ge=0,
         ),
     ] = 12_500_000

@@ -10,14 +10,14 @@ import typer
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import app
-from scripts.reference.rendering import bounds_text, page, prose, table, without_repeats
+from scripts.reference.rendering import bounds_text, page, prose, table, table_without_repeats
 
 INTRODUCTION = """
 `gossamer COMMAND --help` prints the same information. Results go to standard output; progress and errors go to
 standard error. An option that corresponds to a [setting](SETTINGS.md) overrides it, and
 [applies again](JOINING.md#resuming) when the run resumes.
 """
-HEADER = ["Parameter", "Value", "Default", "Description"]
+HEADER = ["Parameter", "Value", "Description"]
 COMPLETION = ("--install-completion", "--show-completion")
 """Options of the root command that subcommands do not share."""
 
@@ -26,12 +26,10 @@ def render() -> str:
     root: Any = typer.main.get_command(app)
     shared = {parameter.opts[0] for parameter in root.params}.difference(COMPLETION)
     commands = dict(_commands(root, "gossamer"))
-    links = (f"[{path.split()[1]}](#{path.replace(' ', '-')})" for path in commands if path.count(" ") == 1)
     seen: dict[str, str] = {}
     return page(
         "Command reference",
         INTRODUCTION,
-        f"Commands: {', '.join(links)}.",
         "## Global options",
         f"Every command accepts these, except that `{COMPLETION[0]}` and `{COMPLETION[1]}` are used without a command.",
         table(HEADER, map(_row, root.params)),
@@ -50,15 +48,15 @@ def _commands(group: Any, path: str) -> Iterator[tuple[str, Any]]:
 
 def _section(path: str, command: Any, shared: set[str], seen: dict[str, str]) -> Iterator[str]:
     yield f"{'#' * (path.count(' ') + 1)} {path}"
-    yield from map(prose, command.help.split("\n\n"))
+    yield prose(command.help)
     parameters = [each for each in command.params if not each.hidden and each.opts[0] not in shared]
-    arguments = [_row(each) for each in parameters if _is_argument(each)]
-    options = [_row(each) for each in parameters if not _is_argument(each)]
-    yield table(HEADER, arguments + without_repeats(options, path, seen))
+    parameters.sort(key=_is_argument, reverse=True)
+    yield table_without_repeats(HEADER, map(_row, parameters), path, seen)
 
 
 def _row(parameter: Any) -> list[str]:
-    return [_name(parameter), _value(parameter), _default(parameter), prose(parameter.help)]
+    assert parameter.help, f"{parameter.name} has no help text"
+    return [_name(parameter), _value(parameter), prose(parameter.help) + _default(parameter)]
 
 
 def _is_argument(parameter: Any) -> bool:
@@ -84,7 +82,7 @@ def _value(parameter: Any) -> str:
     choices = (
         get_args(annotation) if get_origin(annotation) is Literal else getattr(click_type, "choices", ())
     )
-    if choices:
+    if choices and parameter.show_choices:
         return ("argument: " if _is_argument(parameter) else "") + _alternatives(choices)
     name = getattr(annotation, "__name__", None) or getattr(click_type, "name", "")
     text = "integer" if name.startswith("int") else "number" if name.startswith("float") else "text"
@@ -98,12 +96,12 @@ def _value(parameter: Any) -> str:
 
 def _default(parameter: Any) -> str:
     if parameter.required:
-        return "required"
+        return " Required."
     default = parameter.default
     if default is True:
-        return f"`{parameter.opts[0]}`"
+        return f" Default: `{parameter.opts[0]}`."
     has_default = isinstance(default, str | int | float | Path) and default is not False and default != ""
-    return f"`{default}`" if has_default else ""
+    return f" Default: `{default}`." if has_default else ""
 
 
 def _alternatives(words: Any) -> str:

@@ -32,6 +32,7 @@ COMMON_TYPES = {
     "text of 40 to 64 characters": "peer id",
     "text of 1 to 256 characters": "address",
     "list of 0 to 1,024": "list",
+    "list of 1 to 1,024": "nonempty list",
 }
 """Names for the types that many fields have."""
 

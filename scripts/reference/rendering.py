@@ -21,25 +21,25 @@ def page(title: str, *blocks: str) -> str:
 
 
 def table(header: Sequence[str], rows: Iterable[Sequence[str]]) -> str:
-    """Return a Markdown table, or an empty string if there are no rows."""
-    lines = [f"| {' | '.join(row)} |" for row in rows]
-    return "\n".join([f"| {' | '.join(header)} |", "|---" * len(header) + "|", *lines]) if lines else ""
+    """Return a Markdown table without its empty columns, or an empty string if there are no rows."""
+    columns = [column for column in zip(header, *rows, strict=True) if any(column[1:])]
+    lines = [f"| {' | '.join(row)} |" for row in zip(*columns, strict=True)]
+    return "\n".join([lines[0], "|---" * len(columns) + "|", *lines[1:]]) if lines else ""
 
 
-def without_repeats(rows: Iterable[list[str]], heading: str, seen: dict[str, str]) -> list[list[str]]:
-    """Replace the rows that an earlier section has with one row that refers to it, where that is shorter.
+def table_without_repeats(
+    header: Sequence[str], rows: Iterable[list[str]], heading: str, seen: dict[str, str]
+) -> str:
+    """Return a table of the new rows, and a sentence that refers to earlier sections for the others.
 
     ``seen`` maps each row to the heading under which it first appeared, and is updated.
     """
     groups: dict[str, list[list[str]]] = {heading: []}
     for row in rows:
         groups.setdefault(seen.setdefault("|".join(row), heading), []).append(row)
-    kept = groups.pop(heading)
-    for first, repeats in groups.items():
-        names = ", ".join(row[0] for row in repeats)
-        link = [names, *[""] * (len(repeats[0]) - 2), f"As for `{first}` above."]
-        kept += min([link], repeats, key=lambda rows: len(str(rows)))
-    return kept
+    new = table(header, groups.pop(heading))
+    repeats = [f"{', '.join(row[0] for row in group)} as for `{first}`" for first, group in groups.items()]
+    return f"{new}\n\n{'Also takes' if new else 'Takes'} {'; '.join(repeats)}." if repeats else new
 
 
 def prose(text: str | None) -> str:

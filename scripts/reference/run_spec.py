@@ -4,22 +4,23 @@ from __future__ import annotations
 
 import inspect
 from collections.abc import Iterator
-from typing import Any
 
 import msgspec
 from msgspec import inspect as schema
 
+from gossamer.node.planning.new_run import STEPS_MIN
+from gossamer.node.planning.step_size import TOKENS_MIN
 from gossamer.training.spec import defaults
-from gossamer.training.spec.recipe import Table, recipe_defaults
+from gossamer.training.spec.recipe import LATEST, Table, with_recipe
 from gossamer.training.spec.run_spec import RunSpec
 from scripts.reference.rendering import (
     attribute_docs,
     page,
     prose,
     table,
+    table_without_repeats,
     toml_value,
     type_text,
-    without_repeats,
 )
 
 INTRODUCTION = """
@@ -32,31 +33,45 @@ gossamer train new run.toml       # writes a commented spec with recommended val
 gossamer config check run.toml    # validates it
 ```
 
-The **Default** columns give the value of a key that the file omits, unless [its recipe](#recipes) has another.
-Defaults never change, because they are part of the run id. Begin a handwritten spec with `recipe = 3`.
-[ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and [RESEARCH.md](RESEARCH.md#other-methods) the
-alternatives. `outer.kind = "pairs"` (NoLoCo) and `outer.wire = "top64"` are experimental.
+Begin a handwritten spec with `recipe = 3`. The **Default** columns give the value of an omitted key in a LoRA fine-tune
+with that recipe, and then any exceptions: for a *full* fine-tune, the built-in *GPT* and *MLP*, and a spec with
+*no recipe*. [ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and
+[RESEARCH.md](RESEARCH.md#other-methods) the alternatives.
 """
 RECIPE = """
-With recipes 2 and 3, these defaults replace those above, according to the model. An empty cell means that the default
-above applies. A section with another `kind` takes none of these values. Text and records also get `data.reader = 2`.
-One-byte mode without adapters takes only that and `init = "shared"`. With recipe 2 or
-`optimizer.kind = "adamw"`, LoRA takes the optimizer of the Hugging Face column, with a learning rate of 0.0002.
+A recipe's defaults never change, because they are part of the run id. Recipe 2 differs from recipe 3 in these:
+
+* LoRA uses `optimizer.kind = "adamw"`, with a rate that ignores the model's depth.
+* `exchange.every_steps` does not grow with the run, which has at most 10,000 merges instead.
+* The GPT has `outer.variance_correction = true`, `outer.momentum = 0.6` and `outer.warmup = 0.3`. With recipe 3, the
+  last two apply if you set the first to a boolean.
+
+`gossamer.Swarm` uses the GPT's `schedule`, `merge` and `outer` (in recipe 2, a fine-tune's), but without
+`outer.scale_with_swarm`. Outside its own section, one-byte mode takes only `init`, `data.reader` and, with adapters,
+`data.held_out_bytes` from the recipe.
 """
 TRAIN_NEW_NOTES = f"""
-`gossamer train new` writes `recipe = 3`, the keys that are most often edited, and those that differ from the recipe.
+`gossamer train new` and `gossamer run --model` fit a fine-tune to the data and the machine:
 
-* With a GPU, a fine-tune has {defaults.TUNING_STEPS} steps of {defaults.TOKENS_PER_STEP:,} tokens.
-* Without a GPU, `model.context` is {defaults.tuning_context(None, accelerated=False)}, or
-  {defaults.CPU_SHORT_CONTEXT} if a sample of the records fits into that, and `train.batch` and `train.steps` are
-  reduced. Longer records [raise the context](DATA.md#long-records), but never above the model's own.
-* `--context` sets `model.context`, and `--held-out` sets `data.held_out_share` and `data.held_out_bytes`.
-* `--model` also writes `model.name` and `model.revision`, and `--lora` a `[model.lora]` table with its defaults.
-* `--data` sets `data.source`, or the MLP's `inputs` and `classes`. With `--model`, a small data set lowers
-  `train.steps` to about one epoch, and `exchange.every_steps` so that the run still has several merges.
-* `--share-data` writes [`[data.shared]`](#datashared).
-* `--public` sets `merge.replicas = 2`, `merge.newcomers = "earned"` and, with `nf2`, `outer.rate = 1.13`.
+| | For GPUs | For CPUs |
+|---|---|---|
+| Tokens per step | {defaults.TOKENS_PER_STEP:,}, or as few as {TOKENS_MIN} if that keeps a GPU busy | \
+{defaults.CPU_SHORT_CONTEXT} if the records fit, and otherwise {defaults.CPU_TOKENS_PER_STEP} |
+| `train.steps` | One epoch divided by `--members`, and at least {STEPS_MIN}. Without data, {defaults.TUNING_STEPS} | \
+The same, but at most {defaults.TUNING_STEPS}, and fewer for larger models |
+
+Long records [raise the context](DATA.md#long-records), and with it the tokens per step. `--public` sets
+`merge.replicas = 2`, `merge.newcomers = "earned"` and `outer.rate = {defaults.REPLICATED_NF2_RATE}`, and selects AdamW
+for adapters.
 """
+MODELS: dict[str, Table] = {
+    "LoRA": {"kind": "huggingface", "lora": {}},
+    "full": {"kind": "huggingface"},
+    "GPT": {"kind": "gpt"},
+    "MLP": {"kind": "mlp"},
+}
+TEXT_SECTIONS = ("data", "one_byte")
+"""The recipe's defaults for these sections concern only language models."""
 HEADER = ["Key", "Type", "Default", "Description"]
 
 
@@ -71,7 +86,6 @@ def render() -> str:
         *_sections(root, "", level=2),
         "## Recipes",
         RECIPE,
-        _recipe_table(),
         "## What train new writes",
         TRAIN_NEW_NOTES,
     )
@@ -90,16 +104,31 @@ def _tables_in(node: schema.Type) -> list[schema.StructType]:
 
 
 def _rows(struct: schema.StructType, prefix: str, docs: dict[str, str]) -> Iterator[list[str]]:
+    selected = {struct.tag_field: struct.tag} if struct.tag_field else {}
     for field in struct.fields:
         if not _tables_in(field.type):
-            key = f"`{prefix}{field.encode_name}`"
-            yield [key, type_text(field.type), _default(field), prose(docs.get(field.name))]
+            path = prefix + field.encode_name
+            default = "required" if field.required else _defaults(path, field.default, selected)
+            yield [f"`{path}`", type_text(field.type), default, prose(docs.get(field.name))]
 
 
-def _default(field: schema.Field) -> str:
-    if field.required:
-        return "required"
-    return "not set" if field.default in (msgspec.NODEFAULT, msgspec.UNSET) else toml_value(field.default)
+def _defaults(path: str, plain: object, selected: Table) -> str:
+    """Describe a key's defaults in a section of the ``selected`` kind. Without a recipe, it is ``plain``."""
+    section, _, key = path.rpartition(".")
+    runs: dict[str, list[str]] = {}
+    for name, model in MODELS.items():
+        if name == "MLP" and section in TEXT_SECTIONS:
+            continue
+        fields = with_recipe({"recipe": LATEST, "model": model} | ({section: selected} if section else {}))
+        del fields["recipe"]
+        runs.setdefault(_value(fields.get(section, fields).get(key, plain)), []).append(name)
+    runs.setdefault(_value(plain), []).append("no recipe")
+    usual, *exceptions = runs
+    return "<br>".join([usual, *(f"{', '.join(runs[value])}: {value}" for value in exceptions)])
+
+
+def _value(value: object) -> str:
+    return "not set" if value in (msgspec.NODEFAULT, msgspec.UNSET) else toml_value(value)
 
 
 def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[str]:
@@ -115,9 +144,10 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
         if isinstance(field.type, schema.VarTupleType):
             yield f"Write up to {field.type.max_length} `[[{path}]]` tables."
         if len(kinds) > 1:
-            tags = ", ".join(toml_value(kind.tag) for kind in kinds)
-            default = toml_value(field.default.__struct_config__.tag)
-            yield f"`{path}.{kinds[0].tag_field}` selects one of {tags}. The default is {default}."
+            key = f"{path}.{kinds[0].tag_field}"
+            default = _defaults(key, field.default.__struct_config__.tag, {})
+            usual, *exceptions = default.split("<br>")
+            yield f"The default `{key}` is {usual}" + (f" ({'; '.join(exceptions)})." if exceptions else ".")
         # A key that several kinds share needs a docstring in only the first of them.
         docs: dict[str, str] = {}
         seen: dict[str, str] = {}
@@ -128,37 +158,10 @@ def _sections(parent: schema.StructType, prefix: str, level: int) -> Iterator[st
             if len(kinds) > 1:
                 yield f"{'#' * (level + 1)} {heading}"
             yield prose(inspect.getdoc(kind.cls))
-            yield table(HEADER, without_repeats(_rows(kind, f"{path}.", docs), heading, seen))
+            yield table_without_repeats(HEADER, _rows(kind, f"{path}.", docs), heading, seen)
             inner = list(_sections(kind, f"{path}.", level + 1))
             if inner and inner in shown:
                 yield f"It takes the same `[{path}.*]` tables as the kind above."
             else:
                 yield from inner
             shown.append(inner)
-
-
-def _recipe_table() -> str:
-    models = {
-        "GPT": {"kind": "gpt"},
-        "Hugging Face": {"kind": "huggingface"},
-        "With LoRA": {"kind": "huggingface", "lora": {}},
-        "MLP": {"kind": "mlp"},
-        "Own loop": {"kind": "custom"},
-    }
-    columns = [dict(_flattened(recipe_defaults({"model": model}))) for model in models.values()]
-    columns.append(dict(_flattened(recipe_defaults({"model": models["With LoRA"], "one_byte": {}}))))
-    sections = [field.encode_name for field in msgspec.structs.fields(RunSpec)]
-    keys = dict.fromkeys(key for column in columns for key in column)
-    rows = (
-        [f"`{key}`", *(toml_value(column[key]) if key in column else "" for column in columns)]
-        for key in sorted(keys, key=lambda key: sections.index(key.partition(".")[0]))
-    )
-    return table(["Key", *models, "One-byte with LoRA"], rows)
-
-
-def _flattened(fields: Table, prefix: str = "") -> Iterator[tuple[str, Any]]:
-    for key, value in fields.items():
-        if isinstance(value, dict):
-            yield from _flattened(value, f"{prefix}{key}.")
-        else:
-            yield prefix + key, value

@@ -9,6 +9,7 @@ import dataclasses
 import inspect
 import re
 
+import msgspec
 import pytest
 import typer
 
@@ -18,10 +19,11 @@ from gossamer.cli.main import app
 from gossamer.common.limits import Limits
 from gossamer.node.daemon.control.socket import METHODS
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.recipe import LATEST
+from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from scripts.reference import python_api
 from scripts.reference.__main__ import DOCS, PAGES
-from scripts.reference.rendering import prose
+from scripts.reference.rendering import prose, toml_value
 from tests.compatibility import offered
 
 HIDDEN = {
@@ -40,9 +42,10 @@ def sections(name: str) -> dict[str, str]:
 
 
 def described(text: str) -> set[str]:
-    """Return the names in the first column of table rows whose last column is not empty."""
+    """Return the names in table rows that have a description, and those that refer to an earlier section."""
     rows = [line[1:-1].split(" | ") for line in text.splitlines() if line.startswith("| ")]
-    return {name for row in rows if row[-1].strip() for name in re.findall(r"`([^`]+)`", row[0])}
+    cells = [row[0] for row in rows if row[-1].strip()] + re.findall(r"(?:[Tt]akes|;) (`.+?`) as for `", text)
+    return {name for cell in cells for name in re.findall(r"`([^`]+)`", cell)}
 
 
 @pytest.mark.parametrize("name", PAGES)
@@ -76,9 +79,7 @@ def test_every_command_and_option_is_described() -> None:
         missing |= {
             f"{path} {option}" for option in command["options"].keys() - shared - described(page[path])
         }
-        if len(re.findall(r"^\| .+ \| argument.* \| \S.* \|$", page[path], re.MULTILINE)) < len(
-            command["arguments"]
-        ):
+        if sum(name[0].isupper() for name in described(page[path])) < len(command["arguments"]):
             missing.add(f"{path} ARGUMENT")
     assert missing == HIDDEN
 
@@ -108,6 +109,16 @@ def test_every_spec_key_of_every_kind_is_described() -> None:
         if key not in page and key not in described(text):
             missing.append(path)
     assert missing == []
+
+
+def test_the_first_default_is_what_a_lora_run_of_the_latest_recipe_gets() -> None:
+    spec = parse_run_spec(f'name = "run"\nrecipe = {LATEST}\n[model]\nkind = "huggingface"\n[model.lora]')
+    page = sections("RUN-SPEC.md")
+    for name in ("optimizer", "train", "exchange", "merge", "outer"):
+        values = msgspec.to_builtins(getattr(spec, name))
+        heading = f'{name}.kind = "{values.pop("kind")}"' if "kind" in values else name
+        listed = re.findall(r"^\| `\w+\.(\w+)` \| [^|]+ \| (`[^`]+`)", page[heading], re.MULTILINE)
+        assert dict(listed) == {key: toml_value(value) for key, value in values.items()}
 
 
 def test_api_page_lists_every_control_method_with_its_parameters() -> None:

@@ -83,8 +83,7 @@ class RunSpec(Section, frozen=True):
     """
 
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
-    """The name of the run, shown in status output and swarm listings. Up to 48 lowercase letters, digits, dots,
-    dashes and underscores, starting with a letter or digit."""
+    """The name of the run, shown in status output and swarm listings."""
     recipe: Literal[2, 3] | UnsetType = UNSET
     """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `3`, as generated
     specs do; all members then need Gossamer 0.3 or later. With `2`, the run behaves as in Gossamer 0.2, and if
@@ -94,9 +93,8 @@ class RunSpec(Section, frozen=True):
     """Random seed for the initial weights and the order of batches. Change it to repeat a run with different
     randomness."""
     init: Init = "per-peer"
-    """How weights are initialized. With `shared`, all nodes start from the same weights; with `per-peer`,
-    each node draws its own. Hugging Face models, `start` and one-byte mode require `shared`, and generated
-    specs use it.
+    """How weights are initialized. With `shared`, all nodes start from the same weights; with `per-peer`, each node
+    draws its own. Hugging Face models, `start` and one-byte mode require `shared`.
     """
     outliers: Outliers = "leave-out"
     """With `leave-out`, weights whose size or direction differs sharply from the other members' are excluded
@@ -104,11 +102,11 @@ class RunSpec(Section, frozen=True):
     members and their data differ widely.
     """
     model: ModelSpec = GptSpec()
-    """The model to train. `model.kind` selects the type."""
+    """The model to train."""
     data: DataSpec = StdlibDataSpec()
-    """The type of training data, selected by `data.source`, and whether the run shares it."""
+    """The type of training data, and whether the run shares it."""
     optimizer: OptimizerSpec = AdamWSpec()
-    """The inner optimizer, which takes each node's local steps. `optimizer.kind` selects the type."""
+    """The inner optimizer, which takes each node's local steps."""
     train: TrainSpec = TrainSpec()
     """The length of the run, the batch size and the precision."""
     schedule: ScheduleSpec = ScheduleSpec()
@@ -118,8 +116,7 @@ class RunSpec(Section, frozen=True):
     merge: MergeSpec = MergeSpec()
     """Redundancy, timeouts and weighting of merges."""
     outer: OuterSpec = PlainOuterSpec()
-    """The outer optimizer, which turns the members' average into new global weights. `outer.kind` selects the
-    type."""
+    """The outer optimizer, which turns the members' average into new global weights."""
     start: Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")] | UnsetType = UNSET
     """Hash of the weights that all members start from, in hex, to continue from where another run ended.
     `--base` fills it in; do not set it by hand.

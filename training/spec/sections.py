@@ -33,9 +33,7 @@ UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "top64"]
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
-    """The most held-out text that one evaluation reads, in bytes. Lower it for faster evaluations; raise it
-    for a less noisy loss.
-    """
+    """The most held-out text that one evaluation reads, in bytes. More is slower, but less noisy."""
 
 
 class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
@@ -44,9 +42,9 @@ class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
 
 class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     reader: Literal[2] | UnsetType = UNSET
-    """With `2`, which generated specs use, a repeated record is learned as often as it occurs, a question and its
-    answer take precedence over a `text` column, and a `text` run reads files of records as records. If omitted,
-    repeats count once, `text` takes precedence, and a `text` run reads every file as plain text.
+    """With `2`, a repeated record is learned as often as it occurs, a question and its answer take precedence over
+    a `text` column, and a `text` run reads files of records as records. If it is not set, repeats count once,
+    `text` takes precedence, and a `text` run reads every file as plain text.
     """
     held_out_share: Annotated[float, Meta(ge=0, le=HELD_OUT_SHARE_MAX)] | UnsetType = UNSET
     """The share of a member's data that is held out unless it has validation files; 0.1 if omitted. With
@@ -104,10 +102,8 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     min_rate_fraction: Fraction = 0.1
     """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
     scale_with_weights: bool | UnsetType = UNSET
-    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, which is higher for large
-    weights, narrow layers and large batches. Small models need several times the rate of large ones, which mostly
-    get a factor of 1. From recipe 3 on, the adapters of deep models get a lower factor. The node logs the resulting
-    rate. Off if omitted.
+    """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, because small models need
+    several times the rate of large ones (docs/ALGORITHMS.md). The node logs the resulting rate.
     """
 
 
@@ -145,8 +141,7 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
     warmup_steps: Steps = 20
     """Steps over which both learning rates rise linearly to their peaks. Raise it if the first steps are unstable."""
     momentum: Momentum = 0.95
-    """Muon's momentum coefficient. With frequent merges 0.9 works better, because merges make older gradients
-    stale."""
+    """Muon's momentum coefficient. Frequent merges call for less than the usual 0.95."""
     weight_decay: Decay = 0.1
     """Decoupled weight decay. Applies to weight matrices and embeddings, not to biases or norms."""
     beta1: Momentum = 0.9
@@ -217,9 +212,9 @@ class TrainSpec(Section, frozen=True):
     loss has risen and has not improved for this many steps. `gossamer export --which best` writes the best merge.
     """
     sampling: Literal["disjoint"] | UnsetType = UNSET
-    """With `disjoint`, members that hold the same data read different parts of it, and a member with far less
-    data than the others skips steps so as not to memorize it. Generated specs use it. If omitted, each member
-    samples its data independently.
+    """With `disjoint`, members that hold the same data read different parts of it, and a member with far less data
+    than the others skips steps so as not to memorize it. If it is not set, each member samples its data
+    independently.
     """
     slowdown_max: Annotated[int, Meta(ge=1, le=SLOWDOWN_MAX)] | UnsetType = UNSET
     """From recipe 2 on, an adaptive run waits for a member with data of its own, unless the rest of the run would take
@@ -260,10 +255,10 @@ class ExchangeSpec(Section, frozen=True):
     """
     rule: MixingRuleName = "variance_corrected"
     """How pulled weights are mixed. `mean` averages them. `variance_corrected` also rescales each tensor to undo
-    the variance lost by averaging (Tian et al., arXiv 2404.04616), which helps with `init = "per-peer"`."""
+    the variance lost by averaging, which helps with `init = "per-peer"`.
+    """
     wire: Wire = "fp32"
-    """Encoding of exchanged weights: `fp32` (4 bytes per value), `bf16` (2) or `int8` (about 1). Smaller
-    encodings trade precision for bandwidth."""
+    """Encoding of exchanged weights: `fp32` (4 bytes per value), `bf16` (2) or `int8` (about 1)."""
 
 
 class PhaseSpec(Section, frozen=True):
@@ -291,7 +286,7 @@ class ScheduleSpec(Section, frozen=True):
     """A predefined schedule. H is `exchange.every_steps`.
 
     * `adaptive`: merge as often as the members' connections and data budgets allow, but at most every H steps,
-      with no exchanges. Generated specs use it.
+      with no exchanges.
     * `every`: merge every H steps, with no exchanges. This is federated averaging, or DiLoCo with `outer.kind
       = "nesterov"`.
     * `constant`: exchange every H steps, and merge once at the end.
@@ -331,13 +326,13 @@ class MergeSpec(Section, frozen=True):
     """
     newcomers: Literal["light", "earned"] | UnsetType = UNSET
     """How new members count; set it for runs that strangers can join. With `earned`, a new member gains its weight
-    and its vote over 32 accepted contributions; from recipe 2 on, four that agree with the voters' earn the weight.
-    With `light`, it gets one eighth of the normal weight in its first merge. `earned` needs `robust`.
+    and its vote through accepted contributions. With `light`, it gets one eighth of the normal weight in its first
+    merge. `earned` needs `robust`.
     """
     robust: bool | UnsetType = UNSET
-    """Protect merges from faulty members: leave out or clip outlying pseudo-gradients, sign every sum, and let members
-    vote to reject a merge, to block a member and to roll back. Generated specs set it. With `replicas` above 1, every
-    sum also needs the signatures of that many members.
+    """Protect merges from faulty members: leave out or clip outlying pseudo-gradients, sign every sum, and let
+    members vote to reject a merge, to block a member and to roll back. With `replicas` above 1, every sum also
+    needs the signatures of that many members.
     """
 
 
@@ -346,10 +341,8 @@ class PlainOuterSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="
 
 
 class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="nesterov"):
-    """DiLoCo (Douillard et al., arXiv 2311.08105). A merge averages the members' pseudo-gradients (how far
-    their weights have moved from the global weights) and applies the result with Nesterov momentum. Only
-    pseudo-gradients are sent, and they can be compressed. With `init = "per-peer"`, the first merge averages
-    full weights.
+    """DiLoCo (Douillard et al., arXiv 2311.08105). A merge averages the members' pseudo-gradients and applies the
+    result with Nesterov momentum. With `init = "per-peer"`, the first merge averages full weights.
     """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
@@ -357,17 +350,14 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     `momentum`) / (1 + 2 x `momentum`), where training diverges.
     """
     momentum: Annotated[float, Meta(ge=0, lt=1)] = 0.9
-    """Outer Nesterov momentum. Lower it if merges are only a few steps apart, or if the inner optimizer is Muon."""
+    """Outer Nesterov momentum, or its upper limit with `variance_correction = "momentum"`."""
     warmup: Annotated[float, Meta(ge=0, le=1)] = 0.0
-    """Fraction of the run's merges over which `rate` and `momentum` ramp linearly from plain averaging (1 and
-    0) to their set values. Momentum hurts early in training, so 0.3 to 0.5 usually helps.
+    """Fraction of the run's merges over which `rate` and `momentum` ramp linearly from plain averaging (1 and 0) to
+    their set values. A fixed momentum hurts early in training.
     """
     wire: UpdateWire = "e3m0"
-    """Encoding of pseudo-gradients: `fp32` (32 bits per value), `bf16` (16), `int8` (8), `e3m0` (4), `nf2`
-    (2), `nf2z` (2; values that no member trained stay unchanged) or `top64` (0.25).
-    Error feedback carries the compression error into later merges. `top64`, which
-    sends one value in 64, is experimental: it needs well over 100 merges, and in our measurements it trained
-    worse than a single node.
+    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value. `top64` is experimental
+    and not recommended.
     """
     streaming: bool = False
     """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in
@@ -375,15 +365,12 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     `exchange.every_steps` by the same factor to merge each weight as often as before.
     """
     variance_correction: bool | Literal["momentum"] | UnsetType = UNSET
-    """Averaging cancels noise and thereby shortens the step, by up to the square root of the number of members.
-    `true` rescales each tensor of the average to the mean norm of the members' pseudo-gradients, which suits
-    fine-tuning but overshoots in other large swarms. `"momentum"` (from recipe 3) is stable: it restores the length
-    with as much outer momentum as is needed, up to `momentum`. Off if omitted.
+    """Restore the length that a step loses in averaging. `true` rescales each tensor, which suits fine-tuning but
+    overshoots in other large swarms. `"momentum"` (from recipe 3) adapts the outer momentum instead, and is stable.
     """
     scale_with_swarm: bool | UnsetType = UNSET
-    """Adapt to the last merge. More contributors raise the inner learning rate and shorten the inner momentum, so
-    set `[optimizer]` as for a single machine. A fixed outer `momentum` is reduced if there are fewer than 4
-    contributors, or fewer than 15 steps between merges. Off if omitted.
+    """Adapt the inner learning rate and both momenta to the number of contributors and the merge interval. Set
+    `[optimizer]` as for a single machine.
     """
 
     def __post_init__(self) -> None:
@@ -395,9 +382,9 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
 
 
 class PairsSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="pairs"):
-    """Experimental: NoLoCo (Kolehmainen et al., arXiv 2506.10911). Each exchange pairs two members, which
-    both step towards their average, each with its own momentum. Merges average weights without an outer
-    optimizer. In our measurements it was barely better than training on a single node.
+    """Experimental: NoLoCo (Kolehmainen et al., arXiv 2506.10911). Each exchange pairs two members, which both step
+    towards their average, each with its own momentum. Merges average weights without an outer optimizer. Not
+    recommended.
     """
 
     rate: Annotated[float, Meta(gt=0, le=2)] = 0.7
