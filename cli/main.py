@@ -111,17 +111,20 @@ class _RootGroup(TyperGroup):
         return sorted(self.commands, key=_NAMES.index)
 
     def parse_args(self, ctx: Any, args: list[str]) -> list[str]:
-        _hide_flag_types(self, ctx)
+        _tidy_help(self, ctx)
         return super().parse_args(ctx, args)
 
 
-def _hide_flag_types(group: Any, ctx: Any) -> None:
-    """Stop recent versions of typer from printing ``<bool>`` after flags in ``--help``."""
+def _tidy_help(group: Any, ctx: Any) -> None:
+    """Stop recent versions of typer from printing ``<bool>`` after flags, and a docstring's line breaks."""
     for parameter in group.get_params(ctx):
         if getattr(parameter, "is_flag", False):
             parameter.metavar = ""
     for subcommand in getattr(group, "commands", {}).values():
-        _hide_flag_types(subcommand, ctx)
+        subcommand.help = "\n\n".join(
+            " ".join(each.split()) for each in (subcommand.help or "").split("\n\n")
+        )
+        _tidy_help(subcommand, ctx)
 
 
 app = typer.Typer(
