@@ -25,6 +25,7 @@ from gossamer.cli.commands import (
     control,
     dashboard,
     data,
+    evaluate,
     export,
     home,
     invite,
@@ -47,7 +48,7 @@ from gossamer.cli.testnet.commands import testnet_app
 from gossamer.cli.views.advice import CommandTarget
 from gossamer.cli.views.model_text import model_text
 from gossamer.cli.views.status import plain_table
-from gossamer.common.errors import GossamerError, leaves
+from gossamer.common.errors import REPORT_BUG, GossamerError, leaves
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.common.system.terminal import prepare_output
 from gossamer.node.heap import use_large_pages
@@ -64,7 +65,7 @@ _PANELS: dict[str, dict[str, Any]] = {
     "Use the result": {
         "chat": chat.chat,
         "export": export.export,
-        "eval": control.evaluate,
+        "eval": evaluate.evaluate,
         "sample": control.sample,
     },
     "Try a swarm on this machine": {"testnet": testnet_app, "sim": sim_app},
@@ -284,5 +285,5 @@ def _unexpected(error: BaseException) -> GossamerError:
     return GossamerError(
         f"unexpected {type(error).__name__}: {error}",
         why="this is a bug in gossamer, not something you did",
-        fix=f"please report it with {report}",
+        fix=f"{REPORT_BUG}, and attach {report}",
     )

@@ -24,11 +24,14 @@ from gossamer.node.status import (
     MergePreview,
     MergeReport,
     NodeStatus,
+    RunResult,
 )
 from gossamer.p2p.transport import PeerId
 
 WeightsKind = Literal["live", "anchor", "best"]
 """The live weights, or the global weights of the last merge or of the merge with the lowest held-out loss."""
+ModelKind = Literal[WeightsKind, "base"]
+"""``base`` is the model with which the run began."""
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -53,6 +56,8 @@ class Provenance:
     """In one-byte mode, the held-out loss of these weights if it was measured."""
     state: bytes | None = None
     """In one-byte mode, their state hash."""
+    result: RunResult | None = None
+    """What the model card says about these weights."""
 
 
 class Mode(Protocol):
@@ -90,11 +95,8 @@ class Mode(Protocol):
     async def wait_finished(self) -> None:
         """Wait until the run is complete and its result is on disk."""
 
-    async def initial_loss(self) -> float | None:
-        """Return the held-out loss of the run's initial weights, measuring it if necessary and still possible."""
-
-    async def record_loss(self, weights: Weights, loss: float) -> None:
-        """Remember the loss of the global ``weights`` on all held-out data, if the status or an export reports it."""
+    async def record_loss(self, weights: Weights, loss: float, initial: float | None) -> None:
+        """Remember the losses of the global ``weights`` and the initial ones on all held-out data, for the status."""
 
     def merge_chain(self) -> MergeChain | None:
         """Return the committed merge records, or None in a mode without merges."""
@@ -104,6 +106,9 @@ class Mode(Protocol):
     # --- user commands: each raises GossamerError if the mode cannot do it, or not yet --------------------------------
 
     async def weights(self, which: WeightsKind) -> Weights: ...
+
+    async def initial_weights(self) -> dict[str, Tensor]:
+        """Return the weights with which the run began, or none if they are the model's own, which it can rebuild."""
 
     async def kept_branch(self, number: int) -> tuple[Weights, Provenance]: ...
 

@@ -135,6 +135,8 @@ class Node(Generic[M]):
         self.losses = LossMonitor(spec)
         self.tokens_per_s = 0.0
         self.steps_per_s = 0.0
+        self.timed_tokens, self.timed_s = 0, 0.0
+        """The tokens of this process's steps, and the time that they took."""
         self.stepped_s = trio.current_time()
         """When the last step ended."""
         self._speeds = SwarmSpeeds(spec.train.steps)
@@ -299,6 +301,8 @@ class Node(Generic[M]):
         ``elapsed_s`` includes time spent queued for the training worker, so the advertised speed does too.
         """
         self.stepped_s = trio.current_time()
+        self.timed_tokens += tokens
+        self.timed_s += elapsed_s
         self._speeds.own.record(self.step, self.stepped_s)
         if loss is not None:
             self.losses.update(self.step, steps, loss)

@@ -67,8 +67,6 @@ class NodeOptions(ContactOptions):
     """How often a member with far less data than the others may read it."""
     measures: Collection[MeasuredLoss] = ("own", "merged")
     """Which held-out losses to measure. For a large model, each costs as much as many steps."""
-    keep_initial_weights: bool = False
-    """Keep a copy of the initial weights, if they are small, so that their loss can be measured at the end."""
     trains: bool = True
     """False for a keeper, which only keeps and serves the merges."""
     hours: Hours | None = None

@@ -187,6 +187,51 @@ class Contributions(msgspec.Struct, frozen=True, kw_only=True):
         return merges if is_complete else f"the {self.merges_counted:,} of {merges} that this node has seen"
 
 
+Verdict = Literal["improved", "worse", "unclear", "unmeasured"]
+
+
+class MemberPart(msgspec.Struct, frozen=True, kw_only=True):
+    peer: str
+    label: str
+    tokens: int | None
+    share: float
+    """As in MemberContribution or, in a run without merges, its share of the tokens."""
+
+
+class RunResult(msgspec.Struct, frozen=True, kw_only=True):
+    """What a run has achieved, as figures and as plain sentences. A sentence is empty if there is nothing to say."""
+
+    loss_before: float | None
+    """The loss of the run's initial weights on all of this node's held-out data; None if not measured."""
+    loss_after: float | None
+    standard_error: float | None
+    """Of the difference between the two; None if it is unknown, or too little data is held out."""
+    verdict: Verdict
+    members: list[MemberPart]
+    """This node, then the largest other contributors."""
+    member_count: int
+    tokens: int
+    """Of all contributors, by their own reports."""
+    trained_s: float | None
+    """The time that this node's own steps took. This and ``alone_s`` are None unless it trained with others."""
+    alone_s: float | None
+    """The time that it would have needed for ``tokens``. Alone, it might reach the same loss with fewer."""
+    verdict_text: str
+    loss_text: str
+    members_text: str
+    alone_text: str
+
+    def rows(self) -> list[tuple[str, str]]:
+        """Return the labels and sentences that a terminal shows."""
+        texts = {
+            "result": self.verdict_text,
+            "loss": self.loss_text,
+            "shares": self.members_text,
+            "alone": self.alone_text,
+        }
+        return [(label, text) for label, text in texts.items() if text]
+
+
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Progress of downloading the merged weights, on a node that has just joined or was offline."""
 
@@ -466,6 +511,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Held-out loss of the pretrained model that the run started from; None if not measured."""
     curve: HeldOutCurve | None = None
     """None until the first point is measured, and in one-byte mode without adapters."""
+    result: RunResult | None = None
+    """None until the run is finished and measured. A run of users' programs has one while the node is idle."""
     stop_reason: str = ""
     """Why the run ends before ``steps_total``; empty unless it stops early."""
     last_mix: MixReport | None

@@ -13,7 +13,7 @@ from typing import Literal
 import msgspec
 import trio
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import REPORT_BUG, GossamerError
 from gossamer.common.system import shell
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
@@ -81,7 +81,7 @@ async def _run_check(name: str, check: Check, context: CheckContext, timeout_s: 
         error = GossamerError(
             f"the check itself failed: {type(raised).__name__}: {raised}",
             why="this is a bug in gossamer, not something you did",
-            fix="please report it with: gossamer doctor --bundle report.zip",
+            fix=f"{REPORT_BUG}, and attach the file from: gossamer doctor --bundle report.zip",
         )
     return [failure(name, error)]
 

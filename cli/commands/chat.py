@@ -14,12 +14,17 @@ import msgspec
 import typer
 from msgspec.structs import replace
 
-from gossamer.cli.commands.control import WEIGHTS_NAMES
 from gossamer.cli.commands.log import WORK_TIMEOUT_S
 from gossamer.cli.common import CommandContext, path_option
 from gossamer.cli.inputs.chat_input import checked_text, read_piped, read_typed, read_unedited
 from gossamer.cli.inputs.run_ids import find_run
-from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
+from gossamer.cli.inputs.weights import (
+    MODEL_HELP,
+    WEIGHTS_NAMES,
+    ModelChoice,
+    explaining_old_node,
+    model_kind,
+)
 from gossamer.cli.views.model_text import model_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
@@ -77,11 +82,10 @@ class ModelOptions:
         ),
     ] = None
     which: Annotated[
-        WeightsChoice | None,
+        ModelChoice | None,
         typer.Option(
             "--which",
-            help="Weights to use: 'merged' (or 'anchor') for the last merge, 'best' for the merge with the lowest"
-            " held-out loss, 'live' for this node's current weights. Defaults to the last merge, if there is one.",
+            help=f"{MODEL_HELP} Defaults to the last merge, if there is one.",
         ),
     ] = None
     device: Annotated[
@@ -142,7 +146,7 @@ def chat(
     _check_arguments(message, source)
     question = _single_question(message)
     request = Chat(
-        which=source.which and weights_kind(source.which),
+        which=source.which and model_kind(source.which),
         temperature=options.temperature,
         max_tokens=options.max_tokens,
         context=options.context,
@@ -225,7 +229,7 @@ def _check_node(common: CommandContext, request: Chat) -> ChatReply:
     from gossamer.node.daemon.control.socket import ControlError
 
     try:
-        with common.activity("waiting for the node"):
+        with common.activity("waiting for the node"), explaining_old_node(request.which):
             return common.request("chat", request, result_type=ChatReply, timeout_s=WORK_TIMEOUT_S)
     except ControlError as error:
         if error.code == "BadRequest" and "unknown method" in error.what:
@@ -288,7 +292,7 @@ def _load_stored(
                 load_last_result,
                 home,
                 run,
-                source.which and weights_kind(source.which),
+                source.which and model_kind(source.which),
                 _settings(common, source),
             )
 

@@ -36,7 +36,6 @@ EXIT_S_MAX = 30.0
 CHECKPOINTED_PER_S_MIN = 5_000_000
 """Trained parameters that a slow disk checkpoints in a second."""
 POLL_S = 0.1
-WEIGHTS_NAMES = {"anchor": "merged weights", "best": "best merge", "live": "live weights"}
 
 merge_app = typer.Typer(
     help="Start, preview or roll back a merge, which averages the progress of all members.",
@@ -180,32 +179,6 @@ def merge_preview(
         f"local    {preview.local:.4f}, the mean of {len(preview.losses)} models\n"
         f"gain     {preview.local - preview.merged:+.4f}: {verdict}",
     )
-
-
-def evaluate(
-    common: CommandContext,
-    which: Which = "live",
-    bytes_max: Annotated[
-        int | None, typer.Option("--bytes", min=1, help="Maximum bytes of held-out data to evaluate on.")
-    ] = None,
-    run: RunningRun = None,
-) -> None:
-    """Measure the model's loss on held-out data.
-
-    The loss is the cross-entropy (natural logarithm) per byte, token or example.
-    """
-    from gossamer.node.daemon.control.socket import Evaluate
-
-    check_is_current(common.home, run)
-    refuse_custom_run(common.home, "cannot be evaluated by the node")
-    request = Evaluate(which=weights_kind(which), bytes_max=bytes_max)
-    with common.activity("measuring the held-out loss"):
-        answer: dict[str, Any] = common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
-    text = (
-        f"loss  {answer['loss']:.4f} per {answer['unit']}, {WEIGHTS_NAMES[request.which]},"
-        f" {answer['held_out_bytes']:,} held-out bytes"
-    )
-    common.print(answer, text)
 
 
 def sample(

@@ -13,7 +13,7 @@ from rich.text import Text
 from gossamer.cli.common import CommandContext, command
 from gossamer.cli.inputs.confirmation import can_ask, confirm
 from gossamer.cli.inputs.run_ids import find_run
-from gossamer.cli.views.status import plain_table
+from gossamer.cli.views.status import one_line, plain_table
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system.files import delete_tree, unlimited_path
@@ -108,6 +108,10 @@ def remove(
 
 def describe_stored_run(common: CommandContext, name: str | None) -> None:
     """Say on standard error what the home holds, for a command that has found no node."""
+    import trio
+
+    from gossamer.node.home.disk import LocalDisk
+    from gossamer.node.result.storage import stored_result
     from gossamer.node.runs.past_runs import past_run
 
     past = (
@@ -115,9 +119,15 @@ def describe_stored_run(common: CommandContext, name: str | None) -> None:
     )
     if not common.json and past is not None:
         run = _summary(common.home, past)
-        loss = "" if run.loss is None else f", held-out loss {run.loss:.4f}"
-        common.hint(f"run   {run.name} ({run.run_id[:16]}), {run.model}")
-        common.hint(f"disk  step {_progress(run)}{loss}, {format_bytes(run.bytes)}")
+        result = trio.run(stored_result, LocalDisk(common.home.run_folder(past.id)), past.spec)
+        loss = "" if result or run.loss is None else f", held-out loss {run.loss:.4f}"
+        rows = [
+            ("run", f"{run.name} ({run.run_id[:16]}), {run.model}"),
+            *(result.rows() if result else ()),
+            ("disk", f"step {_progress(run)}{loss}, {format_bytes(run.bytes)}"),
+        ]
+        for label, text in rows:
+            common.hint(f"{label:<{7 if result else 5}} {one_line(text)}")
 
 
 def _confirm(run: RunSummary) -> None:
@@ -143,23 +153,18 @@ def _progress(run: RunSummary) -> str:
 def _summary(home: Home, run: PastRun) -> RunSummary:
     import trio
 
-    from gossamer.node.curve.outcome import OUTCOME_FILE
     from gossamer.node.history.run_history import read_history
     from gossamer.node.home.disk import LocalDisk
-    from gossamer.node.persistent_state import STATE_FILE
+    from gossamer.node.result.storage import stored_losses
 
     spec, folder = run.spec, home.run_folder(run.id)
-    state = trio.run(STATE_FILE.load, LocalDisk(folder))
-    loss = state.last_merge.loss_merged if state and state.last_merge else None
-    if spec.one_byte and (outcome := trio.run(OUTCOME_FILE.load, LocalDisk(folder))):
-        loss = outcome.loss_after
     return RunSummary(
         name=spec.name,
         run_id=run.id.hex(),
         model=_model_text(spec.model),
         step=run.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
-        loss=loss,
+        loss=trio.run(stored_losses, LocalDisk(folder)).after,
         bytes=_size_of(folder),
         is_last=run.id == home.remembered_run(),
         is_finished=trio.run(read_history, LocalDisk(folder)).is_finished is True,

@@ -278,6 +278,7 @@ def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
             f"{_run_text(status)}  {steps}  [bold]{phase_text(status)}[/]  {remaining_text(status)}".rstrip(),
         ),
         *([("stop", f"early, because {escape(status.stop_reason)}")] if status.stop_reason else []),
+        *((label, escape(one_line(text))) for label, text in (status.result.rows() if status.result else ())),
         *_standby_lines(status),
         *_waiting_lines(status),
         ("train", _training_text(status)),
@@ -396,7 +397,7 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
             *_held_out_lines(status),
             *(
                 [("shares", escape(shares_text(status, status.contributions)))]
-                if status.contributions
+                if status.contributions and not status.result
                 else []
             ),
             *([("fetch", arrival_text(status.arrival))] if status.arrival is not None else []),
@@ -464,6 +465,9 @@ def _merge_text(status: NodeStatus) -> str:
 
 def _held_out_lines(status: NodeStatus) -> list[tuple[str, str]]:
     """Show the curve or else the losses on all held-out data, but never both: they are not comparable."""
+    if status.result is not None and status.result.loss_after is not None:
+        points = status.curve.points if status.curve else []
+        return [("curve", sparkline([point.loss for point in points]))] if len(points) > 2 else []
     if status.curve is not None:
         return [("curve", curve_text(status.curve, status.unit))]
     merge = status.last_merge

@@ -12,6 +12,7 @@ import statistics
 import msgspec
 from msgspec.structs import replace
 
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.status import CurvePoint, HeldOutCurve, MergeReport
 
 POINTS_MAX = 200
@@ -123,6 +124,9 @@ class Curve(msgspec.Struct, frozen=True, kw_only=True):
             rising=self.is_rising,
             best_is_clear=self.better_merge() is not None,
         )
+
+
+CURVE_FILE = StoredFile("curve.json", Curve, HASHED_JSON)
 
 
 def _thinned(points: list[CurvePoint], *, keep: CurvePoint | None) -> list[CurvePoint]:

@@ -14,12 +14,9 @@ from torch import Tensor
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
-from gossamer.node.curve.history import BestMerge, Curve
+from gossamer.node.curve.history import CURVE_FILE, BestMerge, Curve
 from gossamer.node.weight_files import WeightFiles
 
-PATH = "curve.json"
-_FILE = StoredFile(PATH, Curve, HASHED_JSON)
 FOLDER = "best"
 _WEIGHTS = WeightFiles(FOLDER)
 USE_LAST_MERGE = "use the last merge: --which merged"
@@ -27,12 +24,12 @@ USE_LAST_MERGE = "use the last merge: --which merged"
 
 async def read_curve(disk: Disk) -> Curve:
     """Return the stored curve, or an empty one if it is missing or damaged."""
-    return await _FILE.load(disk, warning="held-out curve damaged, ignoring it") or Curve()
+    return await CURVE_FILE.load(disk, warning="held-out curve damaged, ignoring it") or Curve()
 
 
 async def write_curve(disk: Disk, curve: Curve) -> None:
     """Write ``curve`` durably, then delete the weights that it does not refer to. Raises OSError."""
-    await _FILE.write(disk, curve)
+    await CURVE_FILE.write(disk, curve)
     await _WEIGHTS.keep_only(disk, [curve.best.report.weights_hash] if curve.best else [])
 
 

@@ -10,11 +10,12 @@ from types import NoneType
 from typing import Any
 
 import trio
+from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Sample, SendPart, Streamed
 from gossamer.node.daemon.model_access import ModelAccess
-from gossamer.node.mode import Mode, Weights, WeightsKind
+from gossamer.node.mode import Mode, ModelKind
 from gossamer.node.model.answering import check_model_kind, choose_weights
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Message
 from gossamer.node.model.requests import (
@@ -47,7 +48,7 @@ class TextGenerator:
 
     async def _stream_answer(self, request: Chat, context: int, send: SendPart) -> ChatReply:
         async with self._answers:
-            which, weights = await choose_weights(request.which, self._node.mode.weights)
+            which, weights = await choose_weights(request.which, self._weights)
             if not request.messages:
                 return ChatReply(context=context, which=which)
             async with self._answer(request, which, weights) as (advance, dropped):
@@ -58,19 +59,23 @@ class TextGenerator:
                     if piece.reply is not None:
                         return piece.reply
 
+    async def _weights(self, which: ModelKind) -> dict[str, Tensor]:
+        mode = self._node.mode
+        return await mode.initial_weights() if which == "base" else (await mode.weights(which)).tensors
+
     async def sample(self, request: Sample) -> dict[str, Any]:
         is_question = self._model.facts.is_chat_run and not request.raw
         question = (request.prompt or DEFAULT_QUESTION) if is_question else None
         async with self._answers:
-            weights = await self._node.mode.weights(request.which)
+            weights = await self._weights(request.which)
             if question is None:
                 continuation = ContinueText(request.prompt, request.count, request.temperature)
-                generated = await self._model.ask(continuation, Generated, weights.tensors)
+                generated = await self._model.ask(continuation, Generated, weights)
             else:
                 generated = await self._answer_question(question, weights, request)
         return {"text": generated.text, "cpu_s": generated.cpu_s, "question": question}
 
-    async def _answer_question(self, question: str, weights: Weights, request: Sample) -> Generated:
+    async def _answer_question(self, question: str, weights: dict[str, Tensor], request: Sample) -> Generated:
         """Return at most ``request.count`` bytes of the answer."""
         chat = Chat(
             messages=(Message(role="user", content=question),),
@@ -87,12 +92,12 @@ class TextGenerator:
 
     @contextlib.asynccontextmanager
     async def _answer(
-        self, chat: Chat, which: WeightsKind, weights: Weights
+        self, chat: Chat, which: ModelKind, weights: dict[str, Tensor]
     ) -> AsyncIterator[tuple[AdvanceAnswer, int]]:
         """Begin an answer. Yield the request for its next piece, and the number of messages that did not fit."""
         number = next(self._numbers)
         try:
-            dropped = await self._model.ask(BeginAnswer(number, chat, which), int, weights.tensors)
+            dropped = await self._model.ask(BeginAnswer(number, chat, which), int, weights)
             yield AdvanceAnswer(number), dropped
         finally:
             deadline_s = trio.current_time() + END_ANSWER_S

@@ -29,10 +29,12 @@ from gossamer.node.daemon.generation import TextGenerator
 from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
+from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode
 from gossamer.node.model.export_request import Export
-from gossamer.node.model.requests import MeasureLoss, WriteExport
+from gossamer.node.model.requests import MeasureLoss, WriteExport, evaluation_reply
+from gossamer.node.model.results import with_result
 from gossamer.node.node import Node
 from gossamer.node.pause import check_pausable, check_trains
 from gossamer.node.status import (
@@ -46,6 +48,7 @@ from gossamer.node.status import (
 )
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
+from gossamer.training.inner.document_losses import DocumentLosses
 
 MERGE_NOW_TIMEOUT_S = 120.0
 
@@ -57,6 +60,7 @@ class NodeHandlers(ContactHandlers):
         model: ModelAccess,
         lobby: Lobby,
         recorder: HistoryRecorder,
+        results: ResultRecorder,
         name: str,
         attach: Handler,
     ) -> None:
@@ -67,6 +71,7 @@ class NodeHandlers(ContactHandlers):
         self._model = model
         self._lobby = lobby
         self._recorder = recorder
+        self._results = results
         self._generator = TextGenerator(node, model)
 
     def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
@@ -94,7 +99,7 @@ class NodeHandlers(ContactHandlers):
 
     def snapshot(self) -> NodeStatus:
         status = describe(self._node, self._model.facts, self._name)
-        return self._recorder.annotate(self._lobby.annotate(status))
+        return self._results.annotate(self._recorder.annotate(self._lobby.annotate(status)))
 
     async def hand_over(self, request: HandOver) -> dict[str, Any]:
         """Wait until stopping loses no work, then stop so that another process can take over."""
@@ -149,23 +154,22 @@ class NodeHandlers(ContactHandlers):
         else:
             weights, provenance = await self._mode.kept_branch(request.branch)
         base = await base_files(self._node.runtime.disk)
+        measurements = await self._results.wait_measured()
         status = self.snapshot()  # This also brings the history up to date.
         record = training_record(self._recorder.history, status.curve)
+        provenance = with_result(
+            provenance, weights.hash, self._node.spec, measurements, self._recorder.history
+        )
         write = WriteExport(request, weights.hash, provenance, record, list(base))
         return await self._model.ask(write, dict[str, Any], weights.tensors)
 
     async def evaluate(self, request: Evaluate) -> dict[str, Any]:
-        weights, facts = await self._mode.weights(request.which), self._model.facts
-        loss = await self._model.ask(MeasureLoss(request.bytes_max), float, weights.tensors)
-        if request.which != "live" and request.bytes_max is None:
-            await self._mode.record_loss(weights, loss)
-        held_out_bytes = facts.held_out_bytes or 0
-        return {
-            "loss": loss,
-            "unit": facts.unit,
-            "held_out_bytes": min(held_out_bytes, request.bytes_max or held_out_bytes),
-            "held_out_digest": facts.held_out_digest,
-        }
+        weights = None if request.which == "base" else await self._mode.weights(request.which)
+        tensors = await self._mode.initial_weights() if weights is None else weights.tensors
+        losses = await self._model.ask(MeasureLoss(request.bytes_max), DocumentLosses, tensors)
+        if weights is not None and request.which != "live" and request.bytes_max is None:
+            await self._results.record(weights)
+        return evaluation_reply(losses.mean, self._model.facts, request.bytes_max)
 
     async def logs(self, _: GetLogs) -> list[LogStatus]:
         return self._mode.describe_logs()

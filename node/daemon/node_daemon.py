@@ -16,14 +16,13 @@ from msgspec import UNSET
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
-from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.contact import parse_bootstrap
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
-from gossamer.node.daemon.control.socket import Evaluate, GetStatus
+from gossamer.node.daemon.control.socket import GetStatus
 from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.lobby import Lobby, LobbyOptions, load_gate_state
@@ -36,6 +35,7 @@ from gossamer.node.daemon.node_start import NodeStart, StartedBy
 from gossamer.node.daemon.overview import OverviewServer
 from gossamer.node.daemon.process.keep_awake import keep_awake, system_lock
 from gossamer.node.daemon.program_gateway import ProgramGateway
+from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
 from gossamer.node.factory import build_node
@@ -48,6 +48,7 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.pause import check_standby, check_trains, starts_paused
 from gossamer.node.persistent_state import begin_incarnation
+from gossamer.node.result.storage import read_examples, read_measurements
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
@@ -64,6 +65,7 @@ log = structlog.get_logger()
 PROGRESS_EVERY_S = 30.0
 ARRIVAL_EVERY_S = 3.0
 ACTIVITY_EVERY_S = 1.0
+RESULT_EVERY_S = 1.0
 
 
 def run_node(start: NodeStart, trainer: TrainerProcess | None) -> bool:
@@ -169,7 +171,6 @@ async def _load_and_run(
         # A joining node should contribute to the next merge, so it defers measuring the initial loss unless
         # the swarm is waiting anyway.
         measures=[loss for loss in config.measure if loss != "start" or not context.bootstrap],
-        keep_initial_weights=_wants_initial_weights(context),
         trains=config.train,
         hours=Hours.parse(config.hours) if config.train else None,
     )
@@ -183,13 +184,11 @@ async def _load_and_run(
     async with open_training(
         context, blobs.store, runtime.compute, lobby.downloading, trainer, paused=paused
     ) as training:
-        if paused:
-            options = replace(options, keep_initial_weights=False)
-        elif context.spec.is_custom or not training.model.facts.held_out_bytes:
-            options = replace(options, measures=(), keep_initial_weights=False)
+        if not paused and (context.spec.is_custom or not training.model.facts.held_out_bytes):
+            options = replace(options, measures=())
             if context.spec.train.patience:
                 log.warning("this node has no held-out data, so it never votes to stop the run early")
-        elif lobby.gate.waiting:
+        elif not paused and lobby.gate.waiting:
             options = replace(options, measures=config.measure)
         node = build_node(
             runtime, options, spec=context.spec, state=state, learner=training.learner, blobs=blobs
@@ -217,7 +216,9 @@ async def _run(
     trim_heap()
     lobby.attach(node)
     recorder = await _open_recorder(context, node)
-    commands = NodeHandlers(node, training.model, lobby, recorder, config.name, gateway.attach)
+    measurements = await read_measurements(context.disk)
+    results = ResultRecorder(node, training.model, recorder.history, measurements, config.measure)
+    commands = NodeHandlers(node, training.model, lobby, recorder, results, config.name, gateway.attach)
     summary = RunSummary(context.spec, config, context.home.adapt_commands)
     data = _data_recorder(context, node, training)
     background: list[Callable[[], Awaitable[None]]] = [
@@ -225,7 +226,7 @@ async def _run(
         OverviewServer(node, commands.snapshot).run,
         partial(_log_progress, node, commands),
         partial(_show_activity, context, commands, summary),
-        partial(_finish, node, commands, summary, data, linger=linger),
+        partial(_finish, node, commands, results, summary, data, linger=linger),
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
@@ -269,47 +270,29 @@ def _data_recorder(context: DaemonContext, node: Node[Mode], training: Training)
     return DataRecorder(context.disk, current, past.step if past else 0, lambda: node.step)
 
 
-def _wants_initial_weights(context: DaemonContext) -> bool:
-    if context.spec.start and (past := past_run(context.home, run_id(context.spec))) and past.step:
-        return False  # A node with a checkpoint may not have them.
-    return "start" in context.config.measure
-
-
 async def _finish(
-    node: Node[Mode], commands: NodeHandlers, summary: RunSummary, data: DataRecorder, *, linger: bool
+    node: Node[Mode],
+    commands: NodeHandlers,
+    results: ResultRecorder,
+    summary: RunSummary,
+    data: DataRecorder,
+    *,
+    linger: bool,
 ) -> None:
-    """Announce the end of the run. A paused node cannot measure the result, so it does that again when it resumes."""
-    await node.mode.wait_finished()
-    is_paused = node.pause.is_active
-    before, after = await _final_losses(node, commands)
-    if data.has_only_resumed:
-        summary.already_finished(data_changed=await data.has_changed())
-    summary.finished(commands.snapshot(), before=before, after=after, linger=linger)
-    if not linger:
-        node.stop()
-    elif is_paused and after is None:
-        while node.pause.is_active:
-            await node.changed.wait()
-        before, after = await _final_losses(node, commands)
-        summary.finished(commands.snapshot(), before=before, after=after, linger=linger)
-
-
-async def _final_losses(node: Node[Mode], commands: NodeHandlers) -> tuple[float | None, float | None]:
-    """Return the held-out losses before and after training, and measure those that are still unknown."""
-    if isinstance(node.mode, WeightsMode) and not node.pause.is_active:
-        await node.mode.measure_result()
-    status = commands.snapshot()
-    before = await node.mode.initial_loss()
-    after = status.last_merge.loss_merged if status.last_merge else None
-    if status.records:
-        after = node.mode.provenance("anchor").loss
-    if after is None and "merged" in node.options.measures and not node.pause.is_active:
-        try:
-            is_shared = status.last_merge or status.records
-            after = (await commands.evaluate(Evaluate(which="anchor" if is_shared else "live")))["loss"]
-        except GossamerError as error:
-            log.warning("cannot measure the final held-out loss", reason=error.what)
-    return before, after
+    """Announce the end of the run, and again if its losses change: after a pause, or with a late member's work."""
+    announced = None
+    while not node.is_stopping:
+        await node.mode.wait_finished()
+        await results.measure_final(commands.snapshot())
+        status = commands.snapshot()
+        if (result := status.result) and (losses := (result.loss_before, result.loss_after)) != announced:
+            if announced is None and data.has_only_resumed:
+                summary.already_finished(data_changed=await data.has_changed())
+            summary.finished(status, await read_examples(node.runtime.disk), linger=linger)
+            announced = losses
+        if announced and not linger:
+            node.stop()
+        await trio.sleep(RESULT_EVERY_S)
 
 
 async def _show_activity(context: DaemonContext, commands: NodeHandlers, summary: RunSummary) -> None:

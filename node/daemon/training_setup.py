@@ -14,6 +14,7 @@ from typing import Any, TypeVar
 import structlog
 import torch
 import trio
+from msgspec import structs
 from torch import Tensor
 
 from gossamer.common.background import in_thread
@@ -111,7 +112,8 @@ async def open_training(
     with ExitStack() as stack:
         if isinstance(spec.one_byte, OneByteSpec):
             learner = await _build_one_byte(context, source)
-            training = Training(learner, OwnModel(ModelService(spec, learner.task), compute))
+            service = ModelService(spec, learner.scorer, context.identity.peer)
+            training = Training(learner, OwnModel(service, compute))
             await log_model_notes(training.model.facts, context.disk, is_one_byte=True)
         else:
             launcher = TrainerLauncher(context, source, process)
@@ -168,7 +170,7 @@ class TrainerLauncher:
         """Take over what only a trainer can tell about the model and the data, unless it is known."""
         context, trainer = self._context, self._trainer
         trainer.base_precision = built.base_precision
-        known = self._model.facts
+        known = self._model.facts = structs.replace(self._model.facts, base_precision=built.base_precision)
         if known.device and (known.data_digest, known.held_out_digest) == (
             built.facts.data_digest,
             built.facts.held_out_digest,

@@ -44,6 +44,9 @@ class RunHistory(msgspec.Struct):
     """The members that were missing, if this node finished the run alone or in a minority."""
     is_finished: bool | msgspec.UnsetType = msgspec.UNSET
     """True once the run has ended, which may be before this node has taken all of its steps."""
+    timed_tokens: int = 0
+    timed_s: float = 0.0
+    """The time in which this node trained on ``timed_tokens``, over all restarts and without pauses."""
 
     def observe(self, status: NodeStatus) -> None:
         """Record the members' names, token counts and training losses, and how much data was read."""
@@ -83,13 +86,18 @@ class RunHistory(msgspec.Struct):
     def label(self, peer: str) -> str:
         return member_label(peer, self.members.get(peer, KnownMember()).name)
 
+    def tokens_of(self, peer: str) -> int | None:
+        """Merge records also count the tokens of members that left before this node joined."""
+        counts = self.members.get(peer, KnownMember()).tokens, self.counter.current.tokens.get(peer)
+        return max((count for count in counts if count is not None), default=None)
+
     def contribution_of(self, peer: str) -> MemberContribution:
         tally, known = self.counter.current, self.members.get(peer, KnownMember())
         counted = tally.members.get(peer, MemberTally())
         return MemberContribution(
             peer=peer,
             name=known.name,
-            tokens=known.tokens,
+            tokens=self.tokens_of(peer),
             merges=counted.merges,
             share=counted.weight / tally.weight if tally.weight else 0.0,
             epochs=known.epochs,

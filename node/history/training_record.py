@@ -20,7 +20,7 @@ def training_record(history: RunHistory, held_out: HeldOutCurve | None) -> Train
         members_left_out=0 if contributions is None else contributions.member_count - len(members),
         merges=tally.height,
         merges_counted=tally.merges,
-        tokens=sum(history.members[peer].tokens or 0 for peer in tally.members if peer in history.members),
+        tokens=sum(history.tokens_of(peer) or 0 for peer in tally.members),
         curves=[TrainingCurve(label(peer), [*c.step], [*c.loss]) for peer, c in history.curves.items()],
         held_out=[] if held_out is None else [*map(_point, held_out.points)],
         best=_point(held_out.best) if held_out and held_out.best and held_out.best_is_clear else None,

@@ -340,7 +340,7 @@ class NodeConfig(msgspec.Struct, frozen=True, kw_only=True, forbid_unknown_field
             "Held-out losses to measure: start (the model before the run), own (this node's weights at the end),"
             " merged (the final merged model) and curve (merges during the run, on a sample, for at most 3% of"
             " training time; this also keeps the best merge on disk). Remove entries to save time with large"
-            " models.",
+            " models. The verdict and the example answers at the end need both start and merged.",
             max_length=4,
         ),
     ] = ("start", "own", "merged", "curve")

@@ -8,7 +8,7 @@ from dataclasses import replace
 from typing import TypeVar
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.mode import WeightsKind
+from gossamer.node.mode import ModelKind
 from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
@@ -53,8 +53,8 @@ def check_template(chat_format: ChatFormat, *, is_chat_run: bool) -> None:
 
 
 async def choose_weights(
-    which: WeightsKind | None, read: Callable[[WeightsKind], Awaitable[T]]
-) -> tuple[WeightsKind, T]:
+    which: ModelKind | None, read: Callable[[ModelKind], Awaitable[T]]
+) -> tuple[ModelKind, T]:
     """Read the requested weights. By default, read the last merge or, if it is unavailable, the live weights."""
     if which is not None:
         return which, await read(which)
@@ -78,7 +78,7 @@ def begin_answer(chat_format: ChatFormat, decoder: Decoder, request: Chat) -> An
     return Answer(decoder, chat_format.tokenizer, prompt, sampling, max_tokens=request.max_tokens, seed=seed)
 
 
-def reply_of(answer: Answer, which: WeightsKind | None) -> ChatReply:
+def reply_of(answer: Answer, which: ModelKind | None) -> ChatReply:
     assert answer.finish_reason is not None
     return ChatReply(
         text=answer.text,

@@ -17,7 +17,7 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import WeightsKind
+from gossamer.node.mode import ModelKind
 from gossamer.node.model.answering import (
     OUT_OF_MEMORY_REMEDY,
     begin_answer,
@@ -27,7 +27,7 @@ from gossamer.node.model.answering import (
     reply_of,
 )
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
-from gossamer.node.model.last_result import stored_pretrained, stored_weights
+from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_weights
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.runs.trained_precision import trained_precision
@@ -52,25 +52,31 @@ _DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
 class LoadedModel:
     """A model in this process. Its cache carries over from one answer to the next. Call ``close`` when done."""
 
-    def __init__(self, chat_format: ChatFormat, model: Any, which: WeightsKind | None = None) -> None:
+    def __init__(
+        self, chat_format: ChatFormat, model: Any, which: ModelKind | None = None, base: Any = None
+    ) -> None:
+        """``base`` is a second model, which answers the requests for the base model."""
         self.format = chat_format
         self.which = which
-        self._decoder = Decoder(model)
+        self._decoders = {which: Decoder(model)}
+        if base is not None:
+            self._decoders["base"] = Decoder(base)
 
     def answer(self, request: Chat, show: Callable[[ChatPart], None]) -> ChatReply:
-        answer = begin_answer(self.format, self._decoder, request)
+        which = request.which or self.which
+        answer = begin_answer(self.format, self._decoders[which], request)
         show(ChatPart(dropped=answer.prompt.dropped))
         with explain_out_of_memory("answering", remedy=OUT_OF_MEMORY_REMEDY):
             while answer.finish_reason is None:
                 show(ChatPart(text=answer.step()))
-        return reply_of(answer, self.which)
+        return reply_of(answer, which)
 
     def close(self) -> None:
         self.format.close()
 
 
 async def load_last_result(
-    home: Home, run: PastRun, which: WeightsKind | None, config: NodeConfig
+    home: Home, run: PastRun, which: ModelKind | None, config: NodeConfig, with_base: bool = False
 ) -> LoadedModel:
     """Load the result of a stopped node. The caller must hold the home's lock. Raises GossamerError."""
     check_model_kind(run.spec)
@@ -82,17 +88,25 @@ async def load_last_result(
     )
     target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
     dtype = _DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
-    model = TunedModel(
+    tuned = TunedModel(
         run.spec,
         pretrained,
         chat_format.template,
         device=target,
         folder=folder,
         frozen=choose_frozen_base(pretrained, folder, detect_capabilities(target), dtype),
-    ).model
-    layout = ParameterLayout.of(model, run.spec.exchange.fragments)
-    which, (values, _) = await choose_weights(which, partial(stored_weights, home, run, layout))
-    return LoadedModel(chat_format, with_weights(model, layout.views(values)), which)
+    )
+    layout = ParameterLayout.of(tuned.model, run.spec.exchange.fragments)
+
+    async def load(kind: ModelKind) -> Any:
+        if kind != "base":
+            return with_weights(tuned.model, layout.views((await stored_weights(home, run, layout, kind))[0]))
+        return with_weights(
+            tuned.model, await stored_initial_weights(home, run, tuned, layout) if run.spec.start else {}
+        )
+
+    which, model = await choose_weights(which, load)
+    return LoadedModel(chat_format, model, which, await load("base") if with_base else None)
 
 
 def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:

@@ -26,8 +26,8 @@ class Chat(Params, frozen=True, omit_defaults=True):
     """
 
     messages: Annotated[tuple[Message, ...], Meta(max_length=MESSAGES_MAX)] = ()
-    which: Literal["anchor", "live", "best"] | None = None
-    """None means the last merge, or the live weights before the first."""
+    which: Literal["anchor", "live", "best", "base"] | None = None
+    """None means the last merge, or the live weights before the first. ``base`` is the run's initial model."""
     temperature: Annotated[float, Meta(ge=0, le=10)] | None = None
     """None means the temperature that the model recommends."""
     max_tokens: Annotated[int, Meta(ge=1)] | None = None
@@ -50,5 +50,5 @@ class ChatReply(msgspec.Struct, frozen=True, kw_only=True):
     prompt_tokens: int = 0
     dropped: int = 0
     context: int
-    which: Literal["anchor", "live", "best"] | None = None
+    which: Literal["anchor", "live", "best", "base"] | None = None
     """The weights that answered; None for a model that is not a run's."""

@@ -35,18 +35,24 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
-from gossamer.node.model.results import write_result
+from gossamer.node.model.results import with_result, write_result
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.node.recipe import Recipe
+from gossamer.node.result.storage import read_measurements
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.trained_data import TrainedData, read_trained_data
+from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
+from gossamer.training.inner.tasks import Task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuned_model import TunedModel
+from gossamer.training.one_byte.coordinates import padded_size
+from gossamer.training.one_byte.subspace import adapted_layers
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.partitions import Partitions
@@ -105,16 +111,14 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
     history = await read_history(disk)
     history.count_merges(await _load_chain(disk, run), run.spec)
+    digest = provenance.state or weights_hash(values)
     return write_result(
         request,
         run.spec,
         model,
-        Weights(
-            unmerged_tensors(home.run_folder(run.id)) | layout.views(values),
-            provenance.state or weights_hash(values),
-        ),
+        Weights(unmerged_tensors(home.run_folder(run.id)) | layout.views(values), digest),
         data=DATA_DESCRIPTIONS[str(run.spec.data.__struct_config__.tag)],
-        provenance=provenance,
+        provenance=with_result(provenance, digest, run.spec, await read_measurements(disk), history),
         record=training_record(history, provenance.curve.summary()),
         base_files=await base_files(disk),
         plain_completions=has_plain_completions(run.spec, model, plain_completions),
@@ -178,6 +182,21 @@ async def stored_weights(
         )
         provenance = replace(provenance, behind=behind)
     return values, provenance
+
+
+async def stored_initial_weights(
+    home: Home, run: PastRun, task: Task | TunedModel, layout: ParameterLayout, peer: str = ""
+) -> dict[str, Tensor]:
+    """Return the weights with which the run began. Only built-in models depend on ``peer``. Raises GossamerError."""
+    spec, store = run.spec, await open_store(home, run)
+    if spec.one_byte and spec.lora:
+        start = await read_start(store, spec, padded_size(len(adapted_layers(layout)), spec.lora.rank))
+        values = None if start is None else await flat_adapters(store, run, layout, start)
+    else:
+        values = await read_start(store, spec, layout.total)
+    return (
+        untrained_weights(spec, task, trained_shapes(task), peer) if values is None else layout.views(values)
+    )
 
 
 async def _load_chain(disk: LocalDisk, run: PastRun) -> MergeChain:

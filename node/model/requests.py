@@ -1,12 +1,16 @@
-"""Requests that need the model itself, which only the trainer has. ``node.model.service`` answers them."""
+"""Requests that need the model itself, which only the trainer has. ``node.model.service`` answers them.
+
+A request that runs the model comes with its trained weights. Without any, it runs the untrained model.
+"""
 
 from __future__ import annotations
 
 from pathlib import Path
+from typing import Any
 
 import msgspec
 
-from gossamer.node.mode import Provenance, WeightsKind
+from gossamer.node.mode import ModelKind, Provenance
 from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.model.export_request import Export
 from gossamer.training.publish.model_card import TrainingRecord
@@ -18,6 +22,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     device: str
     parameters: int
     parameters_trained: int | None = None
+    base_precision: str = ""
     unit: str
     data: str = ""
     held_out_bytes: int | None = None
@@ -31,14 +36,28 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     unlearnable_tokens: tuple[str, ...] = ()
 
 
+def evaluation_reply(loss: float, facts: ModelFacts, bytes_max: int | None) -> dict[str, Any]:
+    held_out_bytes = facts.held_out_bytes or 0
+    return {
+        "loss": loss,
+        "unit": facts.unit,
+        "held_out_bytes": min(held_out_bytes, bytes_max or held_out_bytes),
+        "held_out_digest": facts.held_out_digest,
+    }
+
+
 class _Request(msgspec.Struct, frozen=True, tag=True):
     pass
 
 
 class MeasureLoss(_Request, frozen=True):
-    """-> float: the held-out loss of the weights."""
+    """-> DocumentLosses: the held-out losses of the weights."""
 
     bytes_max: int | None
+
+
+class AnswerHeldOut(_Request, frozen=True):
+    """-> list[Answered]: the answers of the weights to a few held-out questions."""
 
 
 class WriteExport(_Request, frozen=True):
@@ -70,7 +89,7 @@ class BeginAnswer(_Request, frozen=True):
 
     number: int
     chat: Chat
-    which: WeightsKind
+    which: ModelKind
 
 
 class AdvanceAnswer(_Request, frozen=True):
@@ -90,4 +109,13 @@ class Generated(msgspec.Struct, frozen=True):
     """The whole answer, once it is complete."""
 
 
-ModelRequest = MeasureLoss | WriteExport | ContinueText | CheckChat | BeginAnswer | AdvanceAnswer | EndAnswer
+ModelRequest = (
+    MeasureLoss
+    | AnswerHeldOut
+    | WriteExport
+    | ContinueText
+    | CheckChat
+    | BeginAnswer
+    | AdvanceAnswer
+    | EndAnswer
+)

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import errno
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from pathlib import Path
 from typing import Any
 
 import torch
-from msgspec import UNSET, to_builtins
+from msgspec import UNSET, structs, to_builtins
 from torch import Tensor
 
 from gossamer.common.coverage import WHOLE_RUN
@@ -16,8 +17,12 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.data_text import shared_text
 from gossamer.node.downloads.files import check_weight_files
+from gossamer.node.history.run_history import RunHistory
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
+from gossamer.node.result.report import run_result
+from gossamer.node.result.storage import Measurements
+from gossamer.node.status import RunResult
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.extras import INSTALL
 from gossamer.training.models.tuned_model import TunedModel
@@ -41,6 +46,21 @@ FILE_NAME = "model.safetensors"
 _DTYPES = {"fp32": torch.float32, "bf16": torch.bfloat16, None: None}
 
 
+def with_result(
+    provenance: Provenance, weights: bytes, spec: RunSpec, measurements: Measurements, history: RunHistory
+) -> Provenance:
+    """Add the result of the exported weights, whose hash is ``weights``."""
+    merge = provenance.merge
+    losses = measurements.of(
+        weights.hex(), provenance.loss_at_start, merge.loss_merged if merge else provenance.loss
+    )
+    result = run_result(spec, losses, history, own="the exporting member")
+    is_latest = merge.height == history.counter.current.height if merge else bool(spec.one_byte)
+    if not (history.is_finished and is_latest):  # These sentences are about the whole run.
+        result = structs.replace(result, alone_text="", members_text="")
+    return replace(provenance, result=result)
+
+
 def write_result(
     request: Export,
     spec: RunSpec,
@@ -60,7 +80,7 @@ def write_result(
     """
     out, run, merge = Path(request.path), run_id(spec).hex(), provenance.merge
     details: dict[str, Any] = {}
-    shared = spec.shared_data
+    shared, result = spec.shared_data, provenance.result
     _check_base(model, request)
     try:
         if request.is_gguf:
@@ -74,8 +94,9 @@ def write_result(
                 data=shared_text(shared) if shared else data,
                 shared=shared,
                 tokens=provenance.tokens,
-                loss_before=provenance.loss_at_start,
-                loss_after=provenance.loss if merge is None else merge.loss_merged,
+                loss_before=result.loss_before if result else None,
+                loss_after=result.loss_after if result else None,
+                sentences=_sentences(result, record) if result else (),
                 merge=None if merge is None else merge.height,
                 record=record,
                 plain_completions=plain_completions,
@@ -111,6 +132,17 @@ def write_result(
         "finished_without": list(record.finished_without),
         **details,
     }
+
+
+def _sentences(result: RunResult, record: TrainingRecord) -> list[str]:
+    shares = "" if record.members else result.members_text  # Otherwise the card has a table of them.
+    texts = (
+        result.verdict_text,
+        result.loss_text and f"loss: {result.loss_text}",
+        shares and f"shares: {shares}",
+        result.alone_text,
+    )
+    return [text for text in texts if text]
 
 
 def _epochs_read(spec: RunSpec, record: TrainingRecord) -> dict[str, float]:

@@ -11,16 +11,18 @@ import threading
 import time
 import weakref
 from collections.abc import Iterable, Mapping
+from functools import partial
 
 from msgspec import UNSET
 from torch import Tensor
 from torch.nn import Parameter
 
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.node.mode import Weights, WeightsKind
+from gossamer.node.mode import ModelKind, Weights
 from gossamer.node.model import answering
 from gossamer.node.model.requests import (
     AdvanceAnswer,
+    AnswerHeldOut,
     BeginAnswer,
     CheckChat,
     ContinueText,
@@ -34,9 +36,11 @@ from gossamer.node.model.requests import (
 from gossamer.node.model.results import write_result
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder, with_weights
+from gossamer.training.chat.examples import Answered, answer_held_out
 from gossamer.training.chat.prompts import ChatError, ChatFormat
 from gossamer.training.devices.capabilities import is_thread_safe
-from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.document_losses import HeldOutScorer
+from gossamer.training.inner.initial_weights import trained_shapes, untrained_weights
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task, data_digest
 from gossamer.training.models import lora, towers
@@ -53,9 +57,11 @@ OUT_OF_MEMORY_REMEDY = "use an export on another machine: gossamer export --out 
 class ModelService:
     """Create it while no step is running. Its methods block, and raise GossamerError."""
 
-    def __init__(self, spec: RunSpec, task: Task) -> None:
+    def __init__(self, spec: RunSpec, scorer: HeldOutScorer, peer: str) -> None:
         self._spec = spec
-        self._task = task
+        self._scorer = scorer
+        self._task = task = scorer.task
+        self._untrained = partial(untrained_weights, spec, task, trained_shapes(task), peer)
         self._language = task if isinstance(task, LanguageTask) else None
         self.facts = facts_of(task)
         self._device = next(task.model.parameters()).device
@@ -68,7 +74,7 @@ class ModelService:
             if ".lora_A." in name and not parameter.requires_grad
         }
         """The matrices that ``freeze_a`` does not train. An export's thread must not use the device."""
-        self._answers: dict[int, tuple[Answer, WeightsKind]] = {}
+        self._answers: dict[int, tuple[Answer, ModelKind]] = {}
         self._format: ChatFormat | None = None
         self._format_lock = threading.Lock()
 
@@ -76,13 +82,17 @@ class ModelService:
         """Return whether ``request`` must run between two steps. Any other may run on any thread."""
         if isinstance(request, BeginAnswer | AdvanceAnswer | EndAnswer):
             return self._alternates
-        return isinstance(request, MeasureLoss | ContinueText)
+        return isinstance(request, MeasureLoss | AnswerHeldOut | ContinueText)
 
     def answer(self, request: ModelRequest, weights: Mapping[str, Tensor]) -> object:
         match request:
             case MeasureLoss(bytes_max=bytes_max):
+                with explain_out_of_memory("loading the base model", remedy=OUT_OF_MEMORY_REMEDY):
+                    weights = weights or self._untrained()
+                return self._scorer.losses(weights, bytes_max)
+            case AnswerHeldOut():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
-                    return held_out_loss(self._task, self._on_device(weights), bytes_max)
+                    return self._answer_held_out(weights)
             case ContinueText():
                 with explain_out_of_memory("running the model", remedy=OUT_OF_MEMORY_REMEDY):
                     return self._continue_text(request, weights)
@@ -130,10 +140,20 @@ class ModelService:
                 weakref.finalize(self, self._format.close)
             return self._format
 
-    def _begin(self, request: BeginAnswer, weights: Mapping[str, Tensor]) -> int:
+    def _decoder(self, weights: Mapping[str, Tensor]) -> Decoder:
         assert self._model is not None
-        decoder = Decoder(with_weights(self._model, weights))
-        answer = answering.begin_answer(self._chat_format(), decoder, request.chat)
+        return Decoder(with_weights(self._model, weights or self._untrained()))
+
+    def _answer_held_out(self, weights: Mapping[str, Tensor]) -> list[Answered]:
+        if self._language is None:
+            return []
+        sequences = self._language.held_out_sequences()
+        return list(
+            answer_held_out(self._chat_format(), self._decoder(weights), sequences, time.perf_counter)
+        )
+
+    def _begin(self, request: BeginAnswer, weights: Mapping[str, Tensor]) -> int:
+        answer = answering.begin_answer(self._chat_format(), self._decoder(weights), request.chat)
         self._answers[request.number] = answer, request.which
         return answer.prompt.dropped
 
@@ -158,6 +178,7 @@ def facts_of(task: Task) -> ModelFacts:
         device=str(parameters[0].device),
         parameters=total,
         parameters_trained=trained if trained < total else None,
+        base_precision=tuned.base_precision if tuned else "",
         unit=task.unit,
         data=task.summary,
         held_out_bytes=task.held_out_bytes,

@@ -9,6 +9,7 @@ from functools import partial
 import structlog
 import trio
 from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member, heartbeat_interval_s
@@ -195,9 +196,16 @@ class AdapterMode(OneByteMode):
             log.warning("cannot measure the initial held-out loss", reason=error.what)
             return None
 
-    async def record_loss(self, weights: Weights, loss: float) -> None:
+    async def initial_weights(self) -> dict[str, Tensor]:
+        return await self.keeper.on_training_worker(
+            partial(self.learner.subspace.adapters, self.learner.initial)
+        )
+
+    async def record_loss(self, weights: Weights, loss: float, initial: float | None) -> None:
         if math.isfinite(loss):
-            measured = replace(self._losses.outcome, loss_after=loss, state=weights.hash.hex())
+            outcome = self._losses.outcome
+            before = outcome.loss_before if initial is None else initial
+            measured = replace(outcome, loss_before=before, loss_after=loss, state=weights.hash.hex())
             await self._losses.record(replace(measured, tokens=self._all_tokens()))
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:

@@ -13,6 +13,7 @@ from functools import partial
 import structlog
 import trio
 from msgspec.structs import replace
+from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
@@ -26,6 +27,7 @@ from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.loss_monitor import advice
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.model.initial import read_initial
 from gossamer.node.model.one_byte_result import check_kind
 from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
@@ -42,6 +44,7 @@ from gossamer.node.status import (
 )
 from gossamer.node.time_remaining import until_all_reach
 from gossamer.p2p.transport import PeerId
+from gossamer.training.models.base_weights import base_from_bytes
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeLearner
 from gossamer.training.spec.sections import OneByteSpec
 
@@ -220,10 +223,13 @@ class OneByteMode:
     def provenance(self, which: WeightsKind) -> Provenance:
         return Provenance(self.learner.tokens)
 
-    async def initial_loss(self) -> float | None:
-        return None
+    async def initial_weights(self) -> dict[str, Tensor]:
+        if (ref := weights_ref(self._node.spec)) is None:
+            return {}
+        assert isinstance(self.learner, OneByteLearner)
+        return base_from_bytes(bytes(await read_initial(self._node.store, ref)), self.learner.shapes)
 
-    async def record_loss(self, weights: Weights, loss: float) -> None:
+    async def record_loss(self, weights: Weights, loss: float, initial: float | None) -> None:
         pass
 
     async def kept_branch(self, number: int) -> tuple[Weights, Provenance]:

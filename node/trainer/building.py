@@ -64,6 +64,7 @@ class TrainerBuilder:
         on_rank_failure: Callable[[GossamerError], None] = lambda _: None,
     ) -> None:
         self.spec = spec_from_bytes(setup.spec)
+        self.peer = setup.peer
         self._setup = setup
         self._config = setup.config
         self._set_activity = set_activity

@@ -210,6 +210,8 @@ class TrainerServer:
                 endpoint.limit = 0
                 endpoint.report()
                 return endpoint.take_progress()
+            case protocol.Evaluate(uses_buffer=uses_buffer, bytes_max=None):
+                return self.trainer.document_losses(endpoint.buffer if uses_buffer else None).mean
             case protocol.UseModel(request=request):
                 weights = torch.frombuffer(payload, dtype=torch.float32) if len(payload) else None
                 return self._service.answer(
@@ -220,7 +222,10 @@ class TrainerServer:
         return None
 
     def _start(self, trainer: Trainer) -> protocol.Built:
-        self.trainer, self._service = trainer, ModelService(self._builder.spec, trainer.task)
+        self.trainer, self._service = (
+            trainer,
+            ModelService(self._builder.spec, trainer.scorer, self._builder.peer),
+        )
         self._commands = LearnerCommands(trainer, lambda: self._endpoint.buffer, self._moved)
         trainer.should_yield = self._should_yield
         freeze_heap()

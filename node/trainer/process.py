@@ -13,7 +13,7 @@ from typing import Any, NoReturn
 import msgspec
 import structlog
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import REPORT_BUG, GossamerError
 from gossamer.node.heap import trim_heap
 from gossamer.node.trainer import protocol
 
@@ -34,7 +34,7 @@ def explained(error: Exception) -> GossamerError:
     return GossamerError(
         f"unexpected {type(error).__name__} in the trainer: {error}",
         why="this is a bug in gossamer or a fault of the device, not something you did",
-        fix=["test the device: gossamer doctor", "or report it with the node's log"],
+        fix=["test the device: gossamer doctor", f"if it works, {REPORT_BUG}, and attach the node's log"],
     )
 
 

@@ -5,7 +5,6 @@ This module connects the parts. ``node.factory`` plugs in a ``Driver`` and the `
 
 from __future__ import annotations
 
-import contextlib
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Protocol
@@ -30,6 +29,7 @@ from gossamer.node.curve.storage import best_of
 from gossamer.node.daily_costs import DailyCosts
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node
@@ -84,8 +84,6 @@ DELIVERY_S = 60.0
 """How long a stopping node waits for a standby member to store the last merge, unless merges take longer."""
 RECOVERY_WAIT_S = 60.0
 """How long a command waits for the weights of a merge that is committed but not loaded yet."""
-INITIAL_WEIGHTS_MAX = 1 << 24
-"""The most parameters (64 MiB) of which a copy is kept to measure the initial loss at the end."""
 
 
 class Driver(Protocol):
@@ -133,7 +131,6 @@ class WeightsMode:
         self._contact = node.contact
         self.trainer_problem = ""
         """Set while the trainer's process is being restarted."""
-        self._initial_weights: Tensor | None = None
         self._merges_settled = 0
         self._measuring_result = trio.Lock()
         self._is_result_unmeasured = False
@@ -316,19 +313,16 @@ class WeightsMode:
         )
         return Provenance(merges.tokens, merges.loss_at_start, merges.last, behind, curve)
 
-    async def initial_loss(self) -> float | None:
-        loss = self.merges.loss_at_start
-        if loss is None and self._initial_weights is not None and self.evaluator:
-            with contextlib.suppress(TrainerPaused):
-                loss = await self.evaluator.loss(self._initial_weights)
-                if self.is_pretrained():
-                    await self.merges.record_loss_at_start(loss)
-        return loss
+    async def initial_weights(self) -> dict[str, Tensor]:
+        values = await read_start(self.node.store, self.node.spec, self.trainer.layout.total)
+        return {} if values is None else self.trainer.layout.views(values)
 
     def is_pretrained(self) -> bool:
         return isinstance(self.node.spec.model, HuggingFaceSpec) or self.node.spec.start is not UNSET
 
-    async def record_loss(self, weights: Weights, loss: float) -> None:
+    async def record_loss(self, weights: Weights, loss: float, initial: float | None) -> None:
+        if initial is not None and self.is_pretrained():
+            await self.merges.record_loss_at_start(initial)
         await self.merges.measured(weights.hash.hex(), loss)
         await self.recorder.record_loss(weights.hash.hex(), loss)
 
@@ -346,8 +340,6 @@ class WeightsMode:
     # --- starting and stopping --------------------------------------------------------------------------------
 
     async def restore(self) -> None:
-        if self.node.options.keep_initial_weights and self.trainer.layout.total <= INITIAL_WEIGHTS_MAX:
-            self._initial_weights = await self.trainer.between_steps(self.trainer.read)
         for ref in (files_ref(self.node.spec), start_ref(self.node.spec, self.trainer.layout.total)):
             if ref is not None:
                 self.node.store.pin(ref, "base")  # Newcomers fetch it.

@@ -46,7 +46,7 @@ def held_out_loss(
     task: Task, weights: dict[str, Tensor], bytes_max: int | None, run: RunBatches = _run_whole
 ) -> float:
     """Return the mean fp32 cross-entropy per target over the held-out data, or about ``bytes_max`` of it."""
-    _require_held_out(task)
+    require_held_out(task)
     total, count = 0.0, 0
 
     def add(batch: Batch) -> None:
@@ -61,7 +61,7 @@ def held_out_loss(
 
 @torch.inference_mode()
 def held_out_accuracy(task: Task, weights: dict[str, Tensor]) -> float:
-    _require_held_out(task)
+    require_held_out(task)
     correct, count = 0, 0
     for batch in task.held_out(None):
         for logits, targets in logit_chunks(task.model, weights, batch):
@@ -80,7 +80,7 @@ def held_out_sample(
 
     ``named`` turns flat weights, or None for the live weights, into the model's tensors.
     """
-    _require_held_out(task)
+    require_held_out(task)
     trained_rows = train.steps * train.batch * (1 if train.accumulate is UNSET else train.accumulate)
     rows_max = SAMPLE_TARGETS_MAX * train.batch // task.batch_tokens
     rows = max(1, min(round(SAMPLE_SHARE * trained_rows), rows_max))
@@ -94,7 +94,7 @@ def held_out_sample(
     @torch.inference_mode()
     def evaluate(batch: Batch, values: Tensor | None) -> Tensor:
         weights = named(values)
-        return torch.cat(run(weights, [batch], partial(_target_losses, task, weights)))
+        return torch.cat(run(weights, [batch], partial(target_losses, task, weights)))
 
     return HeldOutSample(
         digest=blake3(task.held_out_digest + targets.numpy().tobytes()).digest(),
@@ -104,7 +104,7 @@ def held_out_sample(
     )
 
 
-def _require_held_out(task: Task) -> None:
+def require_held_out(task: Task) -> None:
     if not task.held_out_bytes:
         raise DataError(
             "there is no held-out loss to measure",
@@ -118,7 +118,7 @@ def _pieces(task: Task, rows: int) -> Iterator[Batch]:
         yield from (piece for piece in micro_batches(batch, rows) if (piece[1] != IGNORE_INDEX).any())
 
 
-def _target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+def target_losses(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
     losses = [
         F.cross_entropy(logits, targets, ignore_index=IGNORE_INDEX, reduction="none")
         for logits, targets in logit_chunks(task.model, weights, batch)

@@ -103,6 +103,9 @@ class LanguageTask(TunedModel):
             batches = first_rows(list(batches), bytes_max / self.held_out_bytes)
         return map(self._tensors, batches)
 
+    def held_out_sequences(self) -> Iterator[PackedSequences]:
+        return self._held_out(context=self.spec.context, rows=1)
+
     @torch.inference_mode()
     def sample(self, weights: dict[str, Tensor], prompt: bytes, count: int, temperature: float) -> bytes:
         """Generate ``count`` bytes, or fewer if the model's tokens decode to nothing."""

@@ -16,7 +16,7 @@ from __future__ import annotations
 import math
 from collections.abc import Callable, Iterator, Sequence
 from dataclasses import replace
-from functools import partial
+from functools import cached_property, partial
 from pathlib import Path
 from typing import Annotated, Any, Self, TypeVar
 
@@ -36,6 +36,7 @@ from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu
 from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import micro_batches, with_dense_targets
@@ -334,6 +335,13 @@ class Trainer:
         return self._evaluate_within_memory(
             lambda: held_out_loss(self.task, self._weights(values), bytes_max, run)
         )
+
+    @cached_property
+    def scorer(self) -> HeldOutScorer:
+        return HeldOutScorer(self.task, self._runner)
+
+    def document_losses(self, values: Tensor | None = None) -> DocumentLosses:
+        return self.scorer.losses(self.layout.views(self._live if values is None else values))
 
     def held_out_sample(self) -> HeldOutSample:
         sample = held_out_sample(self.task, self.spec.train, self._weights, self._runner.evaluate)

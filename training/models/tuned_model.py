@@ -43,6 +43,7 @@ class TunedModel:
         self.spec = spec.model
         self.pretrained = pretrained
         self.folder = folder
+        self.base_precision = frozen.dtype if spec.lora else ""
         self.has_plain_template = (
             has_conversations or isinstance(spec.data, JsonlDataSpec)
         ) and not template.is_own

@@ -25,6 +25,7 @@ from torch import Tensor
 from gossamer.common.buffers import Data
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.allocator import trim_cache
+from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss, held_out_sample
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.optimizers import learning_rate
@@ -105,6 +106,7 @@ class AdapterLearner:
         self.base_hash = blake3(state_bytes(self.state)).digest()
         self._one_byte: OneByteSpec = spec.one_byte
         self._run, self._model = run, model
+        self.scorer = HeldOutScorer(model.task, model.runner)
         self._counters, self._separations = _Counters(), Separations()
         self._residual, self._progress, self._mean, self._square = torch.zeros(len(_VECTORS), subspace.size)
         self._directions = lru_cache(LOGS_CACHED)(

@@ -22,6 +22,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.inner.tasks import Task, TaskData, member_task
@@ -144,7 +145,8 @@ class OneByteLearner:
         self._sequences: dict[bytes, KeySequence] = {}
         self._pool = KeySequence(run, POOL)
         parameters = dict(task.model.named_parameters())
-        if fault := mismatch_of(base, shapes_of(task.model)):
+        self.scorer, self.shapes = HeldOutScorer(task), shapes_of(task.model)
+        if fault := mismatch_of(base, self.shapes):
             raise ValueError(fault)
         patterns = self._one_byte.trained
         trained = {name: base[name] for name in parameters if any(fnmatchcase(name, p) for p in patterns)}

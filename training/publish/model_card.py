@@ -84,6 +84,8 @@ class ModelCard:
     loss_before: float | None = None
     """Held-out loss per token, or None if it was not measured."""
     loss_after: float | None = None
+    sentences: Sequence[str] = ()
+    """The result in plain text, without capitals or periods."""
     merge: int | None = None
     """The number of the exported merge; None for a member's own weights."""
     record: TrainingRecord = TrainingRecord()
@@ -119,7 +121,8 @@ def write_card(
         f"\n{part}\n"
         for part in (
             *notes,
-            *_loss_section(card.record),
+            *_result_section(card),
+            *_loss_section(card.record, has_result=card.loss_after is not None),
             *_members_section(card.record, has_own_data=card.shared is None),
         )
     )
@@ -216,17 +219,25 @@ def _tokens_of(card: ModelCard) -> int:
     return max(card.tokens, card.record.tokens) if card.merge == card.record.merges else card.tokens
 
 
-def _loss_section(record: TrainingRecord) -> Iterator[str]:
-    """Yield the paragraphs about the loss curves."""
+def _result_section(card: ModelCard) -> Iterator[str]:
+    if card.sentences:
+        yield "## Result"
+        yield "\n".join(f"* {_escaped(text[0].upper() + text[1:])}." for text in card.sentences)
+
+
+def _loss_section(record: TrainingRecord, *, has_result: bool) -> Iterator[str]:
+    """Yield the paragraphs about the loss curves. The sample's figures are listed only for lack of a result."""
     if record.has_chart:
         yield "## Loss"
         yield f"![Loss by step]({CHART})"
     if record.held_out:
         yield (
-            f"The {'merged ' if record.merges else ''}model's loss on a fixed sample of {record.sample_tokens:,} tokens"
+            f"The held-out curve is the {'merged ' if record.merges else ''}model's loss"
+            f" on a fixed sample of {record.sample_tokens:,} tokens"
             " from the exporting member's held-out data."
             " It can differ from the losses above, which cover all of that data."
         )
+    if record.held_out and not has_result:
         rows = [
             (
                 f"{point.merge:,}{' (best)' if point == record.best else ''}",

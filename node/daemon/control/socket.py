@@ -120,7 +120,7 @@ class PreviewMerge(Params, frozen=True):
 class Evaluate(Params, frozen=True):
     """``evaluate`` -> {loss, unit, held_out_bytes, held_out_digest}: held-out loss in nats per unit."""
 
-    which: Literal["anchor", "live", "best"] = "live"
+    which: Literal["anchor", "live", "best", "base"] = "live"
     bytes_max: Annotated[int, Meta(ge=1)] | None = None
 
 

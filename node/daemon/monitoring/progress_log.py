@@ -2,19 +2,19 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+import sys
+from collections.abc import Callable, Iterator, Sequence
 
 import structlog
 
 from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text
 from gossamer.common.formatting import format_bytes, percent, pluralize
-from gossamer.common.system import shell
+from gossamer.common.system import shell, terminal
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.result.storage import Example
 from gossamer.node.status import (
-    HeldOutCurve,
-    MergeReport,
     NodeStatus,
     number_text,
     pause_text,
@@ -27,6 +27,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 
 MEMBERS_LISTED_MAX = 16
+EXAMPLE_CHARS_MAX = 110
 
 log = structlog.get_logger()
 
@@ -99,37 +100,31 @@ class RunSummary:
         if data_changed:
             log.warning(
                 "the data has changed, but it was not trained: this run was already finished",
-                why="the model and the losses below come from the earlier data",
+                why="the model was trained on the earlier data",
                 fix=fix,
             )
         else:
             log.info("no step was taken: this run was already finished", next=fix, brief=True)
 
-    def finished(
-        self, status: NodeStatus, *, before: float | None, after: float | None, linger: bool
-    ) -> None:
-        """Announce that the run is complete. ``before`` and ``after`` are the held-out losses, if known."""
-        members, merge = _members(status), status.last_merge
+    def finished(self, status: NodeStatus, examples: Sequence[Example] = (), *, linger: bool) -> None:
+        """Announce that the run is complete. The ``examples`` appear only on a terminal, never in a log."""
+        members, merge, result = _members(status), status.last_merge, status.result
+        before, after = (result.loss_before, result.loss_after) if result else (None, None)
         done = [f"{pluralize(min(status.step, status.steps_total), 'step')} here"]
         done += [] if merge is None else [pluralize(merge.height, "merge")]
         rows = [("finished", f'the run "{status.run_name}" is complete: {", ".join(done)}')]
         rows += [("early", f"it stopped because {status.stop_reason}")] if status.stop_reason else []
-        losses = {"before": before, "after": after}
-        if known := [f"{value:.4f} {when}" for when, value in losses.items() if value is not None]:
-            rows.append(("loss", f"{', '.join(known)} training, on all held-out data"))
-        if status.curve is not None:
-            rows.append(("curve", _curve_text(status.curve, merge)))
+        rows += result.rows() if result else []
         if after is None and status.pause is not None and not status.is_keeper:
             text = "the final model is not measured during a pause; to measure it: gossamer resume"
             rows.append(("paused", self._adapt_commands(text)))
-        more = f" and {len(members) - MEMBERS_LISTED_MAX} more" if len(members) > MEMBERS_LISTED_MAX else ""
-        rows.append(("members", f"{len(members)}: {', '.join(members[:MEMBERS_LISTED_MAX])}{more}"))
         epochs, missing = _epochs_read(status), status.contributions and status.contributions.finished_without
         if self._spec.shared_data and status.reading:
             epochs = {WHOLE_RUN: status.reading.epochs}
         rows += [("read", coverage_text(epochs.items()))] if epochs else []
         rows += [("warn", f"this node {apart_text(missing)}")] if missing else []
         rows += [("warn", self._adapt_commands(problem)) for problem in status.problems]
+        rows += _example_rows(examples) if terminal.is_terminal(sys.stderr) else []
         chat = self._chat_command()
         rows += chat.items() if linger or not self._spec.probes_weights else []
         export = self._export_command(status)
@@ -143,6 +138,7 @@ class RunSummary:
             run=status.run_name,
             loss_before=before,
             loss_after=after,
+            **({"verdict": result.verdict, "result": result.verdict_text} if result else {}),
             members=members[:MEMBERS_LISTED_MAX],
             member_count=len(members),
             export=export,
@@ -177,6 +173,7 @@ class RunSummary:
             commands |= self._chat_command()
             commands["export"] = self._export_command(status)
         rows = [("stopped", f'the run "{status.run_name}" {state}'), *commands.items()]
+        rows[1:1] = status.result.rows() if status.result and status.is_custom else []
         if unshared:
             text = f"only this machine has its {unshared}; to pass them on, start it while another member is online"
             rows.insert(1, ("warn", text))
@@ -199,18 +196,8 @@ class RunSummary:
         return {"chat": self._adapt_commands("gossamer chat")} if can_chat and self._config.train else {}
 
     def _export_command(self, status: NodeStatus) -> str:
-        model = self._spec.model
-        if isinstance(model, HuggingFaceSpec):
-            flags = [
-                "--out",
-                f"{self._spec.name}-tuned",
-                *(["--merged"] if model.lora else []),
-            ]
-        else:
-            flags = ["--out", f"{self._spec.name}.safetensors"]
-        if status.last_merge is None and status.records is None:
-            flags += ["--which", "live"]
-        return self._adapt_commands(shell.join(["gossamer", "export", *flags]))
+        has_merge = status.last_merge is not None or status.records is not None
+        return self._adapt_commands(export_command(self._spec, has_merge=has_merge))
 
     def _data_flags(self) -> list[str]:
         if self._spec.shared_data:
@@ -219,13 +206,25 @@ class RunSummary:
         return flags + (["--columns", ",".join(self._config.columns)] if self._config.columns else [])
 
 
-def _curve_text(curve: HeldOutCurve, final: MergeReport | None) -> str:
-    first, last = curve.points[0], curve.points[-1]
-    parts = [] if first.height else [f"{first.loss:.4f} before"]
-    if last.height:
-        is_final = final is None or last.height >= final.height
-        parts.append(f"{last.loss:.4f} {'after' if is_final else f'at merge {last.height:,}'}")
-    return f"{', '.join(parts)}, on the sample of it that status shows"
+def export_command(spec: RunSpec, *, has_merge: bool = True) -> str:
+    if isinstance(spec.model, HuggingFaceSpec):
+        flags = ["--out", f"{spec.name}-tuned", *(["--merged"] if spec.lora else [])]
+    else:
+        flags = ["--out", f"{spec.name}.safetensors"]
+    return shell.join(["gossamer", "export", *flags, *([] if has_merge else ["--which", "live"])])
+
+
+def _example_rows(examples: Sequence[Example]) -> Iterator[tuple[str, str]]:
+    for each in examples:
+        texts = {
+            "question": each.question,
+            "  data": each.expected,
+            "  before": each.before,
+            "  after": each.after,
+        }
+        for label, text in texts.items():
+            line = " ".join(text.split()) or "(nothing)"
+            yield label, line if len(line) <= EXAMPLE_CHARS_MAX else f"{line[: EXAMPLE_CHARS_MAX - 4]} ..."
 
 
 def _epochs_read(status: NodeStatus) -> dict[str, float]:

@@ -109,7 +109,7 @@ class MergeTracker:
 
     async def measured(self, weights_hash: str, loss: float) -> None:
         """Store a held-out loss that was computed elsewhere, if it belongs to the weights of the last merge."""
-        if self.last is not None and self.last.weights_hash == weights_hash and self.last.loss_merged is None:
+        if self.last is not None and self.last.weights_hash == weights_hash and self.last.loss_merged != loss:
             self.last = replace(self.last, loss_merged=loss)
             last = self._memory.state.last_merge
             if last is not None and last.record == self.last.record:

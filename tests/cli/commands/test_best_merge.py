@@ -40,7 +40,7 @@ async def wait_finished(home):
                 status = await ask(home.control_socket, "status", result_type=NodeStatus)
             except NoDaemon:
                 continue
-            if status.phase == "finished":
+            if status.result:
                 return status
 
 
@@ -88,9 +88,15 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         best_loss = (await answer("eval", "--which", "best"))["loss"]
         assert best_loss < status.last_merge.loss_merged
         assert (await answer("sample", "--which", "best", "--count", "8"))["text"]
+        base = await answer("eval", "--which", "base")
+        assert base["loss"] == status.result.loss_before
         running = await check_exports()
         await ask(home.control_socket, "stop")
     assert await check_exports() == running
+    assert status.result.loss_text in (await run("status")).err
+    monkeypatch.setenv("GOSSAMER_DATA_PATH", str(text))
+    for which, loss in {"base": base["loss"], "best": best_loss, "merged": status.result.loss_after}.items():
+        assert await answer("eval", "--which", which) == base | {"loss": pytest.approx(loss, abs=1e-4)}
     start = (await answer("train", "continue", "more.toml", "--which", "best"))["start"]
     (blob,) = home.runs_folder.glob(f"*/shards/{start}-*")
     assert weights_hash(torch.frombuffer(bytearray(blob.read_bytes()), dtype=torch.float32)).hex() == running

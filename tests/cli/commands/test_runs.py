@@ -99,7 +99,7 @@ def test_run_takes_a_name_or_a_printed_id(gossamer, monkeypatch, text):
     assert started == [run_id(NOTES)]
 
 
-@pytest.mark.parametrize("command", ["status", "eval", "sample", "invite", "log show", "log verify"])
+@pytest.mark.parametrize("command", ["status", "sample", "invite", "log show", "log verify"])
 def test_a_node_does_not_answer_for_another_run(gossamer, home, command):
     with fake_node.running(home) as running:
         refused = gossamer(*command.split(), "--run", "notes")
@@ -114,6 +114,16 @@ def test_data_show_takes_a_run_of_the_home(gossamer, monkeypatch):
     monkeypatch.setattr(data, "_show", lambda common, spec, *_, **__: shown.append(spec))
     assert gossamer("data", "show", "--run", "notes").code == ExitCode.OK
     assert shown == [NOTES]
+
+
+def test_eval_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, monkeypatch):
+    async def evaluate(home, run, config, which, bytes_max):
+        raise GossamerError(f"evaluating the {which} of {run.spec.name}")
+
+    monkeypatch.setattr("gossamer.node.trainer.stored_evaluation.evaluate_stored", evaluate)
+    with home.lock():
+        assert "evaluating the base of notes" in gossamer("eval", "--run", "notes", "--which", "base").err
+        assert gossamer("eval").code == ExitCode.NO_DAEMON
 
 
 def test_chat_loads_an_earlier_run_while_a_node_is_in_another(gossamer, home, monkeypatch):

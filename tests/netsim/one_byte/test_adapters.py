@@ -102,7 +102,7 @@ async def test_a_run_that_makes_the_model_worse_says_what_to_do(tiny, autojump_c
         (node,) = await sim.start_all()
         await all_finish(sim, within_s=60)
         before = await node.mode.initial_loss()
-        await node.mode.record_loss(await node.mode.weights("anchor"), 2 * before)
+        await node.mode.record_loss(await node.mode.weights("anchor"), 2 * before, before)
         assert "worse than the initial model" in node.current_problem()
         assert "lower step_size under [one_byte]" in node.current_problem()
 

@@ -61,6 +61,12 @@ def test_card_of_the_best_merge_counts_tokens_up_to_it():
     assert "| Training tokens of all members | 5,000 |" in text
 
 
+def test_card_with_a_result_has_no_second_pair_of_losses():
+    text = card_text(loss_before=3.0, loss_after=2.5, sentences=["the model improved", "shares: <b>"])
+    assert "* The model improved.\n* Shares: \\<b\\>." in text
+    assert "2.6700" not in text
+
+
 def test_display_names_stay_text():
     tokens = MarkdownIt("commonmark").enable("table").parse(card_text())
     (cell,) = [token for token in tokens if "abcdefgh" in token.content]

@@ -13,7 +13,7 @@ from typing import Any
 import torch
 from torch import Tensor, nn
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import REPORT_BUG, GossamerError
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.models.streaming.layer_stream import LayerStream, using_weights
 from gossamer.training.models.streaming.shared_pass import Autocast, SharedPasses
@@ -127,6 +127,8 @@ def _differs(stream: LayerStream, index: int, error: float) -> StreamingError:
         f"layer streaming failed its self-test on the device {stream.device}: the gradient of layer {index} differs"
         f" by {error:.2%} from the one with resident weights",
         why="training with wrong gradients would harm the model of the whole swarm",
-        fix="set base_streaming = off in config.toml, or pass --device cpu; and please report this with the output"
-        " of: gossamer doctor",
+        fix=[
+            "set base_streaming = off in config.toml, or pass --device cpu",
+            f"{REPORT_BUG}, and attach the output of: gossamer doctor",
+        ],
     )

@@ -7,17 +7,18 @@ import sys
 
 import pytest
 import structlog
-from msgspec.structs import replace
 
 from gossamer.node.daemon.monitoring.activity import CLEAR_LINE, Activity, StatusLine
 from gossamer.node.daemon.monitoring.logs import set_up_logging
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.result.storage import Example
 from gossamer.node.status import Contributions, MemberContribution
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import MERGE, status_of
 from tests.node.daemon.dashboard.canned import CURVE
+from tests.node.result.canned import result_of
 
 SPEC = parse_run_spec(
     'name = "demo"\ntrain.steps = 1000\nschedule.preset = "every"\nexchange.every_steps = 10'
@@ -80,26 +81,29 @@ def test_steps_beyond_the_plan_are_counted_separately():
 
 
 def test_console_summary(summary_in, capsys):
-    status = status_of(0, step=104, phase="finished", last_merge=MERGE, display_name="Ada")
-    summary_in("console").finished(status, before=3.5, after=2.25, linger=True)
+    status = status_of(
+        0, step=104, phase="finished", last_merge=MERGE, curve=CURVE, result=result_of(3.5, 2.25)
+    )
+    summary_in("console").finished(status, linger=True)
     rows = dict(line.split(maxsplit=1) for line in capsys.readouterr().err.splitlines())
     assert "100 steps here, 1 merge" in rows["finished"]
     assert rows["loss"].startswith("3.5000 before, 2.2500 after")
-    assert rows["members"] == "3: Ada (AAAAAAAA), BBBBBBBB, CCCCCCCC"
+    assert dict(status.result.rows()).items() <= rows.items()
+    assert "curve" not in rows
     assert rows["export"] == "gossamer export --out demo.safetensors --home h"
 
 
 def test_summary_says_whose_data_was_read_and_who_was_missing(summary_in, capsys):
     bo = MemberContribution(peer="B" * 8, name="Bo", tokens=1, merges=1, share=0.1, epochs=0.51)
     counted = Contributions(merges=1, merges_counted=1, member_count=2, members=[bo], finished_without=["Bo"])
-    summary_in("console").finished(status_of(0, contributions=counted), before=None, after=None, linger=False)
+    summary_in("console").finished(status_of(0, contributions=counted), linger=False)
     text = capsys.readouterr().err
     assert "51% of the data of Bo" in text
     assert "finished the run without Bo" in text
 
 
 def test_json_summary_is_one_line(summary_in, capsys):
-    summary_in("auto").finished(status_of(0, last_merge=MERGE), before=None, after=2.25, linger=False)
+    summary_in("auto").finished(status_of(0, last_merge=MERGE, result=result_of(None, 2.25)), linger=False)
     captured = capsys.readouterr()
     line = json.loads(captured.err)
     assert (line["event"], line["loss_before"], line["loss_after"]) == ("run finished", None, 2.25)
@@ -110,7 +114,7 @@ def test_a_terminal_shows_the_summary_although_the_log_goes_to_a_file(
     summary_in, capsys, tmp_path, monkeypatch
 ):
     monkeypatch.setattr(sys.stderr, "isatty", lambda: True)
-    summary_in("auto", log_file=tmp_path / "log").finished(status_of(0), before=1.0, after=0.5, linger=True)
+    summary_in("auto", log_file=tmp_path / "log").finished(status_of(0), linger=True)
     assert capsys.readouterr().err.startswith("finished")
     assert json.loads((tmp_path / "log").read_text())["event"] == "run finished"
 
@@ -140,7 +144,7 @@ def test_finished_fine_tune_on_examples_suggests_chat(summary_in, capsys, source
     spec = parse_run_spec(
         f'name = "t"\ninit = "shared"\nmodel.kind = "huggingface"\ndata.source = "{source}"'
     )
-    summary_in("console", spec).finished(status_of(0), before=None, after=None, linger=True)
+    summary_in("console", spec).finished(status_of(0), linger=True)
     assert ("gossamer chat --home h" in capsys.readouterr().err) == can_chat
 
 
@@ -151,11 +155,18 @@ def test_a_stop_names_the_work_that_no_other_member_has(summary_in, capsys):
     assert "nothing is lost" not in text
 
 
-@pytest.mark.parametrize(
-    ("points", "text"), [(1, "before, on"), (2, "4.0000 at merge 1"), (3, "3.0000 after")]
-)
-def test_only_the_loss_of_the_final_merge_is_called_after(summary_in, capsys, points, text):
-    measured = [replace(CURVE.points[0], height=height, loss=5.0 - height) for height in range(points)]
-    status = status_of(0, last_merge=replace(MERGE, height=2), curve=replace(CURVE, points=measured))
-    summary_in("console").finished(status, before=5.0, after=None, linger=True)
-    assert text in capsys.readouterr().err
+@pytest.mark.parametrize("is_terminal", [False, True])
+def test_examples_reach_a_terminal_as_text_and_never_a_log(
+    summary_in, capsys, tmp_path, monkeypatch, is_terminal
+):
+    monkeypatch.setattr("gossamer.common.system.terminal.is_terminal", lambda _: is_terminal)
+    monkeypatch.setattr(sys.stderr, "isatty", lambda: is_terminal)
+    examples = [
+        Example(question="secret?", expected="yes", before="", after="\x1b[2J\nexport rm" + "x" * 999)
+    ]
+    summary_in("console").finished(status_of(0), examples, linger=True)
+    shown = capsys.readouterr().err
+    assert ("secret?" in shown) == is_terminal
+    assert not any(text in shown for text in ("\x1b[2J", "\nexport rm", "x" * 200))
+    summary_in("auto", log_file=tmp_path / "log").finished(status_of(0), examples, linger=True)
+    assert "secret" not in (tmp_path / "log").read_text()

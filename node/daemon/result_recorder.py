@@ -1,0 +1,162 @@
+"""Measures and stores the result of a running node, and adds it to the status."""
+
+from __future__ import annotations
+
+from collections.abc import Collection
+from typing import TypeVar
+
+import structlog
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.errors import GossamerError
+from gossamer.gossip.stored_file import StoredFile
+from gossamer.node.daemon.model_access import ModelAccess
+from gossamer.node.history.run_history import RunHistory
+from gossamer.node.home.config import MeasuredLoss
+from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.loss_monitor import merged_problem
+from gossamer.node.mode import Mode, Weights
+from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
+from gossamer.node.node import Node
+from gossamer.node.result.comparison import compare
+from gossamer.node.result.report import run_result
+from gossamer.node.result.storage import EXAMPLES_FILE, MEASUREMENTS_FILE, Example, Measurements
+from gossamer.node.status import NodeStatus
+from gossamer.node.weights.mode import WeightsMode
+from gossamer.training.chat.examples import Answered
+from gossamer.training.inner.document_losses import DocumentLosses
+
+T = TypeVar("T")
+
+log = structlog.get_logger()
+
+
+class ResultRecorder:
+    """``wanted`` is the setting ``measure``."""
+
+    def __init__(
+        self,
+        node: Node[Mode],
+        model: ModelAccess,
+        history: RunHistory,
+        measurements: Measurements,
+        wanted: Collection[MeasuredLoss],
+    ) -> None:
+        self.measurements = measurements
+        self._node = node
+        self._model = model
+        self._history = history
+        self._wanted = wanted
+        self._timed_earlier = history.timed_tokens, history.timed_s
+        self._lock = trio.Lock()
+        self._has_ended = bool(measurements.final)
+        self._attempted: str | None = None
+
+    def annotate(self, status: NodeStatus) -> NodeStatus:
+        """Add this process's training time to the history, and the result to the status of a run that has ended."""
+        node, history, merge = self._node, self._history, status.last_merge
+        tokens, seconds = self._timed_earlier
+        history.timed_tokens, history.timed_s = tokens + node.timed_tokens, seconds + node.timed_s
+        is_resting = status.is_custom and merge is not None and status.phase in ("idle", "stopping")
+        if not (is_resting or (self._has_ended and status.phase not in ("starting", "training"))):
+            return status
+        weights = _shared_weights(status) or self.measurements.final
+        losses = self.measurements.of(weights, status.loss_at_start, merge.loss_merged if merge else None)
+        if losses.verdict == "unclear" and losses.margin is not None:
+            noise = merged_problem(node.spec, losses.after, losses.before)
+            problems = [problem for problem in status.problems if problem != noise]
+            status = replace(status, problems=problems, problem=next(iter(problems), ""))
+        return replace(status, result=run_result(node.spec, losses, history))
+
+    async def measure_final(self, status: NodeStatus) -> None:
+        """Measure a finished run, once for each set of final weights. A paused node waits for a later call."""
+        async with self._lock:
+            weights = _shared_weights(status)
+            if weights != self._attempted and not self._node.pause.is_active:
+                try:
+                    await self._measure_final()
+                except GossamerError as error:
+                    log.warning("cannot measure the final held-out loss", reason=error.what, fix=error.fix)
+                self._attempted = None if self._node.pause.is_active else weights
+            self._has_ended = True
+
+    async def wait_measured(self) -> Measurements:
+        async with self._lock:
+            return self.measurements
+
+    async def record(self, weights: Weights) -> None:
+        """Compare ``weights`` with the initial ones, unless that has been done. Raises GossamerError."""
+        async with self._lock:
+            await self._compare(weights)
+
+    async def _measure_final(self) -> None:
+        mode, chain = self._node.mode, self._node.mode.merge_chain()
+        if isinstance(mode, WeightsMode):
+            await mode.measure_result()
+        if "merged" not in self._wanted or not self._model.facts.held_out_bytes:
+            return
+        weights = await mode.weights("live" if chain is not None and chain.head_record is None else "anchor")
+        final = weights.hash.hex()
+        if final == self.measurements.final and (
+            self.measurements.has_pair(final) or "start" not in self._wanted
+        ):
+            return
+        await self._compare(weights)
+        if self.measurements.has_pair(final):
+            await self._write(EXAMPLES_FILE, await self._examples(weights))
+        del weights
+        self.measurements = replace(self.measurements, final=final)
+        await self._write(MEASUREMENTS_FILE, self.measurements)
+        if mode.provenance("anchor").curve.better_merge():
+            await self._compare(await mode.weights("best"))
+
+    async def _compare(self, weights: Weights) -> None:
+        if self.measurements.has_pair(weights.hash.hex()):
+            return
+        after = await self._model.ask(MeasureLoss(None), DocumentLosses, weights.tensors)
+        comparison = compare(await self._initial_losses(), after, self._model.facts.base_precision)
+        self.measurements = self.measurements.with_comparison(weights.hash.hex(), comparison)
+        await self._write(MEASUREMENTS_FILE, self.measurements)
+        await self._node.mode.record_loss(weights, after.mean, comparison.before)
+
+    async def _initial_losses(self) -> DocumentLosses | None:
+        if "start" not in self._wanted:
+            return None
+        try:
+            return await self._model.ask(
+                MeasureLoss(None), DocumentLosses, await self._node.mode.initial_weights()
+            )
+        except GossamerError as error:
+            log.warning("cannot measure the initial held-out loss", reason=error.what, fix=error.fix)
+            return None
+
+    async def _examples(self, weights: Weights) -> list[Example]:
+        try:
+            if not (after := await self._model.ask(AnswerHeldOut(), list[Answered], weights.tensors)):
+                return []
+            before = await self._model.ask(
+                AnswerHeldOut(), list[Answered], await self._node.mode.initial_weights()
+            )
+        except GossamerError as error:
+            log.warning("cannot show answers to held-out questions", reason=error.what)
+            return []
+        return [
+            Example(question=new.question, expected=new.expected, before=old.answer, after=new.answer)
+            for old, new in zip(before, after, strict=False)  # Either model may have run out of time.
+        ]
+
+    async def _write(self, file: StoredFile[T], value: T) -> None:
+        try:
+            await file.write(self._node.runtime.disk, value)
+        except OSError as error:
+            log.warning(
+                "problem", text=f"the result was not saved: {error.strerror}; {runtime_fix_for(error)}"
+            )
+
+
+def _shared_weights(status: NodeStatus) -> str:
+    """Return the hash of the weights that all members have, or an empty string if there are none at present."""
+    if status.last_merge:
+        return status.last_merge.weights_hash
+    return (status.records.state if status.records else None) or ""

@@ -1,0 +1,1 @@
+"""The result of a run: whether the model improved, and what each member contributed."""

@@ -1,0 +1,85 @@
+"""Compares two models on the same held-out documents. No I/O.
+
+The tokens of one document are correlated, so the standard error of the change in loss is a jackknife over documents.
+It describes the choice of held-out data, not the variation between training runs.
+"""
+
+from __future__ import annotations
+
+import math
+import statistics
+from typing import TYPE_CHECKING
+
+import msgspec
+
+from gossamer.node.status import Verdict
+
+if TYPE_CHECKING:
+    from gossamer.training.inner.document_losses import DocumentLosses
+
+DOCUMENTS_MIN = 5
+"""With fewer documents, the standard error is itself too uncertain for a verdict."""
+CHANGE_MIN = 1e-4
+"""Losses are shown with four decimals, and a smaller change may be rounding."""
+_T_SERIES = (1.95996, 2.37227, 2.82250, 2.55585, 1.58953)
+"""The 97.5% quantile of Student's t distribution, in powers of 1 / (degrees of freedom)."""
+
+
+class Comparison(msgspec.Struct, frozen=True, kw_only=True):
+    """The held-out losses of the initial weights and of trained ones. A loss is None if it is unknown."""
+
+    before: float | None = None
+    after: float | None = None
+    has_diverged: bool = False
+    """True if the trained weights have no finite loss."""
+    standard_error: float | None = None
+    """Of ``after - before``."""
+    documents: int = 0
+    """The entries of ``DocumentLosses``; 0 if only the mean losses are known."""
+    targets: int = 0
+    precision: str = ""
+    """The dtype of the frozen base model, if there is one."""
+
+    @property
+    def margin(self) -> float | None:
+        """Half the width of the 95% confidence interval of the change."""
+        if self.standard_error is None:
+            return None
+        freedom = self.documents - 1
+        return self.standard_error * math.fsum(term / freedom**power for power, term in enumerate(_T_SERIES))
+
+    @property
+    def verdict(self) -> Verdict:
+        if self.has_diverged:
+            return "worse"
+        if self.before is None or self.after is None:
+            return "unmeasured"
+        if self.margin is None or abs(self.after - self.before) <= max(self.margin, CHANGE_MIN):
+            return "unclear"
+        return "improved" if self.after < self.before else "worse"
+
+
+def compare(before: DocumentLosses | None, after: DocumentLosses, precision: str = "") -> Comparison:
+    if before is not None and not math.isfinite(before.mean):
+        before = None
+    is_finite = math.isfinite(after.mean)
+    return Comparison(
+        before=None if before is None else before.mean,
+        after=after.mean if is_finite else None,
+        has_diverged=not is_finite,
+        standard_error=_standard_error(before, after) if before is not None and is_finite else None,
+        documents=len(after.counts),
+        targets=sum(after.counts),
+        precision=precision,
+    )
+
+
+def _standard_error(before: DocumentLosses, after: DocumentLosses) -> float | None:
+    if len(after.counts) < DOCUMENTS_MIN:
+        return None
+    changes = [new - old for old, new in zip(before.sums, after.sums, strict=True)]
+    total, targets = sum(changes), sum(after.counts)
+    left_out = [
+        (total - change) / (targets - count) for change, count in zip(changes, after.counts, strict=True)
+    ]
+    return math.sqrt((len(changes) - 1) * statistics.pvariance(left_out))

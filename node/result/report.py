@@ -1,0 +1,97 @@
+"""Builds a run's result and its sentences, for the summary, the status, the dashboard and the model card. No I/O."""
+
+from __future__ import annotations
+
+from gossamer.common.formatting import pluralize, rough_duration
+from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
+from gossamer.node.result.comparison import Comparison
+from gossamer.node.status import MemberPart, RunResult
+from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
+from gossamer.training.spec.run_spec import RunSpec
+
+MEMBERS_NAMED_MAX = 8
+_UNITS = {HuggingFaceSpec: "token", GptSpec: "byte", MlpSpec: "example", CustomSpec: "step"}
+
+
+def run_result(
+    spec: RunSpec, losses: Comparison, history: RunHistory, own: str = "this machine"
+) -> RunResult:
+    """``own`` is what the sentences call the member that has this ``history``."""
+    unit, members = _UNITS[type(spec.model)], _parts(history)
+    tokens = sum(member.tokens or 0 for member in members)
+    own_tokens = history.tokens_of(history.own_peer) or 0
+    trained_s = alone_s = None
+    if history.timed_tokens and 0 < own_tokens < tokens:
+        trained_s, alone_s = (
+            count * history.timed_s / history.timed_tokens for count in (own_tokens, tokens)
+        )
+    return RunResult(
+        loss_before=losses.before,
+        loss_after=losses.after,
+        standard_error=losses.standard_error,
+        verdict=losses.verdict,
+        members=members[:MEMBERS_LISTED_MAX],
+        member_count=len(members),
+        tokens=tokens,
+        trained_s=trained_s,
+        alone_s=alone_s,
+        verdict_text="" if spec.is_custom else _verdict_text(losses, own),
+        loss_text=_loss_text(losses, unit),
+        members_text=_members_text(members, history, unit, own),
+        alone_text=f"{own} alone would have needed about {rough_duration(alone_s)} of training for the same number"
+        f" of {unit}s; its own part took about {rough_duration(trained_s)}"
+        if alone_s and trained_s
+        else "",
+    )
+
+
+def _verdict_text(losses: Comparison, own: str) -> str:
+    if losses.has_diverged:
+        return "training diverged: the held-out loss is not a finite number"
+    if losses.before is None or losses.after is None:
+        return f"no verdict: {own} has not measured the {'trained' if losses.after is None else 'base'} model"
+    difference = losses.after - losses.before
+    change = f"the held-out loss {'fell' if difference <= 0 else 'rose'} by {abs(difference):.4f}"
+    if losses.margin is None and losses.documents:
+        amount = pluralize(losses.documents, "held-out example")
+        return f"no verdict: {change}, but {amount} cannot show whether that is noise"
+    if losses.margin is None:
+        return f"no verdict: {change}, but its noise has not been measured"
+    verdict = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
+    return f"{verdict[losses.verdict]}: {change} +/- {losses.margin:.4f} (95% confidence)"
+
+
+def _loss_text(losses: Comparison, unit: str) -> str:
+    pair = {"before": losses.before, "after": losses.after}
+    if not (known := [f"{loss:.4f} {when}" for when, loss in pair.items() if loss is not None]):
+        return ""
+    data = pluralize(losses.targets, f"held-out {unit}") if losses.targets else "all held-out data"
+    rounded = "" if losses.precision in ("", "fp32") else f", with the base model in {losses.precision}"
+    return f"{', '.join(known)}, on {data}{rounded}"
+
+
+def _parts(history: RunHistory) -> list[MemberPart]:
+    """Return the members whose training is in the model: this one, then the others by descending share."""
+    tally = history.counter.current
+    if tally.weight:
+        shares = {peer: member.weight / tally.weight for peer, member in tally.members.items()}
+    else:
+        tokens = {peer: member.tokens for peer, member in history.members.items() if member.tokens}
+        total = sum(tokens.values())
+        shares = {peer: count / total for peer, count in tokens.items()}
+    return [
+        MemberPart(peer=peer, label=history.label(peer), tokens=history.tokens_of(peer), share=shares[peer])
+        for peer in sorted(shares, key=lambda peer: (peer != history.own_peer, -shares[peer], peer))
+    ]
+
+
+def _members_text(members: list[MemberPart], history: RunHistory, unit: str, own: str) -> str:
+    if not members:
+        return ""
+    named = ", ".join(
+        f"{own if member.peer == history.own_peer else member.label} {member.share:.1%}"
+        for member in members[:MEMBERS_NAMED_MAX]
+    )
+    more = f" (and {len(members) - MEMBERS_NAMED_MAX:,} more)" if len(members) > MEMBERS_NAMED_MAX else ""
+    merges = history.contributions()
+    return f"{named}{more} of the {f'weight in {merges.scope}' if merges else f'{unit}s trained'}"

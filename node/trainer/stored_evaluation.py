@@ -1,0 +1,75 @@
+"""Evaluates a run that no node is in, with the data, device and precision with which its trainer would resume."""
+
+from __future__ import annotations
+
+from contextlib import suppress
+from typing import Any
+
+from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.downloads.files import FOLDER
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.node.mode import ModelKind
+from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained, stored_weights
+from gossamer.node.model.requests import evaluation_reply
+from gossamer.node.model.service import facts_of
+from gossamer.node.result.comparison import compare
+from gossamer.node.result.storage import MEASUREMENTS_FILE, read_measurements
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.trainer.building import data_location
+from gossamer.node.trainer.resumed_plan import plan_resuming
+from gossamer.p2p.identity.keys import Identity
+from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.document_losses import HeldOutScorer
+from gossamer.training.inner.precision import MixedPrecision
+from gossamer.training.inner.tasks import load_data, member_task
+from gossamer.training.layout import ParameterLayout
+from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.spec.models import HuggingFaceSpec
+
+
+async def evaluate_stored(
+    home: Home, run: PastRun, config: NodeConfig, which: ModelKind, bytes_max: int | None
+) -> dict[str, Any]:
+    """Answer as a node would, and likewise store a merge's comparison with the base model. Raises GossamerError."""
+    peer, disk = Identity.load(home.identity_file).peer, LocalDisk(home.run_folder(run.id))
+    scorer = await _load(home, run, config, peer)
+    facts, layout = facts_of(scorer.task), ParameterLayout.of(scorer.task.model, run.spec.exchange.fragments)
+    if which == "base":
+        losses = scorer.losses(await stored_initial_weights(home, run, scorer.task, layout, peer), bytes_max)
+        return evaluation_reply(losses.mean, facts, bytes_max)
+    values, provenance = await stored_weights(home, run, layout, which)
+    losses, weights = (
+        scorer.losses(layout.views(values), bytes_max),
+        (provenance.state or weights_hash(values)).hex(),
+    )
+    measurements = await read_measurements(disk)
+    if which != "live" and bytes_max is None and not measurements.has_pair(weights):
+        before = None
+        if "start" in config.measure:
+            before = scorer.losses(await stored_initial_weights(home, run, scorer.task, layout, peer))
+        comparison = compare(before, losses, facts.base_precision)
+        with suppress(OSError):  # A full disk should not withhold the loss.
+            await MEASUREMENTS_FILE.write(disk, measurements.with_comparison(weights, comparison))
+    return evaluation_reply(losses.mean, facts, bytes_max)
+
+
+async def _load(home: Home, run: PastRun, config: NodeConfig, peer: str) -> HeldOutScorer:
+    spec, folder = run.spec, home.run_folder(run.id)
+    pretrained = await stored_pretrained(home, run) if isinstance(spec.model, HuggingFaceSpec) else None
+    plan = plan_resuming(config, spec, pretrained.config if pretrained else None, folder)
+    with explain_out_of_memory("loading the model", remedy="free the device's memory, and try again"):
+        task = member_task(
+            spec,
+            load_data(spec, data_location(home.data_folder, config, spec)),
+            part=None if spec.shared_data else config.part,
+            device=config.device,
+            run=run.id,
+            peer=peer,
+            plan=plan,
+            pretrained=pretrained,
+            folder=folder / FOLDER if pretrained else None,
+        )
+    precision = MixedPrecision(task.model, task.device, plan.autocast if plan else None)
+    return HeldOutScorer(task, BatchRunner(task.model, precision, plan, batch=spec.train.batch, accumulate=1))

@@ -1,0 +1,114 @@
+"""Measuring a result on a real model: the base weights, the documents and the example answers."""
+
+import itertools
+import json
+from types import SimpleNamespace
+from unittest.mock import AsyncMock, Mock
+
+import pytest
+import torch
+from msgspec.structs import replace
+
+from gossamer.node.compute import ThreadCompute
+from gossamer.node.daemon.model_access import OwnModel
+from gossamer.node.daemon.result_recorder import ResultRecorder
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.mode import Provenance, Weights
+from gossamer.node.model.requests import MeasureLoss
+from gossamer.node.model.service import ModelService
+from gossamer.node.result.storage import read_examples, read_measurements
+from gossamer.training.chat.decoding import Decoder, with_weights
+from gossamer.training.chat.examples import CUT_OFF, answer_held_out
+from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.inner.document_losses import HeldOutScorer
+from gossamer.training.inner.evaluation import held_out_loss
+from gossamer.training.inner.tasks import load_data, member_task
+from gossamer.training.spec.run_spec import parse_run_spec
+from tests.cli.fake_node import MERGE, status_of
+from tests.node.result.canned import history_of
+from tests.training.tiny_models import CHATML, save_model
+
+ANSWERS = {f"Q{number}?": "a" * number for number in range(1, 8)}
+
+
+def train(folder, *, lora):
+    """Return a task whose weights have changed in place, and its loss before that."""
+    model = save_model(folder / "base", "llama", chat=CHATML)
+    (data := folder / "data").mkdir()
+    for name, answers in (("valid", ANSWERS), ("train", {f"T{number}": "b" for number in range(40)})):
+        lines = (json.dumps({"prompt": prompt, "completion": text}) for prompt, text in answers.items())
+        (data / f"{name}.jsonl").write_text("\n".join(lines))
+    spec = parse_run_spec(
+        'name = "t"\ninit = "shared"\ndata.source = "jsonl"\n[model]\nkind = "huggingface"\ncontext = 64\n'
+        f'files = "{"0" * 64}"\nfiles_bytes = 1\nparameters = {model.num_parameters()}\n'
+        + "lora.rank = 2"
+        * lora
+    )
+    task = member_task(spec, load_data(spec, data), device="cpu", run=b"", peer="", folder=folder / "base")
+    before = held_out_loss(task, {}, None)
+    weights = {name: each.data for name, each in task.model.named_parameters() if each.requires_grad}
+    for tensor in weights.values():
+        tensor += 0.1 * torch.randn_like(tensor)
+    service = ModelService(spec, HeldOutScorer(task), "")
+    return SimpleNamespace(spec=spec, task=task, before=before, weights=weights, service=service)
+
+
+@pytest.fixture(scope="module")
+def adapted(tmp_path_factory):
+    return train(tmp_path_factory.mktemp("adapted"), lora=True)
+
+
+def test_the_base_of_a_full_fine_tune_is_rebuilt_and_scored_by_document(tmp_path, monkeypatch):
+    run = train(tmp_path, lora=False)
+    base = run.service.answer(MeasureLoss(None), {})
+    assert base.mean == pytest.approx(run.before)
+    assert sorted(count - min(base.counts) for count in base.counts) == list(range(len(ANSWERS)))
+    assert run.service.answer(MeasureLoss(None), run.weights).mean != pytest.approx(run.before)
+    monkeypatch.setattr(run.task, "held_out", None)
+    assert run.service.answer(MeasureLoss(None), {}) == base
+
+
+async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted, tmp_path, monkeypatch):
+    monkeypatch.setattr("gossamer.training.chat.examples.ANSWER_TOKENS_MAX", 10)
+    monkeypatch.setattr("gossamer.training.chat.examples.ANSWER_S_MAX", 1000)
+    disk, history = LocalDisk(tmp_path), history_of()
+    mode = Mock(
+        weights=AsyncMock(return_value=Weights(adapted.weights, bytes.fromhex(MERGE.weights_hash))),
+        initial_weights=AsyncMock(return_value={}),
+        record_loss=AsyncMock(),
+        provenance=lambda _: Provenance(0),
+    )
+    node = Mock(mode=mode, runtime=Mock(disk=disk), timed_tokens=500, timed_s=200)
+    node.spec = adapted.spec
+    status = status_of(0, phase="finished", last_merge=replace(MERGE, loss_merged=None))
+
+    async def start(model):
+        return ResultRecorder(node, model, history, await read_measurements(disk), ("start", "merged"))
+
+    async def finish(recorder, *, paused=False):
+        node.pause.is_active = paused
+        await recorder.measure_final(status)
+        return recorder.annotate(status).result
+
+    recorder = await start(OwnModel(adapted.service, ThreadCompute()))
+    assert recorder.annotate(status).result is None
+    assert (await finish(recorder, paused=True)).verdict == "unmeasured"
+    result = await finish(recorder)
+    assert result.loss_before == pytest.approx(adapted.before)
+    assert result.loss_after == pytest.approx(held_out_loss(adapted.task, {}, None))
+    assert result.trained_s == 1800 + 200
+    examples = await read_examples(disk)
+    assert [ANSWERS[each.question] == each.expected for each in examples] == [True] * 3
+    assert any(each.before != each.after for each in examples)
+
+    node.timed_tokens = node.timed_s = 0
+    assert await finish(await start(Mock(ask=None))) == result
+
+
+def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):
+    task, clock = adapted.task, itertools.count(step=4).__next__
+    chat_format, decoder = ChatFormat(task.pretrained), Mock(wraps=Decoder(with_weights(task.model, {})))
+    (only,) = answer_held_out(chat_format, decoder, task.held_out_sequences(), clock)
+    chat_format.close()
+    assert only.answer.endswith(CUT_OFF)
+    assert decoder.next_logits.call_count == 1

@@ -1,0 +1,124 @@
+"""The verdict, the sentences, and the weights that a result belongs to."""
+
+import math
+import random
+import statistics
+
+import pytest
+from msgspec.structs import replace
+
+from gossamer.node.curve.history import CURVE_FILE, Curve
+from gossamer.node.history.tally import MergeCounter
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.mode import Provenance
+from gossamer.node.model.results import with_result
+from gossamer.node.persistent_state import STATE_FILE, NodeState
+from gossamer.node.result.comparison import Comparison, compare
+from gossamer.node.result.report import run_result
+from gossamer.node.result.storage import COMPARISONS_MAX, Measurements, stored_result
+from gossamer.training.inner.document_losses import DocumentLosses
+from tests.cli.fake_node import MERGE
+from tests.node.result.canned import SPEC, history_of
+
+
+def changed_by(changes, counts=None):
+    counts = counts or [10] * len(changes)
+    before = [(3 + index) * count for index, count in enumerate(counts)]
+    after = [old + change * count for old, change, count in zip(before, changes, counts, strict=True)]
+    return compare(DocumentLosses(before, counts), DocumentLosses(after, counts))
+
+
+def test_equally_long_documents_give_the_paired_t_interval():
+    changes = [-0.1, -0.3, 0.05, -0.2, -0.4]
+    assert changed_by(changes).margin == pytest.approx(
+        2.776 * statistics.stdev(changes) / math.sqrt(5), rel=1e-3
+    )
+
+
+@pytest.mark.parametrize("documents", [5, 30])
+def test_noise_gets_a_verdict_about_once_in_twenty_runs(documents):
+    rng = random.Random(0)
+    verdicts = [
+        changed_by(
+            [rng.gauss(0, 0.2) for _ in range(documents)], rng.choices(range(5, 200), k=documents)
+        ).verdict
+        for _ in range(1000)
+    ]
+    assert 920 < verdicts.count("unclear") < 980
+
+
+@pytest.mark.parametrize(
+    ("changes", "verdict", "text"),
+    [
+        ([-0.1, -0.12] * 5, "improved", "the model improved: the held-out loss fell by 0.1100 +/- 0.0075"),
+        ([0.1, 0.12] * 5, "worse", "got worse: the held-out loss rose by 0.1100"),
+        ([-2.0] + [0.01] * 9, "unclear", "no clear change"),
+        ([-1e-7] * 10, "unclear", "no clear change"),
+        ([-1.0] * 4, "unclear", "4 held-out examples cannot show"),
+        ([-1.0], "unclear", "1 held-out example cannot show"),
+        ([math.nan] * 10, "worse", "diverged"),
+    ],
+)
+def test_verdict(changes, verdict, text):
+    result = run_result(SPEC, changed_by(changes), history_of())
+    assert result.verdict == verdict
+    assert text in result.verdict_text
+
+
+def test_time_alone_counts_a_member_that_only_the_merge_records_know():
+    history = history_of()
+    del history.members["bo"]
+    history.counter.current.tokens = {"bo": 3000}
+    result = run_result(SPEC, Comparison(), history)
+    assert result.members_text == "this machine 25.0%, bo 75.0% of the weight in 2 merges"
+    assert (
+        "about 4h of training for the same number of bytes; its own part took about 1h" in result.alone_text
+    )
+
+
+def test_a_run_without_merges_is_divided_by_tokens():
+    result = run_result(SPEC, Comparison(), replace(history_of(), counter=MergeCounter()))
+    assert result.members_text == "this machine 25.0%, Bo (bo) 75.0% of the bytes trained"
+
+
+@pytest.mark.parametrize(
+    "changes",
+    [{"own_peer": "keeper"}, {"timed_tokens": 0}, {"members": {"ada": history_of().members["ada"]}}],
+)
+def test_time_alone_needs_timed_steps_and_other_members(changes):
+    result = run_result(SPEC, Comparison(), replace(history_of(), **changes))
+    assert [label for label, _ in result.rows()] == ["result", "shares"]
+
+
+def test_a_card_reports_only_the_exported_weights():
+    final = changed_by([-1.0] * 10)
+
+    def exported(weights, height):
+        provenance = Provenance(1, 3.0, height and replace(MERGE, height=height, loss_merged=None))
+        return with_result(
+            provenance, weights, SPEC, Measurements(comparisons={"02": final}), history_of()
+        ).result
+
+    assert exported(b"\2", 2).loss_after == final.after
+    assert exported(b"\2", 2).alone_text.startswith("the exporting member alone")
+    for other in (exported(b"\1", 1), exported(b"\3", None)):
+        assert (other.loss_after, other.verdict, other.alone_text) == (None, "unmeasured", "")
+
+
+def test_a_pair_is_completed_but_never_replaced():
+    stored, pair = Measurements(), Comparison(before=2.0, after=1.0)
+    for comparison in (Comparison(after=1.0), pair, Comparison(before=9.0, after=8.0)):
+        stored = stored.with_comparison("a", comparison)
+    assert stored.of("a", None, None) == pair
+    for number in range(50):
+        stored = stored.with_comparison(str(number), pair)
+    assert len(stored.comparisons) == COMPARISONS_MAX
+
+
+async def test_a_home_of_an_earlier_release_has_a_pair_but_no_verdict(tmp_path):
+    disk = LocalDisk(tmp_path)
+    await STATE_FILE.write(disk, NodeState(last_merge=MERGE, loss_at_start=3.0))
+    assert await stored_result(disk, SPEC) is None
+    await CURVE_FILE.write(disk, Curve(is_complete=True))
+    result = await stored_result(disk, SPEC)
+    assert (result.loss_before, result.loss_after, result.verdict) == (3.0, 2.25, "unclear")

@@ -1,0 +1,81 @@
+"""The held-out loss of each document, from which the noise of a comparison between two models is estimated."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+from functools import partial
+
+import msgspec
+import torch
+from blake3 import blake3
+from torch import Tensor
+
+from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.inner.batch_runner import BatchRunner
+from gossamer.training.inner.evaluation import require_held_out, target_losses
+from gossamer.training.inner.tasks import Task
+from gossamer.training.models.packed_inputs import PackedInputs
+from gossamer.training.outer.averaging import weights_hash
+
+ENTRIES_MAX = 128
+REMEMBERED_MAX = 16
+
+
+class DocumentLosses(msgspec.Struct, frozen=True):
+    """The summed loss and the number of targets of each held-out document, example or window of text.
+
+    If there are more than ``ENTRIES_MAX``, consecutive ones share an entry.
+    """
+
+    sums: list[float]
+    counts: list[int]
+
+    @property
+    def mean(self) -> float:
+        return sum(self.sums) / sum(self.counts)
+
+
+class HeldOutScorer:
+    """Remembers its latest results, so that a run's result repeats none of the passes that the node has made."""
+
+    def __init__(self, task: Task, runner: BatchRunner | None = None) -> None:
+        self.task = task
+        self._runner = runner
+        self._known: dict[tuple[bytes, int | None], DocumentLosses] = {}
+
+    def losses(self, weights: Mapping[str, Tensor], bytes_max: int | None = None) -> DocumentLosses:
+        """Evaluate all trained ``weights`` on the held-out data, or about ``bytes_max`` of it. Raises GossamerError."""
+        require_held_out(self.task)
+        hashes = (weights_hash(weights[name].detach().flatten().cpu()) for name in sorted(weights))
+        key = blake3(b"".join(hashes)).digest(), bytes_max
+        if key not in self._known:
+            measure, runner = partial(self._measure, weights, bytes_max), self._runner
+            remedy = "set measure = [] in config.toml; then resume from the last checkpoint: gossamer run"
+            with explain_out_of_memory("measuring the held-out loss", remedy=remedy):
+                losses = runner.within_memory(measure, is_evaluation=True) if runner else measure()
+            self._known = dict([*self._known.items(), (key, losses)][-REMEMBERED_MAX:])
+        return self._known[key]
+
+    @torch.inference_mode()
+    def _measure(self, weights: Mapping[str, Tensor], bytes_max: int | None) -> DocumentLosses:
+        on_device = {name: tensor.to(self.task.device) for name, tensor in weights.items()}
+        batches, work = self.task.held_out(bytes_max), partial(_by_document, self.task, on_device)
+        parts = self._runner.evaluate(on_device, batches, work) if self._runner else [*map(work, batches)]
+        documents = torch.cat(parts)
+        entries = [part.sum(0).tolist() for part in documents.tensor_split(min(ENTRIES_MAX, len(documents)))]
+        return DocumentLosses([loss for loss, _ in entries], [round(count) for _, count in entries])
+
+
+def _by_document(task: Task, weights: dict[str, Tensor], batch: Batch) -> Tensor:
+    """Return a row with the summed loss and the number of targets for each document in ``batch``."""
+    inputs, targets = batch
+    if isinstance(inputs, PackedInputs) and inputs.positions is not None:
+        numbers = (inputs.positions.cpu().flatten() == 0).cumsum(0)
+        if inputs.logit_indices is not None:
+            numbers = numbers[inputs.logit_indices.cpu()]
+    else:
+        numbers = torch.arange(len(targets)).repeat_interleave(targets[0].numel())
+    numbers = numbers[targets.cpu().flatten() != IGNORE_INDEX]
+    sums, counts = numbers.bincount(target_losses(task, weights, batch).double()), numbers.bincount()
+    return torch.stack([sums.double(), counts.double()], dim=1)[counts > 0]
