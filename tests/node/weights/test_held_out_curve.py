@@ -9,7 +9,8 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.learners.quadratic import Quadratic
-from gossamer.node.curve.storage import FOLDER, PATH, read_best, read_curve
+from gossamer.node.curve.history import CURVE_FILE
+from gossamer.node.curve.storage import FOLDER, read_best, read_curve
 from gossamer.node.write_budget import BEST_MERGES_SHARE
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.spec.run_spec import parse_run_spec
@@ -128,7 +129,9 @@ async def test_crash_between_any_two_writes_leaves_a_readable_best_merge(autojum
         def checking(write):
             async def write_and_check(*arguments, **options):
                 await write(*arguments, **options)
-                if str(arguments[0]).startswith((FOLDER, PATH)) and (best := (await read_curve(disk)).best):
+                if str(arguments[0]).startswith((FOLDER, CURVE_FILE.path)) and (
+                    best := (await read_curve(disk)).best
+                ):
                     await read_best(disk, best, inline)
                     checked.add(best.point.height)
 
@@ -176,7 +179,7 @@ async def test_damaged_files_are_reported_and_do_not_stop_the_node(autojump_cloc
         with pytest.raises(GossamerError, match="cannot read the best merge"):
             await node.mode.weights("best")
         await world.leave(0)
-        disk.flip_bit(PATH, 120)
+        disk.flip_bit(CURVE_FILE.path, 120)
         (node,) = await finish(world)
         assert status_of(node).curve is None
 
