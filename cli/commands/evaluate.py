@@ -67,8 +67,10 @@ def _measure(common: CommandContext, request: Evaluate, name: str | None) -> dic
         refuse_custom_run(home, "cannot be evaluated by the node")
         with explaining_old_node(request.which):
             return common.request("evaluate", request, timeout_s=WORK_TIMEOUT_S)
-    except NoDaemon:
+    except NoDaemon as error:
         run = past_run(home, home.remembered_run()) if name is None else find_run(home, name)
+        if run is not None and run.spec.probes_weights:
+            error.why = "in one-byte mode without adapters, only a running node has the weights"
         if run is None or not run.step or run.spec.probes_weights or run.spec.is_custom:
             raise
         if run.id == home.remembered_run() and home.lock_holder() is not None:

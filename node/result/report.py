@@ -19,12 +19,13 @@ def run_result(
     """``own`` is what the sentences call the member that has this ``history``."""
     unit, members = _UNITS[type(spec.model)], _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
-    own_tokens = history.tokens_of(history.own_peer) or 0
+    own_tokens = _merged_tokens(history, history.own_peer) or 0
     trained_s = alone_s = None
     if history.timed_tokens and 0 < own_tokens < tokens:
         trained_s, alone_s = (
             count * history.timed_s / history.timed_tokens for count in (own_tokens, tokens)
         )
+    about = "at least" if any(member.tokens is None for member in members) else "about"
     return RunResult(
         loss_before=losses.before,
         loss_after=losses.after,
@@ -38,8 +39,8 @@ def run_result(
         verdict_text="" if spec.is_custom else _verdict_text(losses, own),
         loss_text=_loss_text(losses, unit),
         members_text=_members_text(members, history, unit, own),
-        alone_text=f"{own} alone would have needed about {rough_duration(alone_s)} of training for the same number"
-        f" of {unit}s; its own part took about {rough_duration(trained_s)}"
+        alone_text=f"{own} alone would have needed {about} {rough_duration(alone_s)} of training for the same"
+        f" number of {unit}s; its own part took about {rough_duration(trained_s)}"
         if alone_s and trained_s
         else "",
     )
@@ -80,9 +81,16 @@ def _parts(history: RunHistory) -> list[MemberPart]:
         total = sum(tokens.values())
         shares = {peer: count / total for peer, count in tokens.items()}
     return [
-        MemberPart(peer=peer, label=history.label(peer), tokens=history.tokens_of(peer), share=shares[peer])
+        MemberPart(
+            peer=peer, label=history.label(peer), tokens=_merged_tokens(history, peer), share=shares[peer]
+        )
         for peer in sorted(shares, key=lambda peer: (peer != history.own_peer, -shares[peer], peer))
     ]
+
+
+def _merged_tokens(history: RunHistory, peer: str) -> int | None:
+    """Where merge records count tokens, leave out those that never reached the model."""
+    return history.counter.current.tokens.get(peer, history.tokens_of(peer))
 
 
 def _members_text(members: list[MemberPart], history: RunHistory, unit: str, own: str) -> str:

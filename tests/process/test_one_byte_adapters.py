@@ -75,10 +75,12 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
         assert both[0].peers[0].records > STEPS / 2
         await until(
             [founder],
-            lambda statuses: statuses[0].loss_at_start and statuses[0].curve.points[-1].step == STEPS,
+            lambda statuses: statuses[0].result and statuses[0].curve.points[-1].step == STEPS,
         )
         reported = (await command("eval", "--which", "anchor", *at_founder))["loss"]
         assert reported < founder.status.loss_at_start - 0.01
+        result = founder.status.result
+        assert (result.loss_after, result.member_count) == (reported, 2)
         running = await command("export", "--out", tmp_path / "running", *at_joiner)
         for node in (founder, joiner):
             await command("stop", "--home", node.home.data_folder)
@@ -95,6 +97,10 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
     )
     assert loss_of(adapted, tmp_path / "stopped") == pytest.approx(reported, rel=1e-4)
     assert f"Held-out loss after | {reported:.4f}" in (tmp_path / "stopped" / "README.md").read_text()
+    untrained = transformers.AutoModelForCausalLM.from_pretrained(base)
+    assert loss_of(untrained, tmp_path / "stopped") == pytest.approx(result.loss_before, rel=1e-4)
+    from_disk = await command("eval", "--which", "base", *at_founder)
+    assert from_disk["loss"] == pytest.approx(result.loss_before, rel=1e-4)
 
     await command("export", "--out", tmp_path / "whole", "--merged", *at_founder)
     whole = transformers.AutoModelForCausalLM.from_pretrained(tmp_path / "whole")
@@ -109,3 +115,6 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
             [founder], lambda statuses: statuses[0].steps_total == 20 and statuses[0].loss_at_start
         )
         assert more.loss_at_start == pytest.approx(reported, rel=1e-4)
+        assert (await command("eval", "--which", "base", *at_founder))["loss"] == pytest.approx(
+            reported, rel=1e-4
+        )

@@ -102,7 +102,9 @@ async def test_hugging_face_model_is_trained_and_exported(tmp_path: Path) -> Non
     out.parent.mkdir()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(daemon_main(home, config, spec))
-        status = await finished(home, lambda status: status.records is not None)
+        status = await finished(home, lambda status: status.result)
+        assert status.result.loss_text.endswith("held-out tokens")
+        assert status.result.verdict != "unmeasured"
         assert status.unit == "token"
         written = await ask(home.control_socket, "export", Export(path=str(out)), result_type=dict)
         (out.parent / "config.json").write_text("{}")
@@ -131,7 +133,8 @@ async def test_metrics_are_served_in_both_modes(tmp_path: Path, mode: str) -> No
     spec = SPEC if mode == "gossip" else one_byte
     async with trio.open_nursery() as nursery:
         nursery.start_soon(daemon_main(home, config, spec))
-        status = await finished(home, lambda status: status.merges or status.records)
+        status = await finished(home, lambda status: status.result)
+        assert status.result.verdict != "unmeasured"
         metrics = await scrape(port)
         nursery.cancel_scope.cancel()
     assert metrics["gossamer_step"] == status.step == 2

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossamer.node.curve.history import CURVE_FILE, Curve
-from gossamer.node.history.tally import MergeCounter
+from gossamer.node.history.tally import MemberTally, MergeCounter
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.mode import Provenance
 from gossamer.node.model.results import with_result
@@ -65,15 +65,22 @@ def test_verdict(changes, verdict, text):
     assert text in result.verdict_text
 
 
-def test_time_alone_counts_a_member_that_only_the_merge_records_know():
+def test_time_alone_counts_merged_tokens_and_members_that_left():
     history = history_of()
     del history.members["bo"]
-    history.counter.current.tokens = {"bo": 3000}
+    history.members["ada"].tokens += 500
+    history.counter.current.tokens = {"ada": 1000, "bo": 3000}
     result = run_result(SPEC, Comparison(), history)
     assert result.members_text == "this machine 25.0%, bo 75.0% of the weight in 2 merges"
     assert (
         "about 4h of training for the same number of bytes; its own part took about 1h" in result.alone_text
     )
+
+
+def test_time_alone_is_a_lower_bound_if_a_member_is_unknown():
+    history = history_of()
+    history.counter.current.members["cy"] = MemberTally(1, 1)
+    assert "at least 4h" in run_result(SPEC, Comparison(), history).alone_text
 
 
 def test_a_run_without_merges_is_divided_by_tokens():
