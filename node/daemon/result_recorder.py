@@ -79,7 +79,7 @@ class ResultRecorder:
                 except GossamerError as error:
                     log.warning("cannot measure the final held-out loss", reason=error.what, fix=error.fix)
                 self._attempted = None if self._node.pause.is_active else weights
-            self._has_ended = True
+            self._has_ended = self._history.is_finished = True
 
     async def wait_measured(self) -> Measurements:
         async with self._lock:
