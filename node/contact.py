@@ -172,11 +172,16 @@ class Contact:
         self.connections.resume()
         self._membership.on_resume()
 
-    def problems(self) -> list[str]:
-        """Return the current problems as user-facing text, most serious first."""
+    def problems(self, *, needs_members: bool = True) -> list[str]:
+        """Return the current problems as user-facing text, most serious first.
+
+        Being out of touch is a problem only if the node ``needs_members``. After a run, members simply stop.
+        """
         if self.reputation.pause_reason:
             return [self.reputation.pause_reason]
-        problems = (self.duplicate_key.problem, self.connections.problem, self._out_of_reach_problem())
+        problems = [self.duplicate_key.problem]
+        if needs_members:
+            problems += [self.connections.problem, self._out_of_reach_problem()]
         return [problem for problem in problems if problem]
 
     def _out_of_reach_problem(self) -> str:

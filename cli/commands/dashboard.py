@@ -1,4 +1,4 @@
-"""``gossamer dashboard``: open the web page that the node serves (``node.daemon.dashboard``)."""
+"""``gossamer dashboard``: open the node's web page (``node.daemon.dashboard``), or serve it for a stopped node."""
 
 from __future__ import annotations
 
@@ -6,22 +6,72 @@ import os
 import sys
 import webbrowser
 from collections.abc import Mapping
-from typing import Any
+from typing import TYPE_CHECKING, Annotated, Any
 from urllib.parse import urlsplit
 
+import typer
 from rich.markup import escape
 
 from gossamer.cli.common import CommandContext
+from gossamer.node.home.config_file import load_config
+
+if TYPE_CHECKING:
+    from gossamer.node.runs.past_runs import PastRun
 
 
-def dashboard(common: CommandContext) -> None:
-    """Open the node's dashboard in a browser.
+def dashboard(
+    common: CommandContext,
+    serve: Annotated[
+        bool | None,
+        typer.Option(
+            "--serve/--no-serve",
+            help="If the node is stopped, serve its last run from disk until Ctrl-C. On by default in a terminal.",
+        ),
+    ] = None,
+) -> None:
+    """Open the dashboard in a browser.
 
-    The dashboard shows the swarm, the loss curves, each member's contribution and samples from the model. It can pause
-    the node and create an invite, so do not share its address.
+    The dashboard shows the swarm, the loss curves and the result, and compares the answers of the base and the tuned
+    model. It can pause the node, create an invite and show held-out data, so do not share its address.
     """
-    answer: dict[str, Any] = common.request("dashboard")
-    show_page(common, answer["url"], answer.get("control_url"))
+    from gossamer.node.daemon.control.socket import NoDaemon
+    from gossamer.node.runs.past_runs import past_run
+
+    try:
+        answer: dict[str, Any] = common.request("dashboard")
+    except NoDaemon as error:
+        run = past_run(common.home, common.home.remembered_run())
+        if run is None or not run.step or common.home.lock_holder() is not None:
+            raise
+        if serve is None:
+            serve = common.out().is_terminal and not common.json
+        if not serve:
+            error.fixes.append("or show its last run from disk: gossamer dashboard --serve")
+            raise
+    else:
+        show_page(common, answer["url"], answer.get("control_url"))
+        return
+    _serve_from_disk(common, run)
+
+
+def _serve_from_disk(common: CommandContext, run: PastRun) -> None:
+    import trio
+
+    def show(url: str) -> None:
+        common.hint(f"the node is stopped; showing the run {run.spec.name} from disk until Ctrl-C")
+        show_page(common, url.partition("#")[0], url)
+
+    common.show_log(brief=True)
+    with common.activity("reading the run"):
+        from gossamer.node.daemon.dashboard.stored_run import serve_stored_run
+
+    config = load_config(common.home.config_file, os.environ, {}).config
+    try:
+        with common.home.translate_errors():
+            trio.run(serve_stored_run, common.home, run, config, show)
+        common.hint("a node has started in this home; for its dashboard, run: gossamer dashboard")
+    except* KeyboardInterrupt:
+        pass
 
 
 def show_page(common: CommandContext, url: str, control_url: str | None = None) -> None:

@@ -173,7 +173,7 @@ async def open_daemon_context(
             if config.dashboard_port:
                 # The key is stable across restarts, so that an open dashboard can reconnect.
                 key = blake3(identity.sign("dashboard", b"")).hexdigest(16)
-                source = LocalNodeSource(startup, home.adapt_commands)
+                source = LocalNodeSource(startup, LocalDisk(home.run_folder(run)), home.adapt_commands)
                 page = partial(
                     serve_dashboard,
                     source,

@@ -270,7 +270,7 @@ class OneByteMode:
         return [
             self._divergence_problem(),
             self._overflow_problem(),
-            *self._contact.problems(),
+            *self._contact.problems(needs_members=self._node.phase != "finished"),
             self._node.losses.problem(finished=self._node.phase == "finished"),
             self._node.stall_problem(),
             self._capacity_problem(),

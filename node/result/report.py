@@ -10,14 +10,14 @@ from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, 
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_NAMED_MAX = 8
-_UNITS = {HuggingFaceSpec: "token", GptSpec: "byte", MlpSpec: "example", CustomSpec: "step"}
+UNITS = {HuggingFaceSpec: "token", GptSpec: "byte", MlpSpec: "example", CustomSpec: "step"}
 
 
 def run_result(
     spec: RunSpec, losses: Comparison, history: RunHistory, own: str = "this machine"
 ) -> RunResult:
     """``own`` is what the sentences call the member that has this ``history``."""
-    unit, members = _UNITS[type(spec.model)], _parts(history)
+    unit, members = UNITS[type(spec.model)], _parts(history)
     tokens = sum(member.tokens or 0 for member in members)
     own_tokens = _merged_tokens(history, history.own_peer) or 0
     trained_s = alone_s = None

@@ -69,7 +69,7 @@ def list_problems(mode: WeightsMode) -> list[str]:
     if mode.node.contact.reputation.pause_reason:
         return mode.node.contact.problems()
     return [
-        *mode.node.contact.problems(),
+        *mode.node.contact.problems(needs_members=mode.node.phase != "finished"),
         mode.trainer_problem,
         mode.node.pause.problem,
         *mode.defense.problems(),

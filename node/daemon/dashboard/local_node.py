@@ -9,12 +9,22 @@ from typing import Any
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.disk import Disk
 from gossamer.node.daemon.control.socket import GetStatus, MakeInvite, Pause, Resume
-from gossamer.node.daemon.dashboard.samples import GeneratedSample, prompt_of, sample_request, shown_text
+from gossamer.node.daemon.dashboard.samples import (
+    GeneratedSample,
+    may_chat,
+    prompt_of,
+    sample_request,
+    shown_text,
+)
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions
+from gossamer.node.daemon.dashboard.side_by_side import SideBySide
+from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.params import Params
+from gossamer.node.result.storage import read_examples
 from gossamer.node.status import WAIT_ADVICE, NodeStatus, phase_text
 
 REQUESTS: dict[str, tuple[str, Params]] = {
@@ -32,22 +42,28 @@ def actions_offered(status: NodeStatus) -> list[str]:
     if status.pause is not None and status.pause.stage != "resuming":
         return ["resume", "invite"]
     has_trainer = not (status.doing or status.is_custom or status.records)
-    can_pause = has_trainer and status.phase not in ("rendezvous", "stopping")
+    can_pause = has_trainer and status.phase not in ("rendezvous", "stopping", "finished")
     return ["pause", "pause-for-an-hour", "invite"] if can_pause else ["invite"]
 
 
 class LocalNodeSource:
-    """A DashboardSource that calls the control socket's handlers directly."""
+    """A DashboardSource that calls the control socket's handlers directly. ``disk`` is the run's folder."""
 
-    def __init__(self, startup: Startup, adapt_commands: Callable[[str], str]) -> None:
+    def __init__(self, startup: Startup, disk: Disk, adapt_commands: Callable[[str], str]) -> None:
         self._startup = startup
         self._adapt_commands = adapt_commands
+        self._disk = disk
+        self._side_by_side = SideBySide(lambda request: startup.handlers["chat"](request), adapt_commands)
 
     @property
     def actions(self) -> Actions:
-        return {name: partial(self._request, *request) for name, request in REQUESTS.items()}
+        return {
+            **{name: partial(self._request, *request) for name, request in REQUESTS.items()},
+            "chat": self._side_by_side.ask,
+            "chat-examples": lambda _: read_examples(self._disk),
+        }
 
-    async def _request(self, method: str, params: Params) -> object:
+    async def _request(self, method: str, params: Params, _body: bytes) -> object:
         try:
             return await self._startup.handlers[method](params)
         except GossamerError as error:
@@ -62,9 +78,16 @@ class LocalNodeSource:
             advice = f"{ready}; {self._adapt_commands(WAIT_ADVICE)}"
         history = self._startup.history
         name, curves = status.display_name or status.name, None if history is None else history.curves
-        actions = actions_offered(status)
+        actions, export, spec = actions_offered(status), "", self._startup.spec
+        if spec is not None and not status.is_keeper and status.phase not in ("starting", "rendezvous"):
+            actions += ["chat"] if may_chat(spec) else []
+            export = self._adapt_commands(
+                export_command(spec, has_merge=bool(status.last_merge or status.records))
+            )
         return [
-            MonitoredNode(name, phase_text(status), status, advice=advice, curves=curves, actions=actions)
+            MonitoredNode(
+                name, phase_text(status), status, advice=advice, curves=curves, actions=actions, export=export
+            )
         ]
 
     async def generate_sample(self, count: int) -> GeneratedSample | None:

@@ -36,10 +36,15 @@ def prompt_of(spec: RunSpec) -> str | None:
     return "def " if isinstance(spec.data, StdlibDataSpec) else ""
 
 
+def may_chat(spec: RunSpec) -> bool:
+    return isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec)
+
+
 def sample_request(spec: RunSpec, count: int) -> Sample:
     """Return the request for about ``count`` bytes. In a run on conversations, the node chooses the question."""
-    may_chat = isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec)
-    return Sample(prompt=prompt_of(spec) or "", count=max(count, ANSWER_BYTES_MIN) if may_chat else count)
+    return Sample(
+        prompt=prompt_of(spec) or "", count=max(count, ANSWER_BYTES_MIN) if may_chat(spec) else count
+    )
 
 
 def shown_text(prompt: str, reply: Mapping[str, Any]) -> str:

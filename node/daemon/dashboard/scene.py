@@ -18,6 +18,7 @@ from gossamer.node.status import (
     JoiningPeer,
     NodeStatus,
     PeerStatus,
+    RunResult,
     pause_text,
     remaining_text,
     steps_text,
@@ -42,6 +43,10 @@ class MonitoredNode:
     """The members' loss curves, if the node records them. They reach back across restarts."""
     actions: Sequence[str] = ()
     """The buttons to show."""
+    export: str = ""
+    """The command that exports the result."""
+    is_stored: bool = False
+    """True if the status was read from the home of a stopped node."""
 
     @property
     def key(self) -> str:
@@ -57,7 +62,7 @@ class Dot(msgspec.Struct, frozen=True, kw_only=True):
     name: str
     state: str
     health: str
-    """up, joining, silent or gone."""
+    """up, joining, silent, left (it stopped cleanly) or gone."""
     step: int = 0
     loss: float | None = None
     heard_s_ago: float = 0.0
@@ -106,6 +111,9 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     waiting: str = ""
     """The ready members and the next command, while training is on hold for more members."""
     actions: Sequence[str] = ()
+    result: RunResult | None = None
+    export: str = ""
+    is_stored: bool = False
     private: bool = False
     steps_total: int = 0
     unit: str = "byte"
@@ -151,6 +159,9 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         run=first.run_name,
         doing=_doing(first),
         actions=nodes[0].actions,
+        result=next((status.result for status in swarm if status.result is not None), None),
+        export=nodes[0].export,
+        is_stored=nodes[0].is_stored,
         logged=first.logged,
         progress=steps_text(step, first.steps_total)
         if (step := max(status.step for status in statuses))
@@ -256,7 +267,7 @@ def _newcomers(nodes: Sequence[MonitoredNode]) -> list[tuple[str, JoiningPeer]]:
 
 
 def _peer_dot(peer: PeerStatus) -> Dot:
-    health = {"alive": "up", "suspect": "silent"}.get(peer.state, "gone")
+    health = {"alive": "up", "suspect": "silent", "left": "left"}.get(peer.state, "gone")
     return Dot(
         key=peer.peer,
         name=member_label(peer.peer, peer.name),

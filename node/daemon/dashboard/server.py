@@ -4,8 +4,8 @@ It listens on loopback only. Every path starts with a secret key that is availab
 socket, which keeps out other local users and other web sites. As a second defence against web sites, it
 checks ``Host`` (DNS rebinding) and ``Origin`` (cross-site scripts).
 
-The key outlives the process and is part of every link to the page, so the controls need more: a POST with a token
-that is new at every start, over a connection of the node's own user.
+The key outlives the process and is part of every link to the page, so the controls, the chat and the held-out examples
+need more: a POST with a token that is new at every start, over a connection of the node's own user.
 """
 
 from __future__ import annotations
@@ -23,9 +23,10 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import Streamed
 from gossamer.node.daemon.dashboard.access import has_token, is_from_own_user, is_same_origin
 from gossamer.node.daemon.dashboard.live import Dashboard, DashboardSource
-from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, serve_http
+from gossamer.node.daemon.monitoring.http_server import BACKLOG, Endpoints, HttpReply, SendBytes, serve_http
 
 HOST = "127.0.0.1"
 TYPES = {"html": "text/html", "css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
@@ -44,8 +45,12 @@ HEADERS = (
 )
 FILES = {file.name: file for file in files("gossamer.node.daemon.dashboard").joinpath("static").iterdir()}
 
-Actions = Mapping[str, Callable[[], Awaitable[object]]]
-"""What the page's buttons do, by name. Each returns an answer for JSON, or raises GossamerError."""
+Actions = Mapping[str, Callable[[bytes], Awaitable[object]]]
+"""What the page may do with the token, by name.
+
+Each takes the request's body, and returns an answer for JSON or raises GossamerError. The parts of a Streamed answer
+are sent as lines of JSON.
+"""
 
 log = structlog.get_logger()
 
@@ -94,7 +99,7 @@ class Site:
         self._key = key.encode()
         self._dashboard = dashboard
 
-    async def answer(self, request: h11.Request, endpoints: Endpoints) -> HttpReply:
+    async def answer(self, request: h11.Request, body: bytes, endpoints: Endpoints) -> HttpReply:
         if request.method not in (b"GET", b"POST"):
             return _refusal(405, "")
         if not is_same_origin(request):
@@ -105,7 +110,7 @@ class Site:
         if (request.method == b"POST") != (name in self._actions):
             return _refusal(405, "")
         if name in self._actions:
-            return await self._act(name, request, endpoints)
+            return await self._act(name, request, body, endpoints)
         if name == b"events":
             return self._events()
         file = FILES.get(name.decode(errors="replace") or "index.html")
@@ -113,23 +118,44 @@ class Site:
             return _refusal(404, "not found")
         return _reply(200, TYPES[file.name.partition(".")[2]], file.read_bytes())
 
-    async def _act(self, name: bytes, request: h11.Request, endpoints: Endpoints) -> HttpReply:
+    async def _act(self, name: bytes, request: h11.Request, body: bytes, endpoints: Endpoints) -> HttpReply:
         if not has_token(request, self.token):
             return _refusal(403, "This page's permission has expired. To renew it, run: gossamer dashboard")
         if not await trio.to_thread.run_sync(is_from_own_user, endpoints):
             command = f"gossamer {name.decode().partition('-')[0]}"
             return _refusal(403, f"This browser does not run as the node's user. Instead, run: {command}")
         try:
-            answer = await self._actions[name]()
+            answer = await self._actions[name](body)
         except GossamerError as error:
-            return _refusal(409, "; ".join(filter(None, (error.what, error.why, error.fix))))
-        return _reply(200, "application/json", msgspec.json.encode(answer or {}))
+            return _refusal(409, error_text(error))
+        if isinstance(answer, Streamed):
+            headers = (("Content-Type", "application/x-ndjson"), *HEADERS)
+            return HttpReply(200, headers=headers, stream=partial(_send_lines, answer))
+        return _reply(200, "application/json", msgspec.json.encode({} if answer is None else answer))
 
     def _events(self) -> HttpReply:
         events = self._dashboard.open_window()
         if events is None:
             return _refusal(503, "the dashboard is open in too many windows")
-        return HttpReply(200, headers=(("Content-Type", "text/event-stream"), *HEADERS), events=events)
+        return HttpReply(
+            200,
+            headers=(("Content-Type", "text/event-stream"), *HEADERS),
+            stream=partial(_send_events, events),
+        )
+
+
+def error_text(error: GossamerError) -> str:
+    return "; ".join(filter(None, (error.what, error.why, error.fix)))
+
+
+async def _send_events(events: trio.MemoryReceiveChannel[bytes], send: SendBytes) -> None:
+    with events:
+        async for event in events:
+            await send(event)
+
+
+async def _send_lines(answer: Streamed, send: SendBytes) -> None:
+    await answer.run(lambda part: send(msgspec.json.encode(part) + b"\n"))
 
 
 def _refusal(status: int, text: str) -> HttpReply:

@@ -2,7 +2,7 @@
 
 The number of connections, the request size, the time per client and the accept rate are all limited. At the
 connection limit, a new client evicts the oldest, so idle connections cannot lock anyone out. Each connection
-carries one request. A reply may be an event stream, and the handler must limit the number of those.
+carries one request. A reply may be a stream, and the handler must limit the number of those.
 """
 
 from __future__ import annotations
@@ -19,12 +19,16 @@ import trio
 
 CLIENTS_MAX = 16
 CLIENT_S_MAX = 5.0
-"""The timeout from accepting a connection to the last byte of the reply, and then for each event."""
+"""The timeout from accepting a connection to the last byte of the reply, and then for each part of a stream."""
 REQUEST_BYTES_MAX = 8 << 10
+BODY_BYTES_MAX = 64 << 10
 RECEIVE_BYTES = 4 << 10
 ACCEPT_PAUSE_S = 0.02
 """Limits the accept rate to 50 connections per second. Others wait in the kernel's queue."""
 BACKLOG = 64
+
+SendBytes = Callable[[bytes], Awaitable[None]]
+BodyWriter = Callable[[SendBytes], Awaitable[None]]
 
 log = structlog.get_logger()
 
@@ -34,8 +38,8 @@ class HttpReply:
     status: int
     body: bytes = b""
     headers: tuple[tuple[str, str], ...] = ()
-    events: trio.MemoryReceiveChannel[bytes] | None = None
-    """If set, these events are streamed instead of the body until the channel or the connection closes."""
+    stream: BodyWriter | None = None
+    """If set, it sends the body in parts. It is cancelled when a part cannot be delivered."""
 
 
 class Endpoints(NamedTuple):
@@ -45,7 +49,8 @@ class Endpoints(NamedTuple):
     server: tuple[str, int]
 
 
-RequestHandler = Callable[[h11.Request, Endpoints], Awaitable[HttpReply]]
+RequestHandler = Callable[[h11.Request, bytes, Endpoints], Awaitable[HttpReply]]
+"""Takes a request, its body and its connection."""
 
 
 async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, served: str) -> None:
@@ -55,13 +60,13 @@ async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, s
     async def serve_client(stream: trio.SocketStream, scope: trio.CancelScope) -> None:
         async with stream:
             connection = h11.Connection(h11.SERVER, max_incomplete_event_size=REQUEST_BYTES_MAX)
-            events = None
+            write = None
             with scope:
-                events = await _serve(connection, stream, answer)
+                write = await _serve(connection, stream, answer)
             if scope in clients:
                 clients.remove(scope)
-            if events is not None:
-                await _stream_events(connection, stream, events)
+            if write is not None:
+                await _stream_body(connection, stream, write)
 
     async with trio.open_nursery() as nursery:
         while True:
@@ -81,19 +86,20 @@ async def serve_http(listener: trio.SocketListener, answer: RequestHandler, *, s
 
 async def _serve(
     connection: h11.Connection, stream: trio.SocketStream, answer: RequestHandler
-) -> trio.MemoryReceiveChannel[bytes] | None:
-    """Serve one request and return its event stream, if any. Errors affect only this connection."""
+) -> BodyWriter | None:
+    """Serve one request and return the writer of its stream, if any. Errors affect only this connection."""
     try:
-        request = await _read_request(connection, stream)
-        if request is None:
+        request = await _next_event(connection, stream)
+        if not isinstance(request, h11.Request):
             return None
+        body = await _read_body(connection, stream)
         try:
             endpoints = Endpoints(stream.socket.getpeername()[:2], stream.socket.getsockname()[:2])
         except OSError:
             return None  # The client has already reset the connection.
-        reply = await answer(request, endpoints)
+        reply = await answer(request, body, endpoints)
         await _send(connection, stream, reply)
-        return reply.events
+        return reply.stream
     except h11.RemoteProtocolError as error:
         with contextlib.suppress(trio.BrokenResourceError):
             await _send(connection, stream, HttpReply(error.error_status_hint, b"not a request\n"))
@@ -104,28 +110,42 @@ async def _serve(
     return None
 
 
-async def _read_request(connection: h11.Connection, stream: trio.abc.Stream) -> h11.Request | None:
+async def _next_event(connection: h11.Connection, stream: trio.abc.Stream) -> object:
     while (event := connection.next_event()) is h11.NEED_DATA:
         connection.receive_data(await stream.receive_some(RECEIVE_BYTES))
-    return event if isinstance(event, h11.Request) else None
+    return event
+
+
+async def _read_body(connection: h11.Connection, stream: trio.abc.Stream) -> bytes:
+    body = bytearray()
+    while isinstance(event := await _next_event(connection, stream), h11.Data):
+        body += event.data
+        if len(body) > BODY_BYTES_MAX:
+            raise h11.RemoteProtocolError("the body is too long", error_status_hint=413)
+    return bytes(body)
 
 
 async def _send(connection: h11.Connection, stream: trio.abc.Stream, reply: HttpReply) -> None:
     headers = [*reply.headers, ("Connection", "close")]
     events: list[h11.Event] = []
-    if reply.events is None:
+    if reply.stream is None:
         headers.append(("Content-Length", str(len(reply.body))))
         events = [h11.Data(data=reply.body), h11.EndOfMessage()]
     events.insert(0, h11.Response(status_code=reply.status, headers=headers))
     await stream.send_all(b"".join(connection.send(event) or b"" for event in events))
 
 
-async def _stream_events(
-    connection: h11.Connection, stream: trio.abc.Stream, events: trio.MemoryReceiveChannel[bytes]
-) -> None:
-    with events, contextlib.suppress(trio.BrokenResourceError):
-        async for event in events:
-            with trio.move_on_after(CLIENT_S_MAX) as sending:
-                await stream.send_all(connection.send(h11.Data(data=event)) or b"")
-            if sending.cancelled_caught:
-                return
+async def _stream_body(connection: h11.Connection, stream: trio.abc.Stream, write: BodyWriter) -> None:
+    async def send(event: h11.Event) -> None:
+        with trio.move_on_after(CLIENT_S_MAX), contextlib.suppress(trio.BrokenResourceError):
+            await stream.send_all(connection.send(event) or b"")
+            return
+        writing.cancel()
+        await trio.lowlevel.checkpoint()
+
+    with trio.CancelScope() as writing:
+        try:
+            await write(lambda data: send(h11.Data(data=data)))
+            await send(h11.EndOfMessage())
+        except Exception:
+            log.exception("http request failed")

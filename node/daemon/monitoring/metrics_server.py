@@ -48,7 +48,7 @@ async def listen_for_metrics(address: str) -> trio.SocketListener:
 
 async def serve_metrics(listener: trio.SocketListener, page: Page) -> None:
 
-    async def answer(request: h11.Request, _: Endpoints) -> HttpReply:
+    async def answer(request: h11.Request, _body: bytes, _endpoints: Endpoints) -> HttpReply:
         if request.method != b"GET":
             return HttpReply(405, headers=HEADERS)
         if request.target.partition(b"?")[0] != PATH:

@@ -1,17 +1,20 @@
 """A home with several runs."""
 
+import contextlib
 import io
 import json
+from urllib.request import urlopen
 
 import pytest
 import trio
 from msgspec.structs import replace
 
-from gossamer.cli.commands import chat, data, launch
+from gossamer.cli.commands import chat, dashboard, data, launch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.daemon.context import open_daemon_context
+from gossamer.node.daemon.dashboard import stored_run
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.config import NodeConfig
@@ -62,6 +65,32 @@ def test_a_run_that_ended_before_this_nodes_last_step_is_listed_as_finished(goss
     trio.run(HISTORY_FILE.write, LocalDisk(home.run_folder(run_id(NOTES))), history)
     assert "120, finished" in gossamer("runs").out
     assert [run["is_finished"] for run in json.loads(gossamer("runs", "--json").out)["runs"]] == [False, True]
+
+
+def test_without_a_node_dashboard_keeps_its_exit_code_for_scripts(gossamer):
+    refused = gossamer("dashboard")
+    assert refused.code == 4
+    assert "dashboard --serve" in refused.err
+
+
+def test_dashboard_serves_the_run_on_disk_until_a_node_starts(gossamer, home, monkeypatch):
+    scene = {}
+
+    def visit(_, url, control_url):
+        with urlopen(f"{url}events", timeout=60) as events:
+            line = next(line for line in events if b'"tuned"' in line)
+        scene.update(json.loads(line.removeprefix(b"data: "))["scene"])
+        stack.enter_context(fake_node.running(home, {"status": get_status}))
+
+    async def get_status(_):
+        return EMPTY_STATUS
+
+    monkeypatch.setattr(dashboard, "show_page", visit)
+    monkeypatch.setattr(stored_run, "NODE_POLL_S", 0.01)
+    with contextlib.ExitStack() as stack:
+        assert "a node has started" in gossamer("dashboard", "--serve").err
+    assert (scene["phase"], scene["result"], scene["actions"]) == ("stopped", None, [])
+    assert scene["progress"].startswith("step 30 of")
 
 
 def test_without_a_node_status_shows_the_run_on_disk_and_keeps_its_exit_code(gossamer):

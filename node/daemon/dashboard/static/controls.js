@@ -1,9 +1,8 @@
-// The buttons that pause the node and show its invite. They need the token that `gossamer dashboard` puts in the URL.
+// The buttons that pause the node and show its invite.
 
 import { withCommands } from "./details.js";
+import { post } from "./token.js";
 
-const NO_TOKEN = "To pause the node or invite others from this page, open it with: gossamer dashboard";
-const NO_ANSWER = "The node is not responding.";
 const AUDIENCES = {
   anyone: "It works for anyone on the internet.",
   ipv6: "It works for anyone with IPv6, if your router lets the port through.",
@@ -14,15 +13,6 @@ const AUDIENCES = {
 
 const find = (selector) => document.querySelector(selector);
 
-/** Move the token out of the address bar, so that it is in no bookmark, screenshot or copied link. */
-function takeToken() {
-  const token = new URLSearchParams(location.hash.slice(1)).get("token");
-  if (!token) return;
-  sessionStorage.setItem("token", token);
-  history.replaceState(null, "", location.pathname);
-  say("");
-}
-
 function say(text) {
   find("#notice").hidden = !text;
   find("#notice").replaceChildren(...withCommands(text));
@@ -30,24 +20,14 @@ function say(text) {
 
 /** Return the node's answer, or show why there is none and return null. */
 async function send(action) {
-  const token = sessionStorage.getItem("token");
-  let problem = NO_TOKEN;
-  if (token) {
-    try {
-      // Under the page's own referrer policy, some browsers would hide the origin.
-      const options = { method: "POST", headers: { Authorization: `Bearer ${token}` }, referrerPolicy: "same-origin" };
-      const response = await fetch(action, options);
-      if (response.ok) {
-        say("");
-        return await response.json();
-      }
-      problem = (await response.text()).trim();
-    } catch {
-      problem = NO_ANSWER;
-    }
+  try {
+    const response = await post(action);
+    say("");
+    return await response.json();
+  } catch (error) {
+    say(error.message);
+    return null;
   }
-  say(problem);
-  return null;
 }
 
 async function showInvite() {
@@ -80,8 +60,7 @@ export function showControls(offered) {
   }
 }
 
-takeToken();
-addEventListener("hashchange", takeToken);
+addEventListener("token", () => say(""));
 for (const button of document.querySelectorAll("#controls button")) {
   const { action } = button.dataset;
   button.addEventListener("click", action === "invite" ? showInvite : () => send(action));

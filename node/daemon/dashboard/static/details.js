@@ -1,4 +1,4 @@
-// The text panels: progress, problems, logged values, contributions, traffic, sample output and the table of nodes.
+// The text panels: progress, result, problems, logged values, contributions, traffic, sample output and nodes.
 
 import { path } from "./chart.js";
 import { bytes, count, duration, element, loss, shape, speed } from "./text.js";
@@ -25,8 +25,9 @@ export function showHead(scene) {
   const step = Math.max(0, ...dots.filter((dot) => dot.watched).map((dot) => dot.step));
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
-  const facts = [scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
-  find("#facts").textContent = [...facts, `up ${duration(scene.uptime_s)}`].filter(Boolean).join(" · ");
+  const facts = [scene.phase !== "finished" && scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
+  facts.push(scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
+  find("#facts").textContent = facts.filter(Boolean).join(" · ");
   // A run can finish before this node has taken all of its steps.
   const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
   find("#progress").hidden = scene.unit === "step"; // A user's own loop has no known length.
@@ -35,6 +36,27 @@ export function showHead(scene) {
 }
 
 export const withCommands = (text) => text.split(COMMAND).map((part, at) => (at % 2 ? element("code", part) : part));
+
+const capitalized = (text) => text.charAt(0).toUpperCase() + text.slice(1);
+
+function setText(selector, text) {
+  if (find(selector).textContent !== text) find(selector).textContent = text;
+}
+
+export function showResult({ result, export: commands, contributors }) {
+  find("#result").hidden = !result;
+  if (!result) return;
+  find("#result").className = result.verdict;
+  const [verdict, evidence] = result.verdict_text.replace("+/-", "±").split(": ");
+  setText("#result .verdict", capitalized(verdict));
+  find("#result dl").hidden = result.loss_after === null;
+  setText("#result .before", loss(result.loss_before));
+  setText("#result .after", loss(result.loss_after));
+  const notes = [evidence, !contributors.length && result.members_text, result.alone_text].filter(Boolean);
+  update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text)}.`)));
+  find("#result .export").hidden = !commands;
+  update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
+}
 
 /** Show how many members are ready while training is on hold. */
 export function showWaiting(text) {

@@ -156,12 +156,12 @@ export class TrainingLoss extends LossChart {
 }
 
 export class HeldOutLoss extends LossChart {
-  show({ held_out: heldOut, unit }, last) {
+  show({ held_out: heldOut, unit, result }, last) {
     const points = heldOut?.points ?? [];
     this.section.hidden = !points.length;
     const [step, values] = [points.map((point) => point.step), points.map((point) => point.loss)];
     this.curves = points.length ? [{ step, loss: values, colour: "var(--ink)", dotted: true }] : [];
-    Object.assign(this, { heldOut, unit, last, best: heldOut?.best_is_clear ? heldOut.best : null });
+    Object.assign(this, { heldOut, unit, result, last, best: heldOut?.best_is_clear ? heldOut.best : null });
     this.draw();
   }
 
@@ -179,7 +179,9 @@ export class HeldOutLoss extends LossChart {
     const shown = step === null ? points.at(-1) : points[nearest(this.curves[0].step, step)];
     const entry = legendEntry(step === null ? `latest ${text(shown)}${rising ? ", rising" : ""}` : text(shown));
     const first = points.length > 1 ? [legendEntry(text(points[0]))] : [];
-    this.legend.replaceChildren(...first, entry, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
+    // The result covers all held-out data. The ends of this curve would be a second, different pair of losses.
+    const ends = this.result?.loss_after == null ? [...first, entry] : step === null ? [] : [entry];
+    this.legend.replaceChildren(...ends, ...(best ? [legendEntry(`best ${text(best)}`, "", "best")] : []));
     this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
   }
 }

@@ -1,5 +1,6 @@
 // Subscribes to the node's server-sent events and updates the panels.
 
+import { Comparison } from "./compare.js";
 import { showControls } from "./controls.js";
 import {
   LoggedValues,
@@ -7,9 +8,11 @@ import {
   showHead,
   showNodes,
   showProblems,
+  showResult,
   showText,
   showWaiting,
   Traffic,
+  withCommands,
 } from "./details.js";
 import { HeldOutLoss, TrainingLoss } from "./loss.js";
 import { Swarm } from "./swarm.js";
@@ -18,7 +21,8 @@ const RETRY_MS = 2000;
 /** The node normally sends an event every second. */
 const SILENT_MS = 30000;
 const COLOURS = 8;
-const GONE = "The node is not responding. This is its last known state; updates resume when it is back.";
+const GONE =
+  "The node is not responding. This is its last known state. If it has stopped, see its result with: gossamer dashboard";
 const REFUSED =
   "The dashboard is open in too many windows, or its URL has changed. To get the URL, run: gossamer dashboard";
 
@@ -39,13 +43,18 @@ const part = (name) => document.getElementById(name);
 const [swarm, traffic] = [new Swarm(part("swarm")), new Traffic(part("traffic"))];
 const [training, heldOut] = [new TrainingLoss(part("loss")), new HeldOutLoss(part("held-out"))];
 const logged = new LoggedValues(part("logged"));
+const comparison = new Comparison(part("compare"));
 
 function show(message) {
   const { scene, at_s: at } = message;
   setConnected(true);
   training.add(message);
   colours.learn(scene);
+  document.body.classList.toggle("finished", Boolean(scene.result));
+  document.body.classList.toggle("stored", scene.is_stored);
   showHead(scene);
+  showResult(scene);
+  comparison.show(scene);
   showControls(scene.actions);
   showWaiting(scene.waiting);
   showProblems(scene.problems, scene.dots.filter((dot) => dot.watched).length > 1);
@@ -75,7 +84,7 @@ function follow() {
   const lose = () => {
     clearTimeout(silence);
     // EventSource keeps retrying if the server is unreachable, but closes if the server rejects the request.
-    part("lost").textContent = events.readyState === EventSource.CLOSED ? REFUSED : GONE;
+    part("lost").replaceChildren(...withCommands(events.readyState === EventSource.CLOSED ? REFUSED : GONE));
     setConnected(false);
     events.close();
     document.title = "Gossamer: not responding";

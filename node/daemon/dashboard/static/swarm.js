@@ -6,13 +6,14 @@ const HEIGHT = 330;
 const MERGED_MS = 1600;
 /** Merges flash only if they are at least this far apart. */
 const CALM_MS = 5000;
-const NAME_MAX = 20;
+const NAME_MAX = 22;
 
 export class Swarm {
   constructor(section) {
     this.svg = section.querySelector("svg");
     this.title = section.querySelector("small");
     this.leftOut = section.querySelector(".left-out");
+    this.note = section.querySelector(".note");
     this.drawn = "";
     this.moving = new Map();
     this.merges = null;
@@ -24,6 +25,7 @@ export class Swarm {
     const up = dots.filter((dot) => dot.health === "up").length;
     this.title.textContent = `${plural(up, "node")} up, ${plural(links.length, "connection")}`;
     this.leftOut.textContent = scene.left_out ? `${count(scene.left_out)} more not shown` : "";
+    this.note.hidden = dots.length < 3 || dots.filter((dot) => dot.watched).length > 1;
     const width = this.svg.clientWidth;
     const drawn = JSON.stringify([width, links, dots.map((dot) => [dot.key, dot.name, dot.health])]);
     if (drawn !== this.drawn) this.draw(dots, links, width, colours);
@@ -36,7 +38,8 @@ export class Swarm {
       const share = scene.steps_total ? Math.min(100, (100 * dot.step) / scene.steps_total) : 0;
       done.setAttribute("stroke-dasharray", `${share} 100`);
       done.setAttribute("visibility", share ? "visible" : "hidden");
-      words.textContent = dot.health === "up" && dot.state !== "idle" && dot.loss != null ? loss(dot.loss) : dot.state;
+      const isTraining = dot.loss != null && !["idle", "finished"].includes(dot.state);
+      words.textContent = dot.health === "up" && isTraining ? loss(dot.loss) : dot.state;
     }
   }
 
@@ -69,10 +72,12 @@ export class Swarm {
     group.style.color = colours.of(dot.key);
     const ring = { r: size, fill: "none", "stroke-width": size / 5, pathLength: 100 };
     const done = shape("circle", { ...ring, class: "done", transform: "rotate(-90)" });
-    const words = shape("text", { class: "quiet", y: size + 29, "text-anchor": "middle" });
+    // Labels face outward, away from the connections.
+    const labelY = y < HEIGHT / 2 - 1 ? -size - 22 : size + 16;
+    const words = shape("text", { class: "quiet", y: labelY + 13, "text-anchor": "middle" });
     group.append(shape("circle", { ...ring, class: "track" }), done);
     group.append(shape("circle", { r: size * 0.62, class: "core", "stroke-width": 1.5 }));
-    if (size > 8) group.append(shape("text", { y: size + 16, "text-anchor": "middle" }, cut(dot.name)), words);
+    if (size > 8) group.append(shape("text", { y: labelY, "text-anchor": "middle" }, cut(dot.name)), words);
     const title = shape("title");
     group.append(title);
     this.moving.set(dot.key, { done, words, title });
@@ -82,23 +87,20 @@ export class Swarm {
 
 const cut = (name) => (name.length > NAME_MAX ? `${name.slice(0, NAME_MAX - 1)}…` : name);
 
-/** Lay out the dots in rings. If exactly one node is monitored, it goes in the centre. */
+/** Lay out the dots in rings. Members are equals, so none is in the center. */
 function placed(dots, width) {
-  const watched = dots.filter((dot) => dot.watched && !dot.alone);
-  const middle = watched.length === 1 && dots.length > 1 ? watched : [];
   const others = dots.filter((dot) => !dot.watched).sort((a, b) => (a.key < b.key ? -1 : 1));
-  const around = [...dots.filter((dot) => dot.watched && !middle.includes(dot)), ...others];
+  const around = [...dots.filter((dot) => dot.watched), ...others];
   const rings = Math.ceil(around.length / 14);
   const size = rings > 1 ? Math.max(4, 14 - 2 * rings) : 17;
-  const places = new Map(middle.map((dot) => [dot.key, { x: width / 2, y: HEIGHT / 2 - 12, size: 20 }]));
+  const places = new Map();
   around.forEach((dot, at) => {
     const ring = at % rings;
-    const reach = around.length === 1 && !middle.length ? 0 : 1 - (0.62 * ring) / rings;
-    // One or two peers go beside the centre, because a vertical line would cross a label.
-    const angle = (2 * Math.PI * at) / around.length - (around.length > 2 ? Math.PI / 2 : 0);
+    const reach = around.length === 1 ? 0 : 1 - (0.62 * ring) / rings;
+    const angle = Math.PI + (2 * Math.PI * at) / around.length - (around.length > 2 ? Math.PI / 6 : 0);
     places.set(dot.key, {
-      x: width / 2 + Math.cos(angle) * reach * Math.min(width / 2 - 72, 190),
-      y: HEIGHT / 2 - 12 + Math.sin(angle) * reach * (HEIGHT / 2 - 42),
+      x: width / 2 + Math.cos(angle) * reach * Math.min(width / 2 - 76, 150),
+      y: HEIGHT / 2 + Math.sin(angle) * reach * (HEIGHT / 2 - 52),
       size,
     });
   });

@@ -29,6 +29,17 @@ async def test_member_restarted_after_finishing_reports_no_loss(autojump_clock: 
         assert (shown.state, shown.step, shown.loss) == ("alive", SPEC.train.steps, None)
 
 
+async def test_a_finished_member_does_not_miss_those_that_have_stopped(autojump_clock: SimClock) -> None:
+    async with open_small_world(SPEC, machines=2, seed=1) as world:
+        nodes = await world.start_all()
+        await until(lambda: finished(nodes), seconds=60)
+        await world.leave(1)
+        await world.leave(0)
+        again = await world.start(1)
+        await until(lambda: again.phase == "finished" and again.contact.connections.problem, seconds=120)
+        assert again.problems() == []
+
+
 async def test_hung_device_is_reported(autojump_clock: SimClock) -> None:
     async with open_small_world(SPEC, machines=1, seed=1) as world:
         node = await world.start(0)

@@ -12,10 +12,13 @@ from functools import partial
 import trio
 from msgspec.structs import replace
 
+from gossamer.common.errors import GossamerError
+from gossamer.node.daemon.control.socket import Streamed
 from gossamer.node.daemon.dashboard.live import DashboardSource
 from gossamer.node.daemon.dashboard.samples import GeneratedSample
 from gossamer.node.daemon.dashboard.scene import MonitoredNode
 from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
+from gossamer.node.model.chat_request import ChatPart, ChatReply
 from gossamer.node.status import Contributions, CurvePoint, HeldOutCurve, MemberContribution, PeerStatus
 from tests.cli.fake_node import MERGE, PEERS, status_of
 
@@ -83,6 +86,28 @@ class LearningSource(ScriptedSource):
             self.taken.set()
         loss = 1.5 + 4 * math.exp(-self.polls / 2000) + 0.1 * math.sin(self.polls)
         return [watched(step=self.polls, steps_total=1 << 20, loss=loss, peers=[])]
+
+
+class EchoModel:
+    """A handler of ``chat`` that repeats the question, unless that is "fail" or "endless"."""
+
+    PART_S = 0.05
+
+    def __init__(self):
+        self.requests = []
+
+    async def chat(self, request):
+        self.requests.append(request)
+        return Streamed(partial(self._answer, request.which or "tuned", request.messages[0].content))
+
+    async def _answer(self, side, question, send):
+        if (side, question) == ("tuned", "fail"):
+            raise GossamerError("it is paused", fix="gossamer resume")
+        await send(ChatPart(text=f"{side}: {question}"))
+        while question == "endless":
+            await trio.sleep(self.PART_S)
+            await send(ChatPart(text="."))
+        return ChatReply(context=64)
 
 
 @contextlib.contextmanager

@@ -43,7 +43,7 @@ def window(browser: Any, url: str, **options: Any) -> Iterator[Any]:
     page.on("console", lambda message: messages.append(message.text))
     page.on("pageerror", lambda error: messages.append(str(error)))
     page.goto(url)
-    page.wait_for_selector("#nodes tbody tr")
+    page.wait_for_selector("#nodes tbody tr", state="attached")
     try:
         yield page
     finally:

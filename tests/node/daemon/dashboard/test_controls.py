@@ -1,4 +1,4 @@
-"""The dashboard's buttons work for the node's user, and for no other site or user."""
+"""The dashboard's buttons, chat and examples work for the node's user, and for no other site or user."""
 
 import os
 import socket
@@ -10,20 +10,34 @@ from http.client import HTTPConnection
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 from types import SimpleNamespace
 from urllib.parse import urlsplit
+from urllib.request import urlopen
 
 import pytest
+import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Pause, Resume
 from gossamer.node.daemon.dashboard.access import is_from_own_user
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource, actions_offered
-from gossamer.node.daemon.monitoring.http_server import Endpoints
+from gossamer.node.daemon.monitoring.http_server import BODY_BYTES_MAX, Endpoints
+from gossamer.node.history.run_history import RunHistory
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.result.comparison import Comparison
+from gossamer.node.result.report import run_result
+from gossamer.node.result.storage import EXAMPLES_FILE, Example
 from gossamer.node.status import PauseStatus
+from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import RECORDS, custom_status, status_of
-from tests.node.daemon.dashboard.canned import running_dashboard
+from tests.node.daemon.dashboard.canned import CURVE, EchoModel, running_dashboard
 from tests.node.daemon.dashboard.chromium import SECONDS_MAX, browser, window
+from tests.node.daemon.dashboard.test_in_browser import MARKUP
 
 INVITE = "gossamer:join/1/abc?key=<b>secret</b>"
+SPEC = parse_run_spec(
+    'name = "notes"\ninit = "shared"\nmodel = {kind = "huggingface", name = "a/b"}\ndata.source = "jsonl"'
+)
+RESULT = run_result(SPEC, Comparison(before=4.5, after=1.25), RunHistory())
+EXAMPLE = Example(**{field: f"confidential {field} {MARKUP}" for field in Example.__struct_fields__})
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's table of sockets")
 
 
@@ -35,6 +49,9 @@ class Node:
 
     async def get_status(self, _):
         return self.status
+
+    async def sample(self, _):
+        return {"text": "a sample", "cpu_s": 0.0}
 
     async def pause(self, request):
         if self.refusal:
@@ -59,23 +76,27 @@ class Node:
 
 
 @pytest.fixture
-def node():
+def node(tmp_path):
     node = Node()
     handlers = {"status": node.get_status, "pause": node.pause, "resume": node.resume, "invite": node.invite}
-    startup = SimpleNamespace(handlers=handlers, history=None, spec=None)
-    source = LocalNodeSource(startup, lambda text: text.replace("gossamer stop", "gossamer stop --home h"))
+    handlers |= {"chat": EchoModel().chat, "sample": node.sample}
+    trio.run(EXAMPLES_FILE.write, LocalDisk(tmp_path), [EXAMPLE])
+    startup = SimpleNamespace(handlers=handlers, history=None, spec=SPEC)
+    source = LocalNodeSource(
+        startup, LocalDisk(tmp_path), lambda text: text.replace("gossamer stop", "gossamer stop --home h")
+    )
     with running_dashboard(source, source.actions) as node.url:
         node.plain_url, _, node.token = node.url.partition("#token=")
         node.port = urlsplit(node.url).port
         yield node
 
 
-def request(node, action, method="POST", **changes):
+def request(node, action, method="POST", body=None, **changes):
     headers = {"Origin": f"http://127.0.0.1:{node.port}", "Authorization": f"Bearer {node.token}"} | changes
     connection = HTTPConnection("127.0.0.1", node.port, timeout=SECONDS_MAX)
     try:
         path = urlsplit(node.url).path + action
-        connection.request(method, path, headers={name: text for name, text in headers.items() if text})
+        connection.request(method, path, body, headers={name: text for name, text in headers.items() if text})
         reply = connection.getresponse()
         return reply.status, reply.read().decode()
     finally:
@@ -98,6 +119,17 @@ def test_an_action_needs_a_post_from_the_page_with_its_token(node, action):
     assert node.requests == []
     assert request(node, action)[0] == 200
     assert len(node.requests) == 1
+
+
+@pytest.mark.parametrize("action", ["chat", "chat-examples"])
+def test_answers_and_examples_need_the_token(node, action):
+    assert request(node, action, "GET")[0] == 405
+    assert request(node, action, Authorization="")[0] == request(node, action, Origin="null")[0] == 403
+    assert "confidential" in request(node, action, body="confidential")[1]
+
+
+def test_a_large_body_is_refused(node):
+    assert request(node, "chat", body=bytes(BODY_BYTES_MAX + 1))[0] == 413
 
 
 def test_a_refusal_names_a_command_for_this_home(node):
@@ -147,7 +179,13 @@ def test_a_closed_connection_has_no_user():
 def test_only_a_node_with_a_trainer_offers_to_pause():
     assert "pause" in actions_offered(status_of(0))
     starting, rendezvous = status_of(0, doing="loading the model"), status_of(0, phase="rendezvous")
-    for status in (starting, rendezvous, custom_status(), status_of(0, records=RECORDS)):
+    for status in (
+        starting,
+        rendezvous,
+        status_of(0, phase="finished"),
+        custom_status(),
+        status_of(0, records=RECORDS),
+    ):
         assert actions_offered(status) == ["invite"]
 
 
@@ -202,6 +240,46 @@ def test_a_page_without_a_valid_token_says_how_to_get_one(chromium, node):
     page.close()
 
 
+def ask(page, question):
+    page.get_by_label("question").fill(question)
+    button(page, "Ask").click()
+
+
+@pytest.mark.system
+def test_a_finished_run_leads_with_its_result_and_shows_examples_only_with_the_token(chromium, node):
+    node.status = status_of(0, phase="finished", result=RESULT, curve=CURVE, problems=["a full disk"])
+    with urlopen(node.plain_url + "events", timeout=SECONDS_MAX) as events:
+        assert b"confidential" not in next(line for line in events if b"loss_before" in line)
+    with window(chromium, node.plain_url, viewport={"width": 360, "height": 740}) as page:
+        page.wait_for_selector(".remark code:text-is('gossamer dashboard')")
+        assert "confidential" not in page.content()
+        first = min(page.locator("section:visible").all(), key=lambda section: section.bounding_box()["y"])
+        assert first.locator("dd").all_inner_texts() == ["4.5000", "1.2500"]
+        assert first.locator("code").inner_text().startswith("gossamer export --out notes-tuned")
+        assert page.locator("#held-out li").all_inner_texts() == ["best 2.0000 at merge 4"]
+
+        page.goto(node.url)
+        button(page, EXAMPLE.question).click()
+        assert page.locator(".answer").all_inner_texts() == [EXAMPLE.before, EXAMPLE.after]
+        assert EXAMPLE.expected in page.locator(".remark").inner_text()
+        assert page.locator("img, body script").count() == 0
+        assert page.evaluate("document.documentElement.scrollWidth") == 360
+
+
+@pytest.mark.system
+def test_answers_arrive_as_text_and_can_be_stopped(chromium, node):
+    with window(chromium, node.url) as page:
+        ask(page, "endless")
+        page.wait_for_selector(".tuned .answer:has-text('endless..')")
+        button(page, "Stop").click()
+        ask(page, MARKUP)
+        button(page, "Stop").wait_for(state="hidden")
+        assert page.locator(".answer").all_inner_texts() == [f"base: {MARKUP}", f"tuned: {MARKUP}"]
+        assert page.locator("img, body script").count() == 0
+        ask(page, "fail")
+        page.wait_for_selector(".tuned .note code:text-is('gossamer resume')")
+
+
 @contextmanager
 def other_site():
     """Serve an empty page on another port of the loopback interface, and yield its URL."""
@@ -226,7 +304,7 @@ REQUESTS = """async ([base, token]) => {
   const read = [];
   const headers = { Authorization: `Bearer ${token}` };
   const ways = [{ method: "POST", headers }, { method: "POST" }, { method: "POST", mode: "no-cors", headers }, {}];
-  for (const action of ["pause", "invite", "events"]) {
+  for (const action of ["pause", "invite", "chat", "chat-examples", "events"]) {
     for (const way of ways) read.push(await fetch(base + action, way).then((reply) => reply.text(), () => ""));
   }
   return read.join("");

@@ -9,6 +9,7 @@ from typing import Any, cast
 from gossamer.cli.common import CommandContext
 from gossamer.node.daemon.dashboard.local_node import LocalNodeSource
 from gossamer.node.daemon.startup import Startup
+from gossamer.node.home.disk import LocalDisk
 from tests.cli.fake_node import status_of
 
 
@@ -16,9 +17,9 @@ async def test_commands_name_the_home_that_the_node_was_started_with(tmp_path: P
     async def status(_: Any) -> Any:
         return status_of(0, problems=["too few members answered; to see which: gossamer peers"])
 
-    startup = cast(Startup, SimpleNamespace(handlers={"status": status}, history=None))
+    startup = cast(Startup, SimpleNamespace(handlers={"status": status}, history=None, spec=None))
     home = CommandContext(home_path=tmp_path).home
-    (seen,) = await LocalNodeSource(startup, home.adapt_commands).poll()
+    (seen,) = await LocalNodeSource(startup, LocalDisk(tmp_path), home.adapt_commands).poll()
     assert seen.status is not None
     assert seen.status.problems == [
         f"too few members answered; to see which: gossamer peers --home {tmp_path}"

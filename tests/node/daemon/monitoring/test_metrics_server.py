@@ -6,6 +6,7 @@ import errno
 import socket
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager
+from types import SimpleNamespace
 
 import h11
 import pytest
@@ -77,13 +78,19 @@ async def test_responses(request_: bytes, status: int, body: bytes) -> None:
         assert await ask(open_stream, request_) == (status, body)
 
 
-@given(head=st.sampled_from([b"", b"GET /metrics HTTP/1.1\r\n", GET[:-2]]), rest=st.binary(max_size=200))
+CHUNKED = b"POST / HTTP/1.1\r\nHost: a\r\nTransfer-Encoding: chunked\r\n\r\n"
+
+
+@given(
+    head=st.sampled_from([b"", b"GET /metrics HTTP/1.1\r\n", GET[:-2], CHUNKED]), rest=st.binary(max_size=200)
+)
 def test_arbitrary_input_gets_a_response(head: bytes, rest: bytes) -> None:
-    async def answer(_: h11.Request) -> HttpReply:
+    async def answer(*_: object) -> HttpReply:
         return HttpReply(200, TEXT)
 
     async def serve() -> bytes:
         theirs, ours = trio.testing.memory_stream_pair()
+        ours.socket = SimpleNamespace(getpeername=tuple, getsockname=tuple)
         await theirs.send_all(head + rest)
         await theirs.send_eof()
         async with ours:

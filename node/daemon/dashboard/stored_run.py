@@ -1,0 +1,134 @@
+"""The dashboard of a run whose node has stopped, read from its home."""
+
+from __future__ import annotations
+
+import contextlib
+import secrets
+from collections.abc import Callable, Sequence
+from functools import partial
+
+import trio
+from msgspec.structs import replace
+
+from gossamer.common.background import in_thread, open_service_nursery
+from gossamer.common.errors import GossamerError
+from gossamer.node.curve.storage import read_curve
+from gossamer.node.daemon.control.socket import SendPart, Streamed, ask
+from gossamer.node.daemon.dashboard.samples import may_chat
+from gossamer.node.daemon.dashboard.scene import MonitoredNode
+from gossamer.node.daemon.dashboard.server import Actions, serve_dashboard
+from gossamer.node.daemon.dashboard.side_by_side import SideBySide
+from gossamer.node.daemon.monitoring.progress_log import export_command
+from gossamer.node.history.run_history import KnownMember, read_history
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.home.disk import LocalDisk
+from gossamer.node.home.folder import Home
+from gossamer.node.model.chat_models import LoadedModel, load_last_result
+from gossamer.node.model.chat_request import Chat, ChatReply
+from gossamer.node.result.report import UNITS
+from gossamer.node.result.storage import read_examples, stored_result
+from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.status import EMPTY_STATUS
+from gossamer.training.spec.models import describe_model
+
+NODE_POLL_S = 1.0
+
+
+async def serve_stored_run(home: Home, run: PastRun, config: NodeConfig, show: Callable[[str], None]) -> None:
+    """Pass the page's URL to ``show``, and serve it until a node starts in ``home``. Raises GossamerError.
+
+    That node needs the device's memory and ``dashboard_port``, so this page takes another port.
+    """
+    source = StoredSource(await read_stored_node(home, run))
+    with contextlib.closing(StoredChat(home, run, config)) as model:
+        actions: Actions = {
+            "chat": SideBySide(model.chat, home.adapt_commands).ask,
+            "chat-examples": lambda _: read_examples(LocalDisk(home.run_folder(run.id))),
+        }
+        serve = partial(serve_dashboard, source, port=0, key=secrets.token_hex(16), actions=actions)
+        async with open_service_nursery() as services:
+            if not (url := await services.start(serve)):
+                raise GossamerError(
+                    "cannot serve the dashboard",
+                    why="no port on the loopback interface is available",
+                    fix="see the result in the terminal: gossamer status",
+                )
+            await in_thread(show, url)  # Opening a browser may block until it exits.
+            await _wait_for_node(home)
+
+
+async def _wait_for_node(home: Home) -> None:
+    while True:
+        await trio.sleep(NODE_POLL_S)
+        with contextlib.suppress(GossamerError):
+            await ask(home.control_socket, "status")
+            return
+
+
+async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
+    spec, disk = run.spec, LocalDisk(home.run_folder(run.id))
+    history, result = await read_history(disk), await stored_result(disk, spec)
+    status = replace(
+        EMPTY_STATUS,
+        peer=history.own_peer,
+        run_name=spec.name,
+        model=describe_model(spec.model),
+        private=home.swarm_key_file(run.id).exists(),
+        step=run.step,
+        steps_total=0 if spec.is_custom else spec.train.steps,
+        unit=UNITS[type(spec.model)],
+        curve=(await read_curve(disk)).summary(),
+        contributions=history.contributions(),
+        result=result,
+    )
+    export = export_command(spec, has_merge=bool(status.contributions or spec.one_byte))
+    if spec.probes_weights:
+        export = f"gossamer run    {export}"  # Only a running node can rebuild these weights.
+    return MonitoredNode(
+        history.members.get(history.own_peer, KnownMember()).name or "this node",
+        "finished" if result and not spec.is_custom else "stopped",
+        status,
+        curves=history.curves,
+        actions=["chat"] if may_chat(spec) and not spec.probes_weights else [],
+        export=home.adapt_commands(export),
+        is_stored=True,
+    )
+
+
+class StoredSource:
+    """A DashboardSource that never changes."""
+
+    def __init__(self, node: MonitoredNode) -> None:
+        self._node = node
+
+    async def poll(self) -> Sequence[MonitoredNode]:
+        return [self._node]
+
+    async def generate_sample(self, count: int) -> None:
+        return None
+
+
+class StoredChat:
+    """A handler of ``chat`` for one request at a time. It loads the model for the first. Call ``close`` when done."""
+
+    def __init__(self, home: Home, run: PastRun, config: NodeConfig) -> None:
+        self._home = home
+        self._load = partial(load_last_result, home, run, None, config, with_base=True)
+        self._model: LoadedModel | None = None
+
+    async def chat(self, request: Chat) -> Streamed:
+        return Streamed(partial(self._answer, request))
+
+    async def _answer(self, request: Chat, send: SendPart) -> ChatReply:
+        if self._model is None:
+            self._model = await in_thread(self._load_model)
+        return await trio.to_thread.run_sync(self._model.answer, request, partial(trio.from_thread.run, send))
+
+    def _load_model(self) -> LoadedModel:
+        """Loading blocks its event loop, so it gets one of its own."""
+        with self._home.lock(), self._home.translate_errors():
+            return trio.run(self._load)
+
+    def close(self) -> None:
+        if self._model is not None:
+            self._model.close()
