@@ -98,7 +98,9 @@ def test_every_place_shows_the_losses_and_answers_of_transformers(members):
 
     shown["status, stopped"] = losses_in(gossamer("status", "--home", "ada").stderr)
     log = Path("dashboard.log")
-    with running(["-m", "gossamer", "dashboard", "--serve", "--home", "ada"], log) as server:
+    with running(
+        ["-m", "gossamer", "dashboard", "--serve", "--home", str(ada.home.data_folder)], log
+    ) as server:
         url = trio.run(printed_url, log)
         with browser() as chromium, window(chromium, url) as page:
             shown["dashboard, stopped"], stored_answers = read_result(page)

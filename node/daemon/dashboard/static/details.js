@@ -50,8 +50,10 @@ export function showResult({ result, export: commands, contributors }) {
   const [verdict, evidence] = result.verdict_text.replace("+/-", "±").split(": ");
   setText("#result .verdict", capitalized(verdict));
   find("#result dl").hidden = result.loss_after === null;
-  setText("#result .before", loss(result.loss_before));
-  setText("#result .after", loss(result.loss_after));
+  // These have the same digits as the summary and the model card, however small they are.
+  setText("#result .before", result.loss_before?.toFixed(4) ?? "–");
+  setText("#result .after", result.loss_after?.toFixed(4) ?? "–");
+  find("#result dl").title = result.loss_text;
   const notes = [evidence, !contributors.length && result.members_text, result.alone_text].filter(Boolean);
   update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text)}.`)));
   find("#result .export").hidden = !commands;
@@ -85,6 +87,15 @@ export function showText(text, at_s) {
   find("#writes small").textContent = [text.name, `${duration(at_s - text.at_s)} ago`].filter(Boolean).join(", ");
 }
 
+/** Return a cell with a member's label, whose short peer id is less prominent than its name. */
+function nameCell({ key, name }) {
+  const id = ` (${key.slice(-8)})`;
+  if (!name.endsWith(id)) return element("td", name);
+  const cell = element("td", name.slice(0, -id.length));
+  cell.append(element("span", id, "peer-id"));
+  return cell;
+}
+
 export function showContributions(scene, colours) {
   const { contributors, contributors_left_out: more } = scene;
   find("#contributions").hidden = !contributors.length;
@@ -92,7 +103,7 @@ export function showContributions(scene, colours) {
   find("#contributions .tokens").textContent = `${scene.unit}s trained`;
   find("#contributions .left-out").textContent = more ? `${count(more)} more not shown. ` : "";
   const rows = contributors.map((member) => {
-    const [row, name, bar] = [element("tr"), element("td", member.name), element("div", "", "bar")];
+    const [row, name, bar] = [element("tr"), nameCell(member), element("div", "", "bar")];
     bar.style.color = colours.of(member.key);
     bar.style.width = `${Math.round(100 * member.share)}%`;
     name.append(bar);
@@ -108,7 +119,7 @@ export function showNodes({ dots, links, unit, steps_total: total }) {
   find("#nodes .speed").textContent = `${unit}s/s`;
   const rows = dots.map((dot) => {
     const row = element("tr");
-    const name = element("td", dot.name);
+    const name = nameCell(dot);
     if (dot.problem) name.append(element("small", dot.problem));
     row.append(name, element("td", dot.state, dot.health), element("td", connections(dot, links)));
     const moved = dot.watched ? [speed(dot.speed ?? 0), bytes(dot.sent ?? 0), bytes(dot.received ?? 0)] : ["", "", ""];

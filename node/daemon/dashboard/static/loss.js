@@ -83,7 +83,7 @@ class LossChart {
     const title = `${this.unit === "step" ? "loss" : `loss per ${this.unit}`}${this.linear ? "" : " (log scale)"}`;
     const losses = (this.linear ? evenMarks : marks)(this.low, this.high, Math.max(2, this.floor / 40)).flatMap((value) => [
       shape("line", { x1: LEFT, x2: this.width - RIGHT, y1: this.y(value), y2: this.y(value), class: "grid" }),
-      label(String(Number(value.toPrecision(4))), { x: LEFT - 8, y: this.y(value) + 4, "text-anchor": "end" }),
+      label(tickText(Number(value.toPrecision(4))), { x: LEFT - 8, y: this.y(value) + 4, "text-anchor": "end" }),
     ]);
     const steps = stepMarks(this.last, this.width / 80).flatMap((step) => {
       const x = this.x(step);
@@ -185,6 +185,8 @@ export class HeldOutLoss extends LossChart {
     this.title.textContent = step === null ? `on a sample of ${plural(size, this.unit)}` : `at step ${count(shown.step)}`;
   }
 }
+
+const tickText = (value) => (value && Math.abs(value) < 1e-3 ? value.toExponential() : String(value));
 
 function legendEntry(text, colour = "", className = "") {
   const entry = element("li", "", className);

@@ -36,7 +36,7 @@ INVITE = "gossamer:join/1/abc?key=<b>secret</b>"
 SPEC = parse_run_spec(
     'name = "notes"\ninit = "shared"\nmodel = {kind = "huggingface", name = "a/b"}\ndata.source = "jsonl"'
 )
-RESULT = run_result(SPEC, Comparison(before=4.5, after=1.25), RunHistory())
+RESULT = run_result(SPEC, Comparison(before=4.5, after=2e-7), RunHistory())
 EXAMPLE = Example(**{field: f"confidential {field} {MARKUP}" for field in Example.__struct_fields__})
 on_linux = pytest.mark.skipif(sys.platform != "linux", reason="reads Linux's table of sockets")
 
@@ -254,7 +254,7 @@ def test_a_finished_run_leads_with_its_result_and_shows_examples_only_with_the_t
         page.wait_for_selector(".remark code:text-is('gossamer dashboard')")
         assert "confidential" not in page.content()
         first = min(page.locator("section:visible").all(), key=lambda section: section.bounding_box()["y"])
-        assert first.locator("dd").all_inner_texts() == ["4.5000", "1.2500"]
+        assert first.locator("dd").all_inner_texts() == ["4.5000", "0.0000"]
         assert first.locator("code").inner_text().startswith("gossamer export --out notes-tuned")
         assert page.locator("#held-out li").all_inner_texts() == ["best 2.0000 at merge 4"]
 
