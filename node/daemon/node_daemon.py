@@ -48,7 +48,8 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.pause import check_standby, check_trains, starts_paused
 from gossamer.node.persistent_state import begin_incarnation
-from gossamer.node.result.storage import read_examples, read_measurements
+from gossamer.node.result.examples import read_examples
+from gossamer.node.result.storage import read_measurements
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime

@@ -20,8 +20,9 @@ from gossamer.node.mode import Mode, Weights
 from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
 from gossamer.node.node import Node
 from gossamer.node.result.comparison import compare
+from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
-from gossamer.node.result.storage import EXAMPLES_FILE, MEASUREMENTS_FILE, Example, Measurements
+from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.chat.examples import Answered

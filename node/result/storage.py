@@ -1,7 +1,4 @@
-"""Stores a run's measurements in its folder, by the hash of the weights that they belong to.
-
-The examples quote the user's data. They have a file of their own, and are never part of a status, a log or an export.
-"""
+"""Stores a run's measurements in its folder, by the hash of the weights that they belong to."""
 
 from __future__ import annotations
 
@@ -49,25 +46,11 @@ class Measurements(msgspec.Struct, frozen=True, kw_only=True):
         return Comparison(before=before, after=after)
 
 
-class Example(msgspec.Struct, frozen=True, kw_only=True):
-    """A held-out question with the data's answer and those of both models. All are untrusted text."""
-
-    question: str
-    expected: str
-    before: str
-    after: str
-
-
 MEASUREMENTS_FILE = StoredFile("result.json", Measurements, HASHED_JSON)
-EXAMPLES_FILE = StoredFile("examples.json", list[Example], HASHED_JSON)
 
 
 async def read_measurements(disk: Disk) -> Measurements:
     return await MEASUREMENTS_FILE.load(disk) or Measurements()
-
-
-async def read_examples(disk: Disk) -> list[Example]:
-    return await EXAMPLES_FILE.load(disk) or []
 
 
 async def stored_losses(disk: Disk) -> Comparison:

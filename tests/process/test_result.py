@@ -12,15 +12,25 @@ import transformers
 import trio
 
 from gossamer.cli.main import main
+from gossamer.training.spec.recipe import LATEST
 from tests.cli.commands.test_chat import transformers_answer
 from tests.node.daemon.dashboard.chromium import browser, installed, window
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import WAIT_S_MAX, gossamer
-from tests.process.test_readme import logged, output, printed_invites, write_chats
+from tests.process.test_readme import logged, output, write_chats
 from tests.training.tiny_models import CHATML, edit_json, save_model
 
 QUESTION = "file 7"
 HELD_OUT = Path("chats/validation.jsonl")
+SPEC = f"""
+name = "chats"
+recipe = {LATEST}
+model = {{ kind = "huggingface", context = 128, lora = {{ rank = 4 }} }}
+data.source = "jsonl"
+train = {{ steps = 30, batch = 2, precision = "fp32" }}
+optimizer = {{ kind = "whitened", learning_rate = 0.003, warmup_steps = 1 }}
+"""
+"""At the default learning rate, a random model hardly changes in so few steps."""
 MEMBER = ("--data", "chats", "--listen", "/ip4/127.0.0.1/tcp/0", "--no-lan", "--device", "cpu")
 
 
@@ -70,6 +80,7 @@ def members(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)
     save_model(tmp_path / "model", "llama", chat=CHATML)
     edit_json(tmp_path / "model" / "config.json", max_position_embeddings=512)
+    Path("run.toml").write_text(SPEC)
     HELD_OUT.parent.mkdir()
     write_chats("chats/train.jsonl", range(600))
     write_chats(HELD_OUT, range(600, 1200, 10))
@@ -80,8 +91,9 @@ def members(tmp_path, monkeypatch):
 def test_every_place_shows_the_losses_and_answers_of_transformers(members):
     ada, bo = members
     shown = {}
-    with ada.running("--model", "model", "--steps", "30", "--wait-for", "2", *MEMBER):
-        (invite,) = trio.run(printed_invites, ada)
+    with ada.running("--run", "run.toml", "--base", "model", "--wait-for", "2", *MEMBER):
+        trio.run(logged, ada, "waiting for members")
+        invite = json.loads(gossamer("invite", "--home", "ada", "--json").stdout)["invite"]
         url = output("dashboard", "--home", "ada")["control_url"]
         with browser() as chromium, window(chromium, url) as page:
             page.wait_for_selector("#waiting")

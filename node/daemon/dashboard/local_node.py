@@ -24,7 +24,7 @@ from gossamer.node.daemon.dashboard.side_by_side import SideBySide
 from gossamer.node.daemon.monitoring.progress_log import export_command
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.params import Params
-from gossamer.node.result.storage import read_examples
+from gossamer.node.result.examples import read_examples
 from gossamer.node.status import WAIT_ADVICE, NodeStatus, phase_text
 
 REQUESTS: dict[str, tuple[str, Params]] = {

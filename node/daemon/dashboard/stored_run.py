@@ -25,8 +25,9 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.node.model.chat_models import LoadedModel, load_last_result
 from gossamer.node.model.chat_request import Chat, ChatReply
+from gossamer.node.result.examples import read_examples
 from gossamer.node.result.report import UNITS
-from gossamer.node.result.storage import read_examples, stored_result
+from gossamer.node.result.storage import stored_result
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.models import describe_model

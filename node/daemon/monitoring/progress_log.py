@@ -13,7 +13,7 @@ from gossamer.common.system import shell, terminal
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.result.storage import Example
+from gossamer.node.result.examples import Example
 from gossamer.node.status import (
     NodeStatus,
     number_text,

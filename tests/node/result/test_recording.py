@@ -16,7 +16,8 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.requests import MeasureLoss
 from gossamer.node.model.service import ModelService
-from gossamer.node.result.storage import read_examples, read_measurements
+from gossamer.node.result.examples import read_examples
+from gossamer.node.result.storage import read_measurements
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.examples import CUT_OFF, answer_held_out
 from gossamer.training.chat.prompts import ChatFormat

@@ -23,8 +23,8 @@ from gossamer.node.daemon.monitoring.http_server import BODY_BYTES_MAX, Endpoint
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.result.comparison import Comparison
+from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
-from gossamer.node.result.storage import EXAMPLES_FILE, Example
 from gossamer.node.status import PauseStatus
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import RECORDS, custom_status, status_of

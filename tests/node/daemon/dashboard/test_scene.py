@@ -22,7 +22,7 @@ def test_scene_includes_the_peers_of_a_monitored_node() -> None:
         (B, "up", False),
         (C, "up", False),
         ("dead", "silent", False),
-        ("left", "gone", False),
+        ("left", "left", False),
     ]
     assert scene.links == [SceneEdge(A, B), SceneEdge(A, C, relay=B)]
     assert scene.problems == [NodeProblem("node-1", "no room: gossamer status")]

@@ -13,7 +13,7 @@ from gossamer.node.daemon.monitoring.logs import set_up_logging
 from gossamer.node.daemon.monitoring.progress_log import RunSummary, progress_text
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.unmerged import far_behind
-from gossamer.node.result.storage import Example
+from gossamer.node.result.examples import Example
 from gossamer.node.status import Contributions, MemberContribution
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import MERGE, status_of

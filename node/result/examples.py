@@ -1,0 +1,24 @@
+"""Stores answers to held-out questions. They quote the user's data, so no status, log or export contains them."""
+
+from __future__ import annotations
+
+import msgspec
+
+from gossamer.gossip.disk import Disk
+from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
+
+
+class Example(msgspec.Struct, frozen=True, kw_only=True):
+    """A held-out question with the data's answer and those of both models. All are untrusted text."""
+
+    question: str
+    expected: str
+    before: str
+    after: str
+
+
+EXAMPLES_FILE = StoredFile("examples.json", list[Example], HASHED_JSON)
+
+
+async def read_examples(disk: Disk) -> list[Example]:
+    return await EXAMPLES_FILE.load(disk) or []
