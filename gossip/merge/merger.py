@@ -14,7 +14,7 @@ from functools import partial
 
 import trio
 
-from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.context import MergeContext
@@ -29,7 +29,6 @@ from gossamer.gossip.merge.host import (
     FullParticipation,
     MergeHost,
     NoWitnesses,
-    ResultRefused,
     Witnesses,
 )
 from gossamer.gossip.merge.messages import (
@@ -48,20 +47,13 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.paxos.departures import Departures
 from gossamer.gossip.merge.paxos.effects import (
     AttemptFailed,
-    AwaitStragglers,
-    InspectResults,
-    ProposerEffect,
-    PublishEvidence,
-    RecomputeSum,
-    ReportPeer,
     RoundDecided,
-    SendRequest,
-    StartTimer,
 )
-from gossamer.gossip.merge.paxos.proposer import OWNER_MARGIN, Liveness, Proposal
+from gossamer.gossip.merge.paxos.proposer import Liveness, Proposal
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.paxos.waiting import quorum_wait_text, rejoin_wait_text
 from gossamer.gossip.merge.rounds.adopter import Adopter
+from gossamer.gossip.merge.rounds.attempt import AttemptRunner
 from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.handover import Handover, HeldInputs
 from gossamer.gossip.merge.rounds.member import ABSENT_PERIODS, MergeMember
@@ -86,8 +78,6 @@ DEPARTURE_TIMEOUT_S = 2.0
 """Timeout for writing a departure to disk. Without a departure, the others treat this node as crashed."""
 NOT_READY = frozenset({"early", "turn", "departed", "present", "behind", "objection"})
 """Refusal codes of healthy members that are behind, or see a departure differently for a moment."""
-
-EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
 
 
 @dataclasses.dataclass(frozen=True, slots=True)
@@ -158,7 +148,7 @@ class Merger:
         self._push: MergePush | None = None
         if pusher is not None:
             self._push = MergePush(pusher, local=self._local, chain=self.chain, shape=shape)
-        self._sources = sources = BlobSources(
+        sources = BlobSources(
             swarm,
             host=host,
             timeouts=self._timeouts,
@@ -214,14 +204,20 @@ class Merger:
             step=self.step,
             merger=self,
         )
+        self._runner = AttemptRunner(
+            context,
+            sources=sources,
+            guard=self.guard,
+            limits=limits,
+            ask=lambda *arguments: self._request(*arguments),  # The simulator replaces this method.
+            heads_changed=self.heads_changed,
+        )
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
         self._adopter = Adopter(context, step=self.step, rotation=self._rotation, changed=self._changed)
         self._attempts = 0
         self._problem = ""
         self._is_problem_routine = False
-        self._refusals: set[str] = set()
-        """The codes with which members refused the current attempt."""
         self._failed_with: tuple[frozenset[PeerId], frozenset[PeerId]] | None = None
         """The live and the absent members at the start of the last attempt, if it failed."""
         self._interrupted_voters: frozenset[PeerId] = frozenset()
@@ -491,10 +487,9 @@ class Merger:
             combined=combined,
         )
         self._attempts += 1
-        self._refusals.clear()
         outcome: RoundDecided | AttemptFailed | None = None
         with trio.CancelScope() as self._attempt:
-            ended = await self._run_attempt(proposal)
+            ended = await self._runner.run(proposal)
             while not self._standby.may_decide():  # noqa: ASYNC110 - the machine has slept during the attempt
                 await trio.sleep(TICK_S)
             outcome = ended
@@ -503,12 +498,12 @@ class Merger:
                 await self._conclude(outcome.committed, proposal.called)
             case AttemptFailed():
                 self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())
-                if "objection" in self._refusals:
+                if "objection" in self._runner.refusals:
                     self._rotation.met_objection(trio.current_time())
                 self._failed_with = alive, absent
                 self._interrupted_voters = proposal.interrupted_voters or self._interrupted_voters
                 problem = f"merge {round_.height}: {outcome.why}; list the members: gossamer peers"
-                self._problem = "" if outcome.nack_ballot or self._refusals & NOT_READY else problem
+                self._problem = "" if outcome.nack_ballot or self._runner.refusals & NOT_READY else problem
                 self._is_problem_routine = outcome.is_routine
 
     async def _conclude(self, committed: CommittedRecord, called: frozenset[PeerId]) -> None:
@@ -554,81 +549,6 @@ class Merger:
         if not all(can_decide(voters, missing) for voters in electorates):
             absent = self.member.absent(missing)
         return alive, frozenset(absent)
-
-    async def _run_attempt(self, proposal: Proposal) -> RoundDecided | AttemptFailed:
-        """Execute the effects of ``proposal`` and feed their outcomes back to it until it ends."""
-        events_in, events = trio.open_memory_channel[Callable[[], list[ProposerEffect]]](0)
-        async with trio.open_nursery() as nursery:
-            effects, stage_began_s = proposal.start(), trio.current_time()
-            while True:
-                for effect in effects:
-                    match effect:
-                        case SendRequest():
-                            nursery.start_soon(self._ask, proposal, effect, events_in)
-                        case StartTimer():
-                            stage_began_s = trio.current_time()
-                            nursery.start_soon(self._wait, proposal, effect, events_in)
-                        case AwaitStragglers():
-                            taken_s = trio.current_time() - stage_began_s
-                            for peer in effect.peers:
-                                nursery.start_soon(
-                                    self._await_straggler, proposal, effect, peer, taken_s, events_in
-                                )
-                        case RecomputeSum():
-                            nursery.start_soon(self._recompute, proposal, effect, events_in)
-                        case InspectResults():
-                            nursery.start_soon(self._inspect, proposal, effect, events_in)
-                        case ReportPeer():
-                            self._swarm.report(effect.peer, effect.code, effect.what)
-                        case PublishEvidence():
-                            self.guard.accuse(effect.evidence)
-                        case RoundDecided() | AttemptFailed():
-                            nursery.cancel_scope.cancel()
-                            return effect
-                effects = (await events.receive())()
-
-    async def _ask(self, proposal: Proposal, effect: SendRequest, events: EventSender) -> None:
-        began_s = trio.current_time()
-        calling = isinstance(effect.request, MergeCall)
-        timeout_s = self._timeouts.call_s_max() if calling else self._limits.merge_transfer_timeout_s
-        try:
-            reply = await self._request(effect.peer, effect.request, timeout_s)
-        except GossamerError as error:
-            if isinstance(error, CallRefused):
-                self._refusals.add(error.code)
-            reply = None
-        else:
-            if calling:
-                self._timeouts.observe_call(trio.current_time() - began_s)
-        if isinstance(reply, WrongParent):
-            self.heads_changed(effect.peer, reply.head, reply.height, reply.participants)
-        await events.send(partial(proposal.on_reply, effect.peer, effect.stage, reply))
-
-    async def _wait(self, proposal: Proposal, effect: StartTimer, events: EventSender) -> None:
-        await trio.sleep(effect.seconds)
-        await events.send(partial(proposal.on_deadline, effect.stage))
-
-    async def _await_straggler(
-        self, proposal: Proposal, effect: AwaitStragglers, peer: PeerId, taken_s: float, events: EventSender
-    ) -> None:
-        """Give up on an owner that takes much longer than most. It has had time to give up on a late input itself."""
-        await trio.sleep(self._timeouts.grace_s([peer], effect.model_bytes, taken_s) / OWNER_MARGIN)
-        if proposal.awaits(peer, effect.stage):
-            self._sources.note_straggler(peer)
-            await events.send(partial(proposal.on_reply, peer, effect.stage, None))
-
-    async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
-        parent, timeout_s = proposal.round.parent, self._timeouts.transfer_s_max
-        result = await self._all_reduce.recompute(parent, effect.partition, effect.contributors, timeout_s)
-        await events.send(partial(proposal.on_recomputed, effect.partition, result))
-
-    async def _inspect(self, proposal: Proposal, effect: InspectResults, events: EventSender) -> None:
-        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s_max)
-        codes = {
-            partition: error.code if isinstance(error, ResultRefused) else None
-            for partition, error in faults.items()
-        }
-        await events.send(partial(proposal.on_inspected, effect.record, codes))
 
     async def _request(self, peer: PeerId, request: GossipMessage, timeout_s: float) -> MergeReply:
         """Send ``request`` to ``peer``, which may be this node, and return the reply. Raises GossamerError."""

@@ -189,7 +189,7 @@ def _on_proposal(node: WeightsNode, patch: Callable[[Proposal], None]) -> None:
         return honest(parent, alive if merger.member.promised else [node.contact.local], now_s, **options)
 
     _accept_anything(node)
-    override(merger._run_attempt, run_attempt)
+    override(merger._runner.run, run_attempt)
     override(merger._rotation.turn_s, turn_s)
 
 

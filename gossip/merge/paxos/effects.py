@@ -1,4 +1,4 @@
-"""The effects that the I/O-free ``gossip.merge.paxos.proposer`` returns and ``gossip.merge.merger`` executes."""
+"""The effects that the I/O-free ``proposer`` returns and ``gossip.merge.rounds.attempt`` executes."""
 
 from __future__ import annotations
 

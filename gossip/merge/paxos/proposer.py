@@ -1,6 +1,6 @@
 """The proposer's state machine for one ballot (docs/PROTOCOL.md, "Ballots"). It does no I/O.
 
-Each public method handles an event and returns effects for ``gossip.merge.merger`` to execute. Requests go to
+Each public method handles an event and returns effects for ``gossip.merge.rounds.attempt`` to execute. Requests go to
 the proposer itself too. Effects carry a *stage* number, so that late replies and deadlines can be ignored.
 
 The phases are *calling* (Paxos phase 1), *planning* (the all-reduce) and *accepting* (Paxos phase 2). A plan

@@ -145,7 +145,7 @@ def test_members_that_the_first_merge_leaves_out_are_not_taken_for_slow():
             return await honest(proposal)
 
         for node in nodes:
-            override(node.mode.merger._run_attempt, without_them)
+            override(node.mode.merger._runner.run, without_them)
         await merges(nodes, 2)
         one, two = ({each.peer for each in record.contributors} for record in records(nodes[0])[:2])
         assert one.isdisjoint(machine.peer for machine in left_out)

@@ -1,0 +1,139 @@
+"""Runs a proposer's attempt at a round: the requests, timers and checks that its ``Proposal`` asks for."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+import trio
+
+from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.common.limits import Limits
+from gossamer.gossip.merge.context import MergeContext
+from gossamer.gossip.merge.defense.auditor import Ask
+from gossamer.gossip.merge.defense.guard import Guard
+from gossamer.gossip.merge.host import (
+    ResultRefused,
+)
+from gossamer.gossip.merge.messages import (
+    MergeCall,
+    WrongParent,
+)
+from gossamer.gossip.merge.paxos.effects import (
+    AttemptFailed,
+    AwaitStragglers,
+    InspectResults,
+    ProposerEffect,
+    PublishEvidence,
+    RecomputeSum,
+    ReportPeer,
+    RoundDecided,
+    SendRequest,
+    StartTimer,
+)
+from gossamer.gossip.merge.paxos.proposer import OWNER_MARGIN, Proposal
+from gossamer.gossip.merge.transfer.sources import BlobSources
+from gossamer.p2p.transport import PeerId
+
+EventSender = trio.MemorySendChannel[Callable[[], list[ProposerEffect]]]
+
+
+class AttemptRunner:
+    """``heads_changed`` receives the head of each member that turns out to be in another round."""
+
+    def __init__(
+        self,
+        context: MergeContext,
+        *,
+        sources: BlobSources,
+        guard: Guard,
+        limits: Limits,
+        ask: Ask,
+        heads_changed: Callable[[PeerId, bytes, int, int], None],
+    ) -> None:
+        self._swarm = context.swarm
+        self._timeouts = context.timeouts
+        self._all_reduce = context.all_reduce
+        self._sources = sources
+        self._guard = guard
+        self._limits = limits
+        self._request = ask
+        self._heads_changed = heads_changed
+        self.refusals: set[str] = set()
+        """The codes with which members refused the latest attempt."""
+
+    async def run(self, proposal: Proposal) -> RoundDecided | AttemptFailed:
+        """Execute the effects of ``proposal`` and feed their outcomes back to it until it ends."""
+        self.refusals.clear()
+        events_in, events = trio.open_memory_channel[Callable[[], list[ProposerEffect]]](0)
+        async with trio.open_nursery() as nursery:
+            effects, stage_began_s = proposal.start(), trio.current_time()
+            while True:
+                for effect in effects:
+                    match effect:
+                        case SendRequest():
+                            nursery.start_soon(self._ask, proposal, effect, events_in)
+                        case StartTimer():
+                            stage_began_s = trio.current_time()
+                            nursery.start_soon(self._wait, proposal, effect, events_in)
+                        case AwaitStragglers():
+                            taken_s = trio.current_time() - stage_began_s
+                            for peer in effect.peers:
+                                nursery.start_soon(
+                                    self._await_straggler, proposal, effect, peer, taken_s, events_in
+                                )
+                        case RecomputeSum():
+                            nursery.start_soon(self._recompute, proposal, effect, events_in)
+                        case InspectResults():
+                            nursery.start_soon(self._inspect, proposal, effect, events_in)
+                        case ReportPeer():
+                            self._swarm.report(effect.peer, effect.code, effect.what)
+                        case PublishEvidence():
+                            self._guard.accuse(effect.evidence)
+                        case RoundDecided() | AttemptFailed():
+                            nursery.cancel_scope.cancel()
+                            return effect
+                effects = (await events.receive())()
+
+    async def _ask(self, proposal: Proposal, effect: SendRequest, events: EventSender) -> None:
+        began_s = trio.current_time()
+        calling = isinstance(effect.request, MergeCall)
+        timeout_s = self._timeouts.call_s_max() if calling else self._limits.merge_transfer_timeout_s
+        try:
+            reply = await self._request(effect.peer, effect.request, timeout_s)
+        except GossamerError as error:
+            if isinstance(error, CallRefused):
+                self.refusals.add(error.code)
+            reply = None
+        else:
+            if calling:
+                self._timeouts.observe_call(trio.current_time() - began_s)
+        if isinstance(reply, WrongParent):
+            self._heads_changed(effect.peer, reply.head, reply.height, reply.participants)
+        await events.send(partial(proposal.on_reply, effect.peer, effect.stage, reply))
+
+    async def _wait(self, proposal: Proposal, effect: StartTimer, events: EventSender) -> None:
+        await trio.sleep(effect.seconds)
+        await events.send(partial(proposal.on_deadline, effect.stage))
+
+    async def _await_straggler(
+        self, proposal: Proposal, effect: AwaitStragglers, peer: PeerId, taken_s: float, events: EventSender
+    ) -> None:
+        """Give up on an owner that takes much longer than most. It has had time to give up on a late input itself."""
+        await trio.sleep(self._timeouts.grace_s([peer], effect.model_bytes, taken_s) / OWNER_MARGIN)
+        if proposal.awaits(peer, effect.stage):
+            self._sources.note_straggler(peer)
+            await events.send(partial(proposal.on_reply, peer, effect.stage, None))
+
+    async def _recompute(self, proposal: Proposal, effect: RecomputeSum, events: EventSender) -> None:
+        parent, timeout_s = proposal.round.parent, self._timeouts.transfer_s_max
+        result = await self._all_reduce.recompute(parent, effect.partition, effect.contributors, timeout_s)
+        await events.send(partial(proposal.on_recomputed, effect.partition, result))
+
+    async def _inspect(self, proposal: Proposal, effect: InspectResults, events: EventSender) -> None:
+        faults = await self._all_reduce.inspect(effect.record, self._timeouts.transfer_s_max)
+        codes = {
+            partition: error.code if isinstance(error, ResultRefused) else None
+            for partition, error in faults.items()
+        }
+        await events.send(partial(proposal.on_inspected, effect.record, codes))
