@@ -73,8 +73,10 @@ class NodeMergeJudge:
                 return ref == own
 
         def compare() -> bool:
-            values = (self._values.read_update(partition, data) for data in payloads)
-            return could_include(*values, count=self._values.partitions.size(partition), seed=update.root)
+            own_values, average = (self._values.read_update(partition, data) for data in payloads)
+            return could_include(
+                average, own_values, count=self._values.partitions.size(partition), seed=update.root
+            )
 
         return await self._trainer.in_background(compare, cost_s=0.0)
 

@@ -136,6 +136,19 @@ def test_owners_that_collude_are_caught_before_their_sum_is_committed():
     run(script, spec=PUBLIC, machines=5)
 
 
+def test_a_sum_is_doubted_if_it_is_longer_than_the_members_input_but_not_if_shorter():
+    async def script(world):
+        node, *_ = await start(world)
+        host = node.mode.merge_host
+        values = torch.linspace(-1, 1, host.values.partitions.size(0))
+        codec = host.values.recipe.updates.codec
+        short, own, long = [await node.store.put(codec.encode(scale * values)) for scale in (0.3, 1, 3)]
+        assert await host.judge.is_plausible(0, short, own)
+        assert not await host.judge.is_plausible(0, long, own)
+
+    run(script, spec=PUBLIC, machines=2, checked=False)
+
+
 def test_false_evidence_counts_against_the_accuser():
     async def script(world):
         nodes = await start(world, adversaries.accusing_falsely)
