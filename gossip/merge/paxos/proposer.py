@@ -338,6 +338,10 @@ class Proposal:
     # --- planning ---------------------------------------------------------------------------------------------
 
     def _plan(self, contributors: list[SignedContribution]) -> list[ProposerEffect]:
+        if not contributors and self._sums is not None:
+            return self._fail(
+                "every contribution was refused or did not arrive, as when the learning rate is far too high"
+            )
         if not contributors:
             return self._fail("no member's weights were available", is_routine=True)
         self._phase = "planning"

@@ -84,9 +84,8 @@ def run_until_inspection(
     return done
 
 
-def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
-    names = [peer_named(number) for number in range(5)]
-    proposal = Proposal(
+def proposal_among(names):
+    return Proposal(
         round_=ROUND,
         ballot=Ballot(attempt=0, proposer=names[0]),
         point=1,
@@ -99,6 +98,19 @@ def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
         timeouts=MergeTimeouts(Limits()),
         signer=CheapSigner(names[0]),
     )
+
+
+def test_losing_every_contribution_is_worth_a_warning():
+    proposal = proposal_among([peer_named(0), peer_named(1)])
+    record = run_until_inspection(proposal, proposal.start(), {})[-1].record
+    failure = proposal.on_inspected(record, {0: None})[-1]
+    assert not failure.is_routine
+    assert "learning rate" in failure.why
+
+
+def test_resolved_dispute_does_not_carry_over_to_the_next_plan() -> None:
+    names = [peer_named(number) for number in range(5)]
+    proposal = proposal_among(names)
     liar = owners(ROUND.parent, names, PARTITIONS, 2)[0][0]
     first = run_until_inspection(proposal, proposal.start(), {0: liar})
     assert [effect.peer for effect in first if isinstance(effect, ReportPeer)] == [liar]
