@@ -19,9 +19,10 @@ PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q
 WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
 # Some tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
 WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
-UNIT := -n $(WORKERS) --dist worksteal tests --ignore tests/benchmarks -m "not system and not slow"
+SYSTEM_FOLDERS = $(shell cat tests/system_folders.txt)
+UNIT = -n $(WORKERS) --dist worksteal tests $(SYSTEM_FOLDERS:%=--ignore %) -m "not system and not slow"
 # Only these files are collected, because collecting all tests is slow.
-SYSTEM_FILES = tests/benchmarks $(sort $(shell grep -rl --include 'test_*.py' mark.system tests))
+SYSTEM_FILES = $(sort $(shell find $(SYSTEM_FOLDERS) -name 'test_*.py') $(shell grep -rlE --include 'test_*.py' 'mark\.(system|sweep)' tests))
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
 
@@ -35,10 +36,10 @@ demo: $(READY)  ## train four nodes and a single-node baseline on this machine (
 docs: $(DOCS_VENV)/.ready  ## build the manual into site/
 	NO_MKDOCS_2_WARNING=1 $(DOCS_VENV)/bin/mkdocs build
 
-test: $(READY)  ## lint, types, unit and simulator tests, and the README's commands
+test: $(READY)  ## lint, types, unit tests and short simulations
 	$(MAKE) --jobs 2 check unit
 
-test-system: $(READY)  ## tests with real processes, routers, a browser or outside programs
+test-system: $(READY)  ## sweeps, long simulations, and tests with real processes, routers, a browser or outside programs
 	$(MAKE) --jobs 2 --keep-going stand-in system
 
 test-slow: $(READY)  ## longer sweeps of what the other two cover; takes hours

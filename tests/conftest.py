@@ -54,7 +54,11 @@ providers.is_local_module_file = lambda _: False
 SYSTEM_TEST_S_MAX = 600
 """Timeout for tests with real processes. It exceeds the tests' own timeouts, whose errors are more informative."""
 
-BENCHMARK_TESTS = Path(__file__).with_name("benchmarks")
+SYSTEM_FOLDERS = [
+    Path(__file__).parents[1] / folder
+    for folder in Path(__file__).with_name("system_folders.txt").read_text().split()
+]
+"""Benchmarks and long simulations. All of their tests count as system tests. The Makefile reads the same file."""
 
 LogEntries = list[MutableMapping[str, Any]]
 
@@ -101,7 +105,7 @@ def _accelerator_cases(config: pytest.Config) -> list[Any]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if item.path.is_relative_to(BENCHMARK_TESTS):
+    if any(map(item.path.is_relative_to, SYSTEM_FOLDERS)):
         item.add_marker(pytest.mark.system)
     if "stand_in" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.accelerator)
@@ -118,11 +122,21 @@ def _lacks_its_device(item: pytest.Item) -> bool:
     )
 
 
+def _mark_later_cases_of_sweeps(items: list[pytest.Item]) -> None:
+    seen = set()
+    for item in items:
+        if item.get_closest_marker("sweep") and not item.get_closest_marker("slow"):
+            if item.function in seen:
+                item.add_marker(pytest.mark.system)
+            seen.add(item.function)
+
+
+@pytest.hookimpl(tryfirst=True)  # The markers must be set before -m selects by them.
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     # These run in the stand-in's process, so reporting them as skipped would be misleading.
     config.hook.pytest_deselected(items=[item for item in items if _lacks_its_device(item)])
     items[:] = [item for item in items if not _lacks_its_device(item)]
-    items.sort(key=lambda item: item.path.name != "test_readme.py")  # The longest test starts first.
+    _mark_later_cases_of_sweeps(items)
     for item in items:
         if item.get_closest_marker("system"):
             item.add_marker(pytest.mark.timeout(SYSTEM_TEST_S_MAX))

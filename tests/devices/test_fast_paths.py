@@ -48,6 +48,7 @@ def test_gradients_in_fp32_are_those_of_the_plain_layers(device, run, log_entrie
     assert not warnings_in(log_entries)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("base_dtype", "autocast"),
     [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None), ("nf4", "bf16")],
@@ -128,6 +129,7 @@ def with_wrong_gradient(function, *arguments):
     return 2 * outputs - outputs.detach()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("layer", fast_paths.FAST_LAYERS, ids=lambda layer: layer.name)
 @pytest.mark.parametrize(
     ("fault", "reason"), [(without_a_kernel, "no kernel"), (with_wrong_gradient, "differ")]

@@ -42,6 +42,7 @@ def cases():
         yield pytest.param(*case, marks=() if case in quick else pytest.mark.slow)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("kind", "base_dtype", "source"), list(cases()))
 def test_streamed_gradients_equal_resident_ones(device, run_of, kind, base_dtype, source):
     formats = {"base_dtype": base_dtype, "autocast": None if device == "mps" else "bf16"}

@@ -76,6 +76,7 @@ def pair(kind, **options):
     return [Member(kind, seed=seed, classes=[2 * seed, 2 * seed + 1], **options) for seed in range(2)]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("steps", [1, 2, 30])
 @pytest.mark.parametrize(
     ("kind", "options"),
@@ -139,6 +140,7 @@ def test_a_newcomer_that_undoes_the_swarms_weights_is_never_read():
         newcomer.read()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("before", "after"), [(0, 0), (0, 1), (5, 0), (5, 40)])
 @pytest.mark.parametrize("through_data", [False, True])
 def test_weights_that_no_step_has_made_are_never_read(before, after, through_data):
@@ -215,6 +217,7 @@ def test_a_thorough_check_finds_a_single_value():
         member.guarded.check(thoroughly=True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("kind", "lr"), [(SGD, 0.1), (AdamW, 0.003)])
 @pytest.mark.parametrize("seeds", [(1, 1), (1, 2), (3, 4)])
 def test_fingerprints_show_whether_members_have_the_same_batches_even_if_one_is_ahead(kind, lr, seeds):

@@ -69,6 +69,7 @@ def watch_merged_tokens(node):
     return weights
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("spec", "machines"),
     [(FRIENDS, 2), (STRANGERS, 2), (STRANGERS, 3), (FIXED, 2), (FIXED, 3)],
@@ -114,6 +115,7 @@ def test_newcomers_merge_while_the_only_voter_is_paused():
     run(script, STRANGERS, machines=3)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("spec", [FRIENDS, STRANGERS, FIXED], ids=["friends", "strangers", "fixed"])
 def test_every_step_is_merged_exactly_once_across_a_pause(spec):
     async def script(world):

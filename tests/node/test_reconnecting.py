@@ -73,6 +73,7 @@ async def meets(contact, peer):
             await trio.sleep(0.5)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("links", [8, 1], ids=["too few neighbours", "enough neighbours"])
 async def test_a_member_that_cannot_dial_is_found_after_hours(homes, autojump_clock, links):
     async with homes.running(ADA, limits=Limits(links_target=links)) as ada:

@@ -50,6 +50,7 @@ async def worst_error(node):
     return max(errors)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("preset", "speeds"),
     [

@@ -67,6 +67,7 @@ async def shown_up_to(beginning, *screens):
     return shown
 
 
+@pytest.mark.system
 @pytest.mark.timeout(900)
 async def test_run_and_join_fit_on_one_screen(tmp_path, monkeypatch):
     monkeypatch.chdir(tmp_path)

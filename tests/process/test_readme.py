@@ -66,6 +66,7 @@ def new_run(tmp_path, monkeypatch):
     write_chats("more-chats.jsonl", range(600, 1200))
 
 
+@pytest.mark.system
 @pytest.mark.timeout(900)
 async def test_two_friends_fine_tune_a_model_despite_a_crash(new_run, tmp_path):
     ada, bo = SingleNode(tmp_path, "ada"), SingleNode(tmp_path, "bo")

@@ -231,6 +231,7 @@ def test_gathered_blocks_match_the_decoded_values(wire):
     assert torch.equal(EncodedValues(codec, data, count).gather(parts), expected)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wire", UPDATE_CODECS)
 def test_blocks_of_a_lazy_state_make_up_its_encoding(wire):
     codec, count = UPDATE_CODECS[wire], STREAM_BLOCK + HASHED_BLOCK + 3

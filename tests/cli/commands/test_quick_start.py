@@ -38,6 +38,7 @@ def starts(home, tmp_path, monkeypatch):
     return record_starts(monkeypatch)
 
 
+@pytest.mark.system
 def test_one_command_writes_what_train_new_does_and_prints_the_invite(
     gossamer, home, starts, tmp_path, monkeypatch
 ):

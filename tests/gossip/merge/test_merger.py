@@ -93,6 +93,7 @@ async def test_consecutive_merges_form_a_chain(autojump_clock):
         assert world[0].merger.head_height == 6
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("count", [3, 4])
 @pytest.mark.parametrize("replicas", [1, 2])
 async def test_survivors_commit_after_a_crash_at_any_message(count, replicas, autojump_clock):
@@ -110,6 +111,7 @@ async def test_survivors_commit_after_a_crash_at_any_message(count, replicas, au
                 assert took_s < 2, (victim, event, took_s)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("replicas", [1, 2])
 async def test_restarted_member_ends_on_the_same_chain(replicas, autojump_clock):
     quiet = await events_of_a_quiet_merge(3, replicas)
@@ -397,6 +399,7 @@ async def test_accept_waits_for_a_running_prefetch(autojump_clock):
         world.check_agreement()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_faults_leave_one_chain(seed, autojump_clock):
     """With crashes, restarts and network partitions shorter than three periods, no height ever has two records."""

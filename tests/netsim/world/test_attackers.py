@@ -98,6 +98,7 @@ def simulated(main: Callable[..., Awaitable[None]], seed: int, *args: object) ->
 GENERAL = [name for name in ATTACKERS if name not in ROBUST_RUN_ATTACKERS]
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "spec"),
     [

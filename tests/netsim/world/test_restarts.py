@@ -232,6 +232,7 @@ def test_disk_action_runs_once_before_or_after_the_operation() -> None:
     play(script)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("unreadable", ["node.json", "peers.json", "merges/promise", "merges/records/"])
 def test_unreadable_file_does_not_prevent_startup(unreadable: str) -> None:
 

@@ -296,6 +296,7 @@ def test_status_shows_cause_and_fix_within_a_minute(situation: Situation) -> Non
         trio.run(watch, clock=SimClock() if situation.virtual else None)
 
 
+@pytest.mark.system
 async def test_healthy_swarm_shows_no_warnings(autojump_clock: SimClock) -> None:
     """This holds for the whole run, even though one member leaves, another is killed, and both return."""
     warnings: set[str] = set()

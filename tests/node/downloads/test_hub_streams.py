@@ -54,6 +54,7 @@ def metered(location, sizes):
     return replace(location, remote=location.remote._replace(read=read))
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz"])
 def test_four_members_read_an_epoch_and_download_their_own_parts(hub, tmp_path, monkeypatch, suffix):
     shrink_shards(monkeypatch)

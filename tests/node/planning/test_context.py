@@ -161,6 +161,7 @@ def test_every_record_can_be_learned(run, is_copied):
         reported_loss(result["parameters"])
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("options", "records"), [("", 32), ("--held-out 20%", 100)])
 def test_no_more_is_held_out_than_is_evaluated(run, options, records):
     write([1000] * 500)

@@ -175,6 +175,7 @@ def test_time_is_filled_with_steps_and_evaluations(new, fixed_speed, records):
     assert "about 1h30m on this machine" in out
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("steps", [1, 2, 20])
 def test_short_run_reaches_its_peak_rate_and_merges(new, fixed_speed, records, steps):
     spec, _ = new("--data", records, "--steps", steps)

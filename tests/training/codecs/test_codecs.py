@@ -62,6 +62,7 @@ def test_encoded_size_depends_only_on_the_count(codec: Codec, count: int) -> Non
         assert back.dtype == torch.float32
 
 
+@pytest.mark.sweep
 @every_codec
 @given(flat=values())
 def test_decoded_values_are_a_fixed_point(codec: Codec, flat: Tensor) -> None:

@@ -63,6 +63,7 @@ def test_the_query_reports_each_usable_gpu(monkeypatch, capsys):
     assert json.loads(capsys.readouterr().out)["cuda:0"]["memory"] == GIB
 
 
+@pytest.mark.system
 def test_the_query_runs_in_a_process_of_its_own(monkeypatch):
     gpus = placement.usable_gpus()
     monkeypatch.setattr(placement, "usable_gpus", lambda: ["cuda:0"])

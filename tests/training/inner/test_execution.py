@@ -62,6 +62,7 @@ def test_memory_plan_does_not_change_the_result(
     assert torch.allclose(weights, expected, atol=1e-4)
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("backend", ["eager", "aot_eager"])
 @pytest.mark.filterwarnings("ignore")
 def test_a_compiled_model_takes_the_same_steps(

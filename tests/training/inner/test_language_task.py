@@ -283,6 +283,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     assert moved[1] / moved[0] == pytest.approx(RATE_FACTOR_MAX, rel=0.01)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("lora", ["", "[model.lora]\nrank = 8", "[model.lora]\nrank = 8\nfreeze_a = true"])
 def test_training_lowers_the_loss_and_keeps_frozen_weights(
@@ -334,6 +335,7 @@ def test_probe_perturbs_every_parameter(tmp_path: Path, text: Path, kind: str) -
     assert abs(expected) > 1e-2
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_probes_train_in_any_order_and_the_export_loads(tmp_path: Path, text: Path, kind: str) -> None:
     directory = tmp_path / "model"

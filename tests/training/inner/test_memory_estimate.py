@@ -17,6 +17,7 @@ BF16 = MemoryPlan("bf16", "bf16", rows=2)
 STREAMED = MemoryPlan("nf4", "bf16", 1, checkpoint_activations=True, stream_from="disk", pass_rows=2)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("name", "rank", "plan", "ratio_max"),
     [

@@ -19,6 +19,7 @@ def read(folder):
     return Pretrained.read(folder).config, parse_header(data[8 : 8 + int.from_bytes(data[:8], "little")], "x")
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", FAMILIES)
 def test_a_published_layout_is_accepted_only_if_complete(tmp_path, name):
     FAMILIES[name].save(tmp_path)

@@ -112,6 +112,7 @@ def test_manual_lists_the_tested_families() -> None:
     assert list(documented()) == list(FAMILIES)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", FAMILIES)
 def test_family_trains_adapters_and_exports(tmp_path: Path, data: DataLocation, name: str) -> None:
     import peft  # Imported here because it takes seconds, which test collection should not pay.
@@ -144,6 +145,7 @@ def test_family_trains_adapters_and_exports(tmp_path: Path, data: DataLocation, 
     assert documented()[name] == row
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", ["Qwen3", "Qwen3 MoE", "Gemma 3", "Gemma 4", "GLM-4.5", "Phi-3.5 MoE"])
 def test_full_fine_tuning_exports(tmp_path: Path, data: DataLocation, name: str) -> None:
     """These cover tied weights, one tensor per expert, renamed tensors, towers and buffers."""

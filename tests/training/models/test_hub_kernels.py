@@ -25,6 +25,7 @@ os._exit(0)
 """
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(
     ("call", "library"), [("huggingface.libraries", "transformers"), ("four_bit.library", "bitsandbytes")]
 )

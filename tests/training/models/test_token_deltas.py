@@ -115,6 +115,7 @@ def test_chunked_loss_has_the_same_gradient(run, monkeypatch):
     assert relative_error(gradient_of(chunked)[1], expected) < 1e-4
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("plan", [{}, {"base_dtype": "nf4", "autocast": "bf16"}])
 def test_streamed_base_has_the_same_gradient(run, plan, log_entries):
     streamed = gradient_of(run.trainer("cpu", rows=1, stream_from="disk", **plan))[1]

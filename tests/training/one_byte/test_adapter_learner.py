@@ -142,6 +142,7 @@ PLANS = {
 }
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("name", PLANS)
 def test_a_founder_calibrates_and_trains_with_any_plan(tiny, trained, name):
     if name == "4 bits":

@@ -117,6 +117,7 @@ def direction_of(node: OneByteLearner, machine: int, index: int) -> Tensor:
     return signs_of(words)[0].float()
 
 
+@pytest.mark.system
 def test_a_byte_is_as_good_as_a_float() -> None:
     """A small end-to-end run: 650 parameters, four machines, 500 rounds of four probes each."""
     accuracy, _ = trained_by_bytes()

@@ -118,6 +118,7 @@ def test_unsent_progress_stays_in_the_live_weights(wire: UpdateWire, seed: int) 
     torch.testing.assert_close(live, learned, rtol=0, atol=1e-6)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("wire", ["e3m0", "nf2", "top64"])
 def test_lossy_codecs_converge_to_the_optimum(wire: UpdateWire) -> None:
     """Each member descends its own quadratic. The global weights converge to the mean optimum despite the codec."""

@@ -73,6 +73,7 @@ def test_a_buffer_is_reused_only_when_nothing_refers_to_it():
     assert pool.allocate([parameter])[parameter].data_ptr() == address
 
 
+@pytest.mark.system
 @pytest.mark.parametrize("formats", [{}, {"base_dtype": "nf4", "autocast": "bf16"}], ids=["fp32", "nf4"])
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=() if name == "Gemma 4" else pytest.mark.slow) for name in FAMILIES]

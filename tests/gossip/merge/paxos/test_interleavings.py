@@ -242,6 +242,7 @@ def test_round_is_never_decided_twice(round_, count, seed, loss):
     assert len(decided_under(ROUNDS[round_], count if round_ == "genesis" else 5, seed, loss)) <= 1
 
 
+@pytest.mark.system
 @settings(max_examples=60, deadline=None)
 @given(seed=st.integers(0, 1 << 32), loss=st.sampled_from([0.0, 0.05, 0.3]))
 def test_two_records_are_decided_only_if_their_quorums_can_be_disjoint(seed, loss):
@@ -250,6 +251,7 @@ def test_two_records_are_decided_only_if_their_quorums_can_be_disjoint(seed, los
         assert quorum(one) + quorum(other) <= len(one | other)
 
 
+@pytest.mark.system
 @settings(max_examples=80, deadline=None)
 @given(
     round_=st.sampled_from(sorted(ROUNDS)),
@@ -264,6 +266,7 @@ def test_a_second_record_is_decided_only_without_a_quorum_of_the_first(round_, m
         assert len(earlier & later) < quorum(earlier)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("round_", ROUNDS)
 def test_survivors_decide_whatever_was_accepted_before(round_):
     assert all(decided_under(ROUNDS[round_], 5, seed, 0.0, mortal=4) for seed in range(40))

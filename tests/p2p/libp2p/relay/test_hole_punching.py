@@ -71,6 +71,7 @@ async def go_direct(hosts: RelayedPair) -> None:
     await hosts.hidden.connect(PeerInfo(hosts.dialler.local.peer, no_addresses), direct=True)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("failures", [0, TRIES_MAX - 1])
 @pytest.mark.parametrize("key", [None, SwarmKey(b"k" * 32)], ids=["open", "private"])
 async def test_punched_connection_replaces_circuit(
