@@ -136,8 +136,7 @@ def test_the_documented_install_line_matches_the_project() -> None:
 
 
 def test_the_powershell_command_differs_only_in_the_override() -> None:
-    for page in (ROOT / "README.md", ROOT / "docs" / "INSTALL.md"):
-        lines = page.read_text("utf-8").splitlines()
-        (posix,) = (line.partition(" | ")[2] for line in lines if "| uv tool install" in line)
-        (windows,) = (line for line in lines if line.startswith("uv tool install"))
-        assert windows == posix.replace(" --overrides -", "")
+    lines = (ROOT / "docs" / "INSTALL.md").read_text("utf-8").splitlines()
+    (posix,) = (line.partition(" | ")[2] for line in lines if "| uv tool install" in line)
+    (windows,) = (line for line in lines if line.startswith("uv tool install"))
+    assert windows == posix.replace(" --overrides -", "")

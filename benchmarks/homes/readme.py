@@ -8,7 +8,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 README = Path(__file__).parents[2] / "README.md"
-ONE_MACHINE, SEVERAL_MACHINES = "Fine-tune a model", "Train on several machines"
+SECTION = "Fine-tune with friends"
 
 Command = tuple[str, ...]
 
@@ -27,15 +27,23 @@ class Instructions:
 
 
 def instructions(readme: str) -> Instructions:
-    """Parse the README. Raises ValueError unless its commands are exactly those that the benchmark runs."""
-    several = commands(readme, SEVERAL_MACHINES)
-    expected = [f"gossamer {verb}" for verb in ("run", "invite", "join", "run", "export")]
-    if (found := [" ".join(command[:2]) for command in several]) != expected:
+    """Parse the README, and apply its options for waiting and for own data. Raises ValueError if its steps change."""
+    shown = commands(readme, SECTION)
+    expected = [f"gossamer {verb}" for verb in ("data", "run", "join", "chat", "export")]
+    if (found := [" ".join(command[:2]) for command in shown]) != expected:
         raise ValueError(
-            f"the README's section {SEVERAL_MACHINES!r} has {found}, but the benchmark runs {expected}"
+            f"the README's section {SECTION!r} has {found}, but the benchmark expects {expected}"
         )
-    (use_model,) = code_blocks(readme, ONE_MACHINE, "python")
-    return Instructions(*several, use_model)
+    _, start, join, _, export = shown
+    (use_model,) = code_blocks(readme, SECTION, "python")
+    return Instructions(
+        start=(*(word for word in start if word != "--share-data"), "--wait-for", "2"),
+        invite=("gossamer", "invite"),
+        join=(*join, "--data", option(start, "--data")),
+        resume=("gossamer", "run"),
+        export=export,
+        use_model=use_model,
+    )
 
 
 def commands(readme: str, heading: str) -> list[Command]:

@@ -36,9 +36,7 @@ def test_readme_has_the_commands_that_the_benchmark_runs():
 
 
 def test_new_readme_command_is_not_skipped():
-    text = README.read_text(encoding="utf-8").replace(
-        "\ngossamer invite", "\ngossamer doctor\ngossamer invite"
-    )
+    text = README.read_text(encoding="utf-8").replace("\ngossamer join", "\ngossamer doctor\ngossamer join")
     with pytest.raises(ValueError, match="gossamer doctor"):
         instructions(text)
 

@@ -55,4 +55,4 @@ def test_the_readme_starts_with_the_sample_and_the_command_that_it_suggests(goss
     monkeypatch.chdir(tmp_path)
     readme = (ROOT / "README.md").read_text("utf-8")
     first, second, *_ = re.findall(r"^gossamer ([^#\n]+)", readme, re.MULTILINE)
-    assert second.removeprefix("run").strip() in gossamer(*first.split()).out
+    assert second.removeprefix("run").partition("--share-data")[0].strip() in gossamer(*first.split()).out
