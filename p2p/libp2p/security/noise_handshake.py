@@ -75,7 +75,7 @@ class NoiseHandshake:
             if self._psk is None:
                 raise _failed(error) from error
             raise SwarmKeyMismatch(
-                "it rejected this node's swarm key; if the key has been changed, join with a new invite:"
+                "it rejected this node's swarm key, or is stopping; if the key has changed, join with a new invite:"
                 " gossamer join 'INVITE'"
             ) from error
         except Exception as error:  # py-libp2p raises many unrelated types for bad input
