@@ -87,6 +87,15 @@ def members(tmp_path, monkeypatch):
     return SingleNode(tmp_path, "ada"), SingleNode(tmp_path, "bo")
 
 
+@pytest.fixture(autouse=True)
+def _interruptible_children():
+    """A background job ignores SIGINT, and its children would inherit that."""
+    previous = signal.signal(signal.SIGINT, signal.default_int_handler)
+    yield
+    signal.signal(signal.SIGINT, previous)
+
+
+@pytest.mark.system
 @pytest.mark.timeout(900)
 def test_every_place_shows_the_losses_and_answers_of_transformers(members):
     ada, bo = members

@@ -101,4 +101,4 @@ def test_exported_adapters_answer_on_a_base_in_4_bits(run, tmp_path):
     model = chat_models.load_named(str(tmp_path), None, NodeConfig(device="cpu", base_precision="4bit"))
     model.close()
     expected = Decoder(with_weights(trainer.task.model, weights)).next_logits([5, 6, 7])
-    assert relative_error(model._decoder.next_logits([5, 6, 7]), expected) < 0.05
+    assert relative_error(model._decoders[model.which].next_logits([5, 6, 7]), expected) < 0.05

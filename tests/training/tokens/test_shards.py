@@ -70,6 +70,7 @@ def test_adjacent_ranges_yield_everything_once(parts, cuts):
     assert "".join(text_between(stream, *each, size).decode() for each in ranges) == data.decode()
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz", ".json", ".csv", ".parquet", ".arrow"])
 def test_an_epoch_has_every_record_once_and_any_part_of_it_is_mixed(tmp_path, home, suffix):
     for start in range(0, LARGE, 500):
