@@ -107,7 +107,7 @@ system: $(READY)
 stand-in: $(READY)
 	$(PYTEST) --stand-in $(WITH_DEVICES) -m "not slow"
 
-bench: $(READY)  ## the figures in docs/RESULTS.md; gossipy calibrates the speed of this machine
+bench: $(READY)  ## the speed of single components; gossipy calibrates the speed of this machine
 	$(PIP) -c constraints.txt gossipy-dfl
 	$(BIN)/python -m benchmarks
 

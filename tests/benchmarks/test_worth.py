@@ -128,7 +128,7 @@ def test_command_writes_the_page_and_keeps_baselines_when_the_recipe_changes(tra
 
     monkeypatch.setattr(swarms, "train", train_swarm)
     monkeypatch.setattr(command, "ROWS", [ROW["scratch/4"]])
-    monkeypatch.setattr(command, "TABLES", {"worth": command.ROWS})
+    monkeypatch.setattr(command, "GPU_ROWS", command.ROWS)
     monkeypatch.setattr(command, "set_up_trials", lambda: None)
     page, kept = tmp_path / "page.md", tmp_path / "kept"
     page.write_text(command.PAGE.read_text("utf-8"), "utf-8")

@@ -5,8 +5,8 @@
 
 A swarm's worth is the time that one tuned machine needs to reach the swarm's held-out loss, divided by the
 swarm's time. Results are stored in benchmarks/results/worth.jsonl (``benchmarks.stored_results``), so an interrupted
-run resumes, and several processes can work on different rows. A table in the page is written only by a run of all
-its rows. The exit code is 1 if a row misses its target.
+run resumes, and several processes can work on different rows. The page is written only by a run of the
+default rows. The exit code is 1 if a row misses its target.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from benchmarks.quality.methods import set_up_process
 from benchmarks.quality.worth import swarms
 from benchmarks.quality.worth.baselines import Baseline, Baselines
 from benchmarks.quality.worth.report import RowResult, baseline_table, missed_targets, worth_table
-from benchmarks.quality.worth.rows import ROWS, TABLES, Row
+from benchmarks.quality.worth.rows import GPU_ROWS, ROWS, Row
 from benchmarks.quality.worth.store import NotMeasured, Trials
 from benchmarks.sim.experiments import replace_section
 from gossamer.node.heap import keep_freed_memory
@@ -37,14 +37,10 @@ def main(argv: Sequence[str] | None = None) -> int:
     arguments = _parse(argv)
     set_up_trials()
     results = [_result_of(row, arguments) for row in arguments.selected]
-    for name, rows in TABLES.items():
-        in_table = [result for result in results if result.row in rows]
-        if not in_table:
-            continue
-        sections = {name: worth_table(in_table), f"{name}-baselines": baseline_table(in_table)}
-        print("\n\n".join(sections.values()), flush=True)
-        if len(in_table) == len(rows) and not (arguments.only or arguments.set):
-            _write_sections(arguments.page, sections)
+    sections = {"worth": worth_table(results), "worth-baselines": baseline_table(results)}
+    print("\n\n".join(sections.values()), flush=True)
+    if arguments.selected == list(GPU_ROWS) and not (arguments.only or arguments.set):
+        _write_sections(arguments.page, sections)
     missed = list(missed_targets(results))
     for message in missed:
         print(message, file=sys.stderr)
@@ -99,7 +95,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     )
     names = ", ".join(row.name for row in ROWS)
     parser.add_argument(
-        "--rows", nargs="+", metavar="PATTERN", help=f"such as 'gpu-*'. The rows are: {names}"
+        "--rows", nargs="+", metavar="PATTERN", help=f"by default 'gpu-*'. The rows are: {names}"
     )
     parser.add_argument("--seeds", nargs="+", type=int, metavar="N", help="by default, those of each row")
     parser.add_argument("--only", choices=("baselines", "swarms"), help="run only these trials")
@@ -113,7 +109,7 @@ def _parse(argv: Sequence[str] | None) -> argparse.Namespace:
     parser.add_argument("--page", type=Path, default=PAGE)
     parser.add_argument("--kept", type=Path, default=RESULTS_FILE, help="the file of stored results")
     arguments = parser.parse_args(argv)
-    patterns = arguments.rows or ["*"]
+    patterns = arguments.rows or [row.name for row in GPU_ROWS]
     for pattern in patterns:
         if not any(fnmatchcase(row.name, pattern) for row in ROWS):
             parser.error(f"no row matches {pattern}. The rows are: {names}")

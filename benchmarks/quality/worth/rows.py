@@ -118,6 +118,5 @@ SMALL_STEP_ROWS = (
     replace(_four(FULL), worth_min=1.15),
     replace(_four(SCRATCH), worth_min=1.42),
 )
-TABLES = {"worth": GPU_ROWS, "worth-small-steps": SMALL_STEP_ROWS}
-"""The rows of each table, by the name of its section in the page."""
+"""These run only on request. Their small steps favor a swarm, so compare them only with each other."""
 ROWS = (*GPU_ROWS, *SMALL_STEP_ROWS)
