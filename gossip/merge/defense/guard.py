@@ -195,18 +195,15 @@ class RobustGuard(Guard):
         proposers = self._proposers.setdefault(key, set())
         proposers.update({proposer} & self.votes.voters())
         if not self._is_majority(proposers):
-            self._refuse(record, proposer, why)
+            log.info("objected to a merge", height=record.height, proposer=proposer, reason=why)
+            self._objected(proposer)
+            raise CallRefused("objection", f"merge {record.height} is refused: {why}")
 
     def _is_majority(self, proposers: set[PeerId]) -> bool:
         live = self.votes.voters().intersection(self._swarm.alive())
         return len(proposers) >= quorum(
             [peer for peer in live if not self._swarm.reputation.is_expelled(peer)]
         )
-
-    def _refuse(self, record: MergeRecord, proposer: PeerId, why: str) -> None:
-        log.info("objected to a merge", height=record.height, proposer=proposer, reason=why)
-        self._objected(proposer)
-        raise CallRefused("objection", f"merge {record.height} is refused: {why}")
 
     async def _check_dropped(self, round_: MergeRound, record: MergeRecord, proposer: PeerId) -> None:
         """Raise CallRefused if ``record`` drops the contributions of too many voters that were ready to give one.
@@ -228,10 +225,10 @@ class RobustGuard(Guard):
             return
         offered = await self._offered(round_, expected)
         for peer in offered:
-            self._dropped_by[peer].update({proposer} & voters)
+            self._dropped_by[peer].update({proposer} & self.votes.voters())
         dropped = [peer for peer in offered if not self._is_majority(self._dropped_by[peer])]
         if len(dropped) > tolerated:
-            self._refuse(
+            self._object(
                 record, proposer, f"it drops the contributions of {len(dropped)} of {len(voters)} members"
             )
 

@@ -5,12 +5,14 @@ import pytest
 import torch
 import trio
 
-from gossamer.common.errors import GossamerError
+from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.gossip.merge.defense.auditor import SumAuditor
+from gossamer.gossip.merge.messages import Ballot, MergeAccept
 from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.gossip.merge.rules.standings import ACCEPTED_TO_VOTE, ADMISSION_ROUNDS
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.attackers import ROBUST_RUN_ATTACKERS
+from gossamer.netsim.world.forgery import override
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.requests import ModelFacts
@@ -278,6 +280,33 @@ def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
         monkeypatch.setattr(SumAuditor, "doubts", doubts)
         await until(lambda: any(node.mode.merger.head_height >= height for node in nodes), 300)
         assert len(objectors) == 2
+
+    run(script, spec=PUBLIC)
+
+
+def test_an_objection_to_dropped_contributions_ends_once_any_majority_has_proposed_the_record():
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        merger, peers = nodes[0].mode.merger, [node.contact.local for node in nodes]
+        own = [entry for entry in head(nodes[0]).contributors if entry.peer == peers[0]]
+        record = msgspec.structs.replace(head(nodes[0]), contributors=own, updates=[], absent=[peers[3]])
+
+        async def all_offered(_, round_, expected):
+            return expected
+
+        async def is_refused(proposer):
+            ballot = Ballot(attempt=9, proposer=proposer)
+            request = MergeAccept(ballot=ballot, record=record, holders=[], disputed=[], timeout_s=1.0)
+            try:
+                async with merger.guard.check_proposal(round_, request, lists_present=True):
+                    return False
+            except CallRefused:
+                return True
+
+        round_ = merger.chain.round_after(record.parent)
+        override(merger.guard._offered, all_offered)
+        assert [await is_refused(peer) for peer in (peers[3], peers[1], peers[2])] == [True, True, False]
 
     run(script, spec=PUBLIC)
 
