@@ -496,7 +496,7 @@ class Merger:
         match outcome:
             case RoundDecided():
                 await self._conclude(outcome.committed, proposal.called)
-            case AttemptFailed():
+            case AttemptFailed() if round_.parent == self.head:  # A commit may arrive as the attempt ends.
                 self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())
                 if "objection" in self._runner.refusals:
                     self._rotation.met_objection(trio.current_time())

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.gossip.merge.messages import RosterEntry
+from gossamer.gossip.merge.paxos.effects import AttemptFailed
 from gossamer.gossip.merge.rounds import member as merge_member
 from gossamer.gossip.merge.rules.record import MergeRound, record_hash
 from gossamer.gossip.merge.rules.validation import check_record
@@ -183,6 +184,21 @@ async def test_dueling_proposers_decide_one_record(autojump_clock):
                 member.merger._nursery.start_soon(member.merger._propose)
             await world.committed(1, within_s=30)
             world.check_agreement()
+
+
+async def test_attempt_that_fails_as_its_round_is_decided_leaves_no_problem(autojump_clock):
+    async with open_world(3) as world:
+        merger = world[0].merger
+
+        async def fail_after_the_commit(proposal):
+            with trio.CancelScope(shield=True):
+                await world.committed(1, within_s=30)
+            return AttemptFailed("too few members answered", None, False)
+
+        merger._runner.run = fail_after_the_commit
+        world.due(1)
+        await merger._propose()
+        assert (merger.head_height, merger.problem) == (1, "")
 
 
 async def test_minority_waits_and_reports_while_the_majority_continues(autojump_clock):
