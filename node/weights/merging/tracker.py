@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.paxos.waiting import alone_wait_text
-from gossamer.gossip.merge.rules.record import included_members
+from gossamer.gossip.merge.rules.record import has_sums, included_members
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.home.config import MeasuredLoss
@@ -30,6 +30,7 @@ from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
+from gossamer.node.weights.branches.lineage import tokens_of
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
@@ -184,7 +185,21 @@ class MergeTracker:
         if checkpoint is not None:
             host.based_on = checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis)
         if host.based_on != saved:
-            host.tokens_at_last_merge = self._trainer.tokens
+            host.tokens_at_last_merge = self._tokens_merged_after(saved)
+
+    def _tokens_merged_after(self, saved: bytes) -> int:
+        """Return the merged tokens of a checkpoint that is based on another merge than the ``saved`` one.
+
+        All of its tokens count as merged, unless ordinary merges lead from one to the other.
+        """
+        host, records, digest = self._host, [], self._host.based_on
+        while digest != saved:
+            committed = self._merger.chain.get(digest)
+            if committed is None or not has_sums(committed.record):
+                return self._trainer.tokens
+            records.append(committed)
+            digest = committed.record.parent
+        return min(host.tokens_at_last_merge + tokens_of(host.local, records), self._trainer.tokens)
 
     async def _log_waits(self) -> None:
         while True:

@@ -134,3 +134,24 @@ def test_steps_after_a_restart_survive_the_merge_of_a_contribution_from_before_i
         assert first.mode.trainer.tokens - first.mode.merge_host.tokens_at_last_merge >= 5 * SPEC.train.batch
 
     simulate(script)
+
+
+def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_is_saved():
+    async def nothing(*_):
+        return None
+
+    async def script(world, missing):
+        first = world.machines[0].node
+        await first.mode.checkpointer.take()
+        override(first.mode.merges.remember, nothing)
+        assert (await first.mode.merges.wait_reported(2)).contributed
+        override(first.mode.merge_host.contribute, nothing)
+        await first.mode.merges.wait_reported(4)
+        await first.mode.checkpointer.take()
+        merged = first.mode.merge_host.tokens_at_last_merge
+        world.kill(0)
+        first = await world.start(0)
+        await first.mode.merges.wait_reported(4)
+        assert first.mode.merge_host.tokens_at_last_merge == merged < first.mode.trainer.tokens
+
+    simulate(script)
