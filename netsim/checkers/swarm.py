@@ -7,8 +7,10 @@ import math
 import trio
 
 from gossamer.gossip.membership.members import SUSPECT_S_MAX, heartbeat_interval_s
+from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.rules.record import quorum, record_hash
+from gossamer.gossip.merge.rules.validation import has_majority
 from gossamer.netsim.checkers.base import (
     BaseChecker,
     MachineView,
@@ -18,6 +20,7 @@ from gossamer.netsim.checkers.base import (
     short_hash,
 )
 from gossamer.netsim.checkers.equal_bits import hash_of
+from gossamer.netsim.checkers.record_graph import combines_branches
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.pacing.adaptive import SLACK_POINTS
 from gossamer.p2p.transport import PeerId
@@ -196,6 +199,8 @@ class FinalAgreement(BaseChecker):
 
     Members adopt a merge at different times, so brief disagreement is normal. It must end within 3 merges,
     not counting combinations. At the end of the phase, the core must have agreed within the last ``TAKEN_OVER_S``.
+
+    If the run does not combine branches, a minority that has finished on its own waits for the others' final merge.
     """
 
     name = "agreement-at-the-end"
@@ -230,6 +235,8 @@ class FinalAgreement(BaseChecker):
             for number in self.world.core
             if self.world.machines[number].honest
         )
+        if not combines_branches(self.world.spec):
+            core = _without_finished_minority(core)
         heads = {node.mode.merger.head for _, node in core}
         weights = {head_and_weights(node) for _, node in core if not _adopts_between_long_steps(node)}
         if complete and len(heads) == 1 and len(weights) <= 1:
@@ -254,6 +261,29 @@ class FinalAgreement(BaseChecker):
             for machine, node in core
         )
         return ", ".join(views) or "no core node is running"
+
+
+def _without_finished_minority(
+    core: list[tuple[MachineView, WeightsNode]],
+) -> list[tuple[MachineView, WeightsNode]]:
+    """While most members are unfinished, leave out those that have finished on a branch that a minority decided."""
+    unfinished = [(machine, node) for machine, node in core if not node.mode.has_final_merge()]
+    if 2 * len(unfinished) <= len(core):
+        return core
+    chain = unfinished[0][1].mode.merger.chain
+
+    def has_split_off(own: MergeChain) -> bool:
+        apart = (each for each in own.records() if not chain.holds(record_hash(each.record)))
+        return any(
+            (round_ := own.round_after(each.record.parent)) and not has_majority(each, round_)
+            for each in apart
+        )
+
+    return [
+        (machine, node)
+        for machine, node in core
+        if not (node.mode.has_final_merge() and has_split_off(node.mode.merger.chain))
+    ]
 
 
 def _adopts_between_long_steps(node: WeightsNode) -> bool:

@@ -25,6 +25,7 @@ from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.training.outer.averaging import weighted_average
 from tests.gossip.merge.world import CheapSigner, peer_named
+from tests.netsim.checked_world import SPEC
 
 RUN = bytes(32)
 REF = BlobRef(root=bytes(32), size=4)
@@ -179,6 +180,7 @@ def test_core_must_stay_converged_until_the_end(
     all_take: dict[int, int], only_one_takes: dict[int, int], what: str | None, failures: list[FAILURE]
 ) -> None:
     world: Any = world_of(3)
+    world.spec = SPEC
     modes = [StubMode() for _ in world.machines]
     for machine, mode in zip(world.machines, modes, strict=True):
         machine.weights_node = SimpleNamespace(mode=mode)

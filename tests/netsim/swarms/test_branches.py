@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
+from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
@@ -197,6 +198,26 @@ def test_a_finished_model_is_not_replaced_by_a_branch_with_more_merges(spec):
         assert friends.kept(BO) > 0.2 if spec is SPEC else friends.dropped()[BO] > 0
 
     run(script, [0.5, 3], replace(spec, train=replace(spec.train, steps=300)))
+
+
+def test_a_stranger_that_has_finished_alone_takes_the_final_merge_of_the_others():
+    async def script(friends):
+        world, failures = friends.world, []
+        peers = [machine.peer for machine in world.machines]
+        world.network.cut(peers[:1], peers[1:])
+        await trio.sleep(120)
+        assert [mode.has_final_merge() for mode in friends.modes] == [True, False, False]
+        world.network.heal()
+        world.core, checker = (ADA, BO, CY), FinalAgreement(world, lambda *failure: failures.append(failure))
+        with trio.fail_after(400):
+            while friends.modes[ADA].merge_host.head != friends.modes[BO].merge_host.head:
+                checker.sample(trio.current_time())
+                await trio.sleep(1)
+        assert all(mode.has_final_merge() for mode in friends.modes)
+        assert friends.dropped()[ADA] > 0
+        assert failures == []
+
+    run(script, [0.5, 2, 2], replace(STRANGERS, train=replace(SPEC.train, steps=150)), DEFAULT_LIMITS)
 
 
 @pytest.mark.parametrize("limits", [SHORT_MEMORY, DEFAULT_LIMITS], ids=["old fork", "recent fork"])
