@@ -23,6 +23,7 @@ import torch
 from torch import Tensor
 
 from gossamer.training.codecs.codec import Codec, NotFinite, all_finite
+from gossamer.training.kernel_library import BLOCK
 from gossamer.training.layout import TensorSpan
 from gossamer.training.moments import Moments, moments_of, moments_of_each
 from gossamer.training.spec.sections import MixingRuleName
@@ -150,15 +151,20 @@ class MeasuredValues:
 
     def check_moments(self, theirs: Sequence[Moments], *, warming_up: bool = False) -> RejectedValues | None:
         own_square_sum = their_square_sum = 0.0
+        adapters = (mine for span, mine in zip(self.spans, self.moments, strict=True) if _is_adapter(span))
+        adapter_square = max((mine.mean_square for mine in adapters), default=0.0)
         for span, mine, peer in zip(self.spans, self.moments, theirs, strict=True):
             if span.kind == "buffer":  # Statistics and counters can have any size.
                 if not math.isfinite(peer.mean_square):
                     return RejectedValues("non-finite", f"an element of {span.name} is not finite")
                 continue
             size = span.stop - span.start
-            starts_small = span.kind == "bias" or ".lora_" in span.name or ".token_deltas." in span.name
+            starts_small = span.kind == "bias" or _is_adapter(span) or ".token_deltas." in span.name
             floor = ZERO_RMS_FLOOR if starts_small else RMS_FLOOR
             floor_square = (WARMING_UP_RMS_FLOOR if warming_up else floor) ** 2
+            if _is_adapter(span):
+                # A matrices move much faster than B matrices, whose values can be swamped by their quantization error.
+                floor_square = max(floor_square, adapter_square * _share_in_mixed_blocks(span))
             mine_square, peer_square = mine.mean_square, peer.mean_square
             # Negated so that NaN and infinity are rejected too.
             if not peer_square <= EXCESS_MAX**2 * max(mine_square, floor_square):
@@ -174,6 +180,16 @@ class MeasuredValues:
         if not their_square_sum <= EXCESS_MAX**2 * own_square_sum:
             return RejectedValues("norm", f"the fragment's norm is more than {EXCESS_MAX:g} times ours")
         return None
+
+
+def _is_adapter(span: TensorSpan) -> bool:
+    return ".lora_" in span.name
+
+
+def _share_in_mixed_blocks(span: TensorSpan) -> float:
+    """Return the fraction of a tensor's values that codecs may scale together with those of other tensors."""
+    whole_blocks = max(0, span.stop // BLOCK - math.ceil(span.start / BLOCK))
+    return 1 - whole_blocks * BLOCK / max(1, span.stop - span.start)
 
 
 def check_peer_values(

@@ -10,6 +10,7 @@ import torch
 from hypothesis import given
 from hypothesis import strategies as st
 
+from gossamer.training.codecs.normal import NF2
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.mixing import RejectedValues, check_peer_values, mix
 from gossamer.training.spec.sections import MixingRuleName
@@ -174,6 +175,20 @@ def test_the_a_matrix_of_a_wide_layer_may_outgrow_its_initial_values() -> None:
     initial, trained, wild = (size * torch.linspace(-1, 1, 400) for size in (0.008, 0.08, 0.8))
     assert check_peer_values(initial, trained, spans) is None
     assert isinstance(check_peer_values(initial, wild, spans), RejectedValues)
+
+
+@pytest.mark.parametrize(("size", "is_swamped"), [(64, True), (256, False)])
+def test_an_adapter_matrix_may_have_the_quantization_error_of_its_block(size, is_swamped) -> None:
+    spans = [
+        TensorSpan("h.0.lora_A.weight", 0, size, (4, size // 4), "weight"),
+        TensorSpan("h.0.lora_B.weight", size, 2 * size, (size // 4, 4), "weight"),
+    ]
+    values = torch.linspace(-1, 1, size)
+    own, codec = torch.cat([values, 0.01 * values]), NF2()
+    decoded = codec.decode(codec.encode(own), len(own))
+    assert (decoded[size:].std() > 0.1) == is_swamped
+    assert check_peer_values(own, decoded, spans) is None
+    assert (check_peer_values(own, torch.cat([values, values]), spans) is None) == is_swamped
 
 
 def test_warming_up_node_accepts_trained_weights_but_not_huge_ones() -> None:
