@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import structlog
 import trio
 from msgspec.structs import replace
 
@@ -26,6 +27,8 @@ SLICE_S = 0.1
 CATCH_UP_POLL_S = 0.25
 STALL_REPORTED_S, STALL_REPORTED_STEPS = 300.0, 20
 """A shorter pause, as for validation, is normal."""
+
+log = structlog.get_logger()
 
 
 class BuiltinDriver:
@@ -136,9 +139,15 @@ class BuiltinDriver:
     async def persist(self) -> None:
         # The running step cannot be interrupted.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
-        with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S):
+        with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S) as waiting:
             await self._trainer.pause()
             await self._mode.checkpointer.take()
+        if waiting.cancelled_caught:
+            log.warning(
+                "stopping without a new checkpoint",
+                why="the running step or the disk took too long",
+                fix=f"the next start resumes from step {self._node.checkpoints.step:,} or the last merge",
+            )
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         return await self._mode.merges.merge_now(timeout_s)

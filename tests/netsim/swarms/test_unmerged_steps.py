@@ -155,3 +155,16 @@ def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_i
         assert first.mode.merge_host.tokens_at_last_merge == merged < first.mode.trainer.tokens
 
     simulate(script)
+
+
+def test_member_that_stops_during_a_hung_step_says_which_checkpoint_it_has(log_entries):
+    async def script(world, missing):
+        machine = world.machines[0]
+        await machine.node.mode.checkpointer.take()
+        await trio.sleep(2)
+        machine.compute.slowness, step = 1000, machine.node.checkpoints.step
+        await world.leave(0)
+        (warning,) = (entry for entry in log_entries if entry["event"] == "stopping without a new checkpoint")
+        assert f"step {step} " in warning["fix"]
+
+    simulate(script)
