@@ -12,6 +12,7 @@ from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.lost_work import has_bad_disk
 from gossamer.netsim.checkers.record_graph import combines_branches
+from gossamer.netsim.checkers.swarm import finished_apart
 from gossamer.netsim.world.marks import MarkRegistry, Steps
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
@@ -43,12 +44,14 @@ class Marks(BaseChecker):
         """The steps that each machine already lacked at its last adoption. No later event excuses them."""
         self._excused = {cause: registry.taken_by() for cause in CAUSES}
         self._dropped = Counter[int]()
+        self._usual_slowness: dict[int, float] = {}
         self._due = registry.taken_by()
         self._summary: dict[str, float] = {}
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         host, trainer = node.mode.merge_host, trainer_of(node)
         captured = self._registry.taken_by()
+        self._usual_slowness.setdefault(machine.number, machine.compute.slowness)
 
         def capture(_: object) -> None:
             captured[:] = self._registry.found_in(trainer.learner.read())
@@ -65,7 +68,9 @@ class Marks(BaseChecker):
             self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_slice(machine, node))
 
     def ended(self, machine: MachineView, node: WeightsNode, how: str) -> None:
-        if how != "left" or has_bad_disk(machine):
+        # A node that stops waits only two usual steps for the running one, which its checkpoint has to follow.
+        is_hung = machine.compute.slowness > 2 * self._usual_slowness[machine.number]
+        if how != "left" or has_bad_disk(machine) or is_hung:
             self._note_crash(machine)
         if machine.disk.damaged:
             others = [steps for number, steps in self._adopted.items() if number != machine.number]
@@ -145,7 +150,11 @@ class Marks(BaseChecker):
             self._due = self._registry.taken_by(*self.world.core)
 
     def finished(self, now_s: float) -> None:
-        missing = self._due & ~np.all([self._adopted[number] for number in self.world.core], axis=0)
+        apart = finished_apart(self.world)
+        kept = np.all([self._in_head(number) for number in self.world.core if number not in apart], axis=0)
+        for number in apart:
+            kept |= self._in_head(number) & self._registry.taken_by(number)
+        missing = self._due & ~kept
         self._summary["steps_marked"] = float(self._due.sum())
         for cause, excused in self._excused.items():
             self._summary[f"steps_{cause}"] = float((missing & excused).sum())
@@ -156,6 +165,11 @@ class Marks(BaseChecker):
                 self.fail(
                     f"the final model lacks {lost.sum()} of its steps, of which {merged} were merged", number
                 )
+
+    def _in_head(self, number: int) -> Steps:
+        """Return the steps in a machine's last merge, which it may adopt only when its current step ends."""
+        node = self.world.machines[number].weights_node
+        return self._in_record.get(node.mode.merger.head if node else b"", self._adopted[number])
 
     def summary(self) -> dict[str, float]:
         return self._summary

@@ -235,8 +235,8 @@ class FinalAgreement(BaseChecker):
             for number in self.world.core
             if self.world.machines[number].honest
         )
-        if not combines_branches(self.world.spec):
-            core = _without_finished_minority(core)
+        apart = finished_apart(self.world)
+        core = [(machine, node) for machine, node in core if machine.number not in apart]
         heads = {node.mode.merger.head for _, node in core}
         weights = {head_and_weights(node) for _, node in core if not _adopts_between_long_steps(node)}
         if complete and len(heads) == 1 and len(weights) <= 1:
@@ -263,27 +263,27 @@ class FinalAgreement(BaseChecker):
         return ", ".join(views) or "no core node is running"
 
 
-def _without_finished_minority(
-    core: list[tuple[MachineView, WeightsNode]],
-) -> list[tuple[MachineView, WeightsNode]]:
-    """While most members are unfinished, leave out those that have finished on a branch that a minority decided."""
-    unfinished = [(machine, node) for machine, node in core if not node.mode.has_final_merge()]
-    if 2 * len(unfinished) <= len(core):
-        return core
-    chain = unfinished[0][1].mode.merger.chain
+def finished_apart(world: WorldView) -> set[int]:
+    """Return the core members that wait for the others' final merge, having finished on a minority's branch."""
+    if combines_branches(world.spec):
+        return set()
+    modes = {number: node.mode for number in world.core if (node := world.machines[number].weights_node)}
+    unfinished = [mode.merger.chain for mode in modes.values() if not mode.has_final_merge()]
+    if 2 * len(unfinished) <= len(modes):
+        return set()
 
-    def has_split_off(own: MergeChain) -> bool:
-        apart = (each for each in own.records() if not chain.holds(record_hash(each.record)))
+    def has_split_off(chain: MergeChain) -> bool:
+        apart = (each for each in chain.records() if not unfinished[0].holds(record_hash(each.record)))
         return any(
-            (round_ := own.round_after(each.record.parent)) and not has_majority(each, round_)
+            (round_ := chain.round_after(each.record.parent)) and not has_majority(each, round_)
             for each in apart
         )
 
-    return [
-        (machine, node)
-        for machine, node in core
-        if not (node.mode.has_final_merge() and has_split_off(node.mode.merger.chain))
-    ]
+    return {
+        number
+        for number, mode in modes.items()
+        if mode.has_final_merge() and has_split_off(mode.merger.chain)
+    }
 
 
 def _adopts_between_long_steps(node: WeightsNode) -> bool:
