@@ -55,7 +55,7 @@ from gossamer.netsim.scenario import (
 )
 
 SCENARIO, OTHER_SCENARIOS = "long-swarm-test", ("adaptive-swarm-test", "swarm-test")
-SEEDS = "22120:22220"
+SEEDS = "22220:22320"
 """Each release takes a new range, because seeds that have prompted fixes say little about the remaining bugs."""
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
