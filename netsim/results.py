@@ -40,7 +40,7 @@ METRICS = {
     "forks": "branches that arose",
     "combinations": "merges that combined two branches",
     "steps_marked": "steps before the liveness phase that left a mark in the weights",
-    "steps_unsaved": "marked steps that a crash lost before any merge or checkpoint",
+    "steps_unsaved": "marked steps that a crash or a hung step lost before any merge or checkpoint",
     "steps_dropped": "marked steps lost with a dropped branch",
     "steps_rejected": "marked steps that the defenses rejected or rolled back",
     "steps_late": "marked steps that missed the final merge",

@@ -24,7 +24,7 @@ REPORT_ERROR_MAX = 0.05
 
 
 class Marks(BaseChecker):
-    """Each step that the core took before the liveness phase is in its final weights, unless one of ``CAUSES`` applies.
+    """Each step that the core took before the liveness phase is in its last merge, unless one of ``CAUSES`` applies.
 
     In a run that combines branches, a fork is no such cause. In any other, the member must have reported the loss.
     """
