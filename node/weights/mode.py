@@ -24,7 +24,7 @@ from gossamer.gossip.membership.states import STALE, STUCK
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.merger import Merger
-from gossamer.gossip.merge.messages import VotingStatus
+from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.storage import best_of
@@ -452,7 +452,7 @@ class WeightsMode:
         """
         self.exchanges.problem = ""
         if (head := self.merger.head_record) and head.record.contributors:
-            self._scale_with(self.recipe.weighting.for_scaling(head.record))
+            self._scale_with(head.record)
         self.node.publish_heartbeat()
         self.node.changed.notify()
         if (adopted := self.merger.chain.get(self.merge_host.head)) is not None:
@@ -475,9 +475,12 @@ class WeightsMode:
         ):
             log.info("daily costs", sent=costs.sent, written=costs.written, brief=[("per day", str(costs))])
 
-    def _scale_with(self, weights: Sequence[int]) -> None:
-        if scales_with_swarm(self.node.spec):
-            self.swarm_gain.merged(weights, self.trainer.step)
+    def _scale_with(self, record: MergeRecord) -> None:
+        spec, weighting = self.node.spec, self.recipe.weighting
+        weights = weighting.for_scaling(record)
+        if scales_with_swarm(spec):
+            share = weighting.leading_share(record) if spec.counts_steps_equally else 0.0
+            self.swarm_gain.merged(weights, self.trainer.step, share)
         self._overshoot.merged(weights)
 
     async def _add_to_curve(self, *, is_new: bool = True) -> None:

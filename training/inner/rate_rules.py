@@ -49,16 +49,22 @@ def count_layers(names: Iterable[str]) -> int:
 
 
 def rate_factors(
-    model: ModelScale, *, step_tokens: int = 512, steps: int = 1, trains_a: bool = True, small_step: int = 512
+    model: ModelScale,
+    *,
+    step_tokens: int = 512,
+    steps: int = 1,
+    trains_a: bool = True,
+    from_small_steps: bool = False,
 ) -> RateFactors:
-    """Whitened rates grow with steps of more than ``small_step`` tokens."""
+    """Whitened rates grow with the step: at all sizes with ``from_small_steps``, and otherwise above 512 tokens."""
     for_weights = math.pow(model.magnitude / USUAL_MAGNITUDE, 1.4)
     shallowness = min(1, 6 / model.layers)
     tokens = min(step_tokens, 2048)
     for_model = for_weights * math.sqrt(320 / model.width) * math.pow(shallowness, 0.75)
     adamw = _clamped(for_model * math.pow(tokens / 128, 0.25), 1.0, RATE_FACTOR_MAX)
+    for_step = tokens / 128 if from_small_steps else max(1, tokens / 512)
     # Noise adds up in A and in B, so its effect on their product grows in proportion to the length of the run.
-    for_run = math.pow(max(1, tokens / small_step) * min(1, 1000 / steps), 0.25)
+    for_run = math.pow(for_step * min(1, 1000 / steps), 0.25)
     whitened = _clamped(0.87 * for_weights * math.pow(shallowness, 0.25), 0.4, WHITENED_FACTOR_MAX)
     # B's rate relies on A growing far beyond its initial values.
     b = for_run * whitened if trains_a else adamw
@@ -73,7 +79,7 @@ def rate_factors_in_run(spec: RunSpec, model: ModelScale) -> RateFactors:
         step_tokens=spec.train.batch * (spec.train.accumulate or 1) * spec.model.context,
         steps=spec.train.steps,
         trains_a=not (spec.lora and spec.lora.freeze_a),
-        small_step=128 if spec.rules.scales_rate_from_small_steps else 512,
+        from_small_steps=spec.rules.scales_rate_from_small_steps,
     )
 
 

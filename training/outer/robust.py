@@ -86,6 +86,8 @@ class Limits:
     """The norm to which pseudo-gradients are clipped, in medians."""
     lead_max: float
     """The largest factor on that norm that a member's token count can justify."""
+    tokens_max: float
+    """The token count that is believed in stretching the average, in medians."""
     opposition_max: float
     """The negative agreement that is tolerated, as a multiple of the majority's positive one."""
     probation: float
@@ -98,11 +100,15 @@ class Limits:
     """True if a fast member need not agree with the others to be as long as that many independent steps are."""
 
 
-AMONG_FRIENDS = Limits(clip=1.5, lead_max=LEAD_AMONG_FRIENDS, opposition_max=0.6, probation=12)
+AMONG_FRIENDS = Limits(
+    clip=1.5, lead_max=LEAD_AMONG_FRIENDS, tokens_max=LEAD_AMONG_FRIENDS, opposition_max=0.6, probation=12
+)
 """Once the model has learned what members have in common, one with unusual data pulls against the others, and harder
 than they do. Leaving it out or clipping it then makes the model forget that data.
 """
-AMONG_STRANGERS = Limits(clip=1.0, lead_max=LEAD_AMONG_STRANGERS, opposition_max=0.0, probation=math.inf)
+AMONG_STRANGERS = Limits(
+    clip=1.0, lead_max=2, tokens_max=LEAD_AMONG_STRANGERS, opposition_max=0.0, probation=math.inf
+)
 """An attacker could pose as such a member, or as a fast one, so a run that strangers can join gives up on both."""
 
 
@@ -169,7 +175,7 @@ def robust_average(
         averaged = (norms if inputs == unjudged else span_norms(inputs, spans, count))[:, -1]
         norms = np.column_stack([clipped, scale * averaged])
         if rule.counts_steps:
-            tokens = [min(contributors[i].tokens, weights[i] * rule.limits.lead_max / 2) for i in kept]
+            tokens = [min(contributors[i].tokens, weights[i] * rule.limits.tokens_max / 2) for i in kept]
             correction = _stretched_correction(norms, shares, tokens, spans, rule.correction)
         else:
             tokens = [weights[index] * judgement.factors[index] for index in kept]

@@ -94,9 +94,13 @@ class SwarmGain:
         self._merged_step: int | None = None
         self._interval = 0
 
-    def merged(self, weights: Sequence[int], step: int) -> None:
-        """Record that a merge with these averaging ``weights`` was adopted at ``step``."""
-        self._gain = math.sqrt(min(effective_contributors(weights), CONTRIBUTORS_MAX))
+    def merged(self, weights: Sequence[int], step: int, leading_share: float = 0.0) -> None:
+        """Record that a merge with these averaging ``weights`` was adopted at ``step``.
+
+        The swarm's batch is only ``1 / leading_share`` times that of its fastest member, which limits the gain.
+        """
+        contributors_max = 1 / max(leading_share, 1 / CONTRIBUTORS_MAX)
+        self._gain = math.sqrt(min(effective_contributors(weights), contributors_max))
         self._interval = 0 if self._merged_step is None else step - self._merged_step
         self._merged_step = step
 

@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 16, 2
-"""A member's token count is believed up to this many times the median."""
+LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 16, 4
+"""The stretch believes a member's token count up to this many times the median."""
 
 
 def equal_weights(weights: Sequence[int]) -> list[int]:

@@ -29,7 +29,7 @@ class RecipeRules:
     scales_rate_with_depth: bool = True
     """The learning rate of adapters depends on the number of layers."""
     scales_rate_from_small_steps: bool = True
-    """Whitened rates grow with the step from 128 tokens on, instead of from 512."""
+    """Whitened rates grow with the step at all sizes, instead of only above 512 tokens."""
     keeps_head_from_muon: bool = True
     """AdamW trains the untied output head of a Hugging Face model."""
 
@@ -46,6 +46,8 @@ class RecipeRules:
     """Whole and sharded data share their refusals and their held-out rule, which keeps overlapping records together."""
     extends_epochs: bool = True
     """A swarm may read more of its shared data than one machine would."""
+    reading_lead_among_strangers: int = 8
+    """A stranger's reading counts toward the epochs with at most this many times the median speed."""
     has_mixtures: bool = True
     has_shares: bool = True
     """The run waits for each member's share of the data."""
@@ -93,6 +95,7 @@ _THIRD = replace(
     counts_steps_equally=False,
     scales_rate_from_small_steps=False,
     extends_epochs=False,
+    reading_lead_among_strangers=4,
     economizes_downloads=False,
     has_unified_reader=False,
     has_mixtures=False,

@@ -15,9 +15,8 @@ from torch import Tensor
 
 from benchmarks.one_byte.fine_tuning.data import KINDS, data_file
 from benchmarks.quality.lockstep import with_overrides
-from gossamer.node.base.base import spec_based_on
+from gossamer.node.base.base import model_from_hub, spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
-from gossamer.node.downloads import hub
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.training.data.location import DataLocation
@@ -120,9 +119,7 @@ def _based(model: str) -> tuple[RunSpec, Pretrained, Path]:
         name=name, revision=revision, lora=LoraSpec(), context=defaults.CPU_SHORT_CONTEXT
     )
     spec = RunSpec(name="compared", init="shared", model=section)
-    if hub.downloaded(name, revision) is None:
-        trio.run(spec_based_on, spec, None)
-    folder = hub.downloaded(name, revision)
+    _, folder = trio.run(model_from_hub, spec, section)
     return trio.run(spec_based_on, spec, folder), Pretrained.read(folder), folder
 
 

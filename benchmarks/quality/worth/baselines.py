@@ -66,7 +66,9 @@ class Rival:
         best = self.tuned()
         losses = {1.0: self.loss(best, seed)}
         shift = losses[1.0] - self.loss(best)
-        for length in SHORTER if around > losses[1.0] else LONGER:
+        # One machine gains little from a second epoch, which would inflate the worth.
+        longer = () if self._row.workload.conversations else LONGER
+        for length in SHORTER if around > losses[1.0] else longer:
             losses[length] = self.loss(replace(best, length=length)) + shift
             if min(losses.values()) <= around <= max(losses.values()):
                 break

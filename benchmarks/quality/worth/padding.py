@@ -10,6 +10,7 @@ from unittest import mock
 
 from torch import Tensor
 
+from gossamer.gossip.blobs import push
 from gossamer.training.codecs.codec import BlockCodec, check_size
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.kernels import PackedValues
@@ -52,3 +53,8 @@ def padded_updates(factor: float) -> AbstractContextManager[object]:
     """Return a context in which new nodes pad their pseudo-gradients and updates by ``factor``."""
     padded = {name: PaddedCodec(codec, factor) for name, codec in UPDATE_CODECS.items() if factor > 1}
     return mock.patch.dict(UPDATE_CODECS, padded)
+
+
+def scaled_pushes(divisor: int) -> AbstractContextManager[object]:
+    """Return a context in which merges that are scaled down by ``divisor`` are pushed only if the real ones are."""
+    return mock.patch.object(push, "PUSH_BYTES_MAX", push.PUSH_BYTES_MAX // divisor)

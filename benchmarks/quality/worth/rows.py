@@ -93,7 +93,7 @@ PUBLISHED_ROWS = (
     _on_gpus(LONG, 1, 2, 3, 6),
     _on_gpus(LONG, 1, 6, 6),
     _on_gpus(LONG, 1, 6),
-    replace(_on_gpus(SHORT, 1, 6, 6), is_public=True),
+    replace(_on_gpus(LONG, 1, 6, 6), variant="public", is_public=True, seeds=(1,)),
     _on_gpus(SECOND_MODEL, 1, 6, 6),
     _on_gpus(SHORT, 1, 1, 1, 1, step_tokens=512),
 )

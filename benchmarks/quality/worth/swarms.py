@@ -9,7 +9,7 @@ import msgspec
 
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.padding import padded_updates
+from benchmarks.quality.worth.padding import padded_updates, scaled_pushes
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import miniature, miniature_spec, task_of, trainer_of
@@ -34,7 +34,10 @@ def train(row: Row, spec: RunSpec) -> Outcome:
     trainers = [
         trainer_of(row.workload, spec, task, peer=peer) for task, peer in zip(tasks, peers, strict=True)
     ]
-    with padded_updates(row.merged_values / row.link_divisor / trainers[0].layout.total):
+    with (
+        padded_updates(row.merged_values / row.link_divisor / trainers[0].layout.total),
+        scaled_pushes(row.link_divisor),
+    ):
         result = train_swarm(
             spec,
             trainers,
@@ -52,7 +55,7 @@ def train(row: Row, spec: RunSpec) -> Outcome:
 def _probe_digest(row: Row) -> bytes:
     """Return the digest of a miniature swarm with the row's recipe, whose members differ in speed."""
     tiny, spec = miniature(row.workload), miniature_spec(row.workload, row.spec(1))
-    return probe_digest(_probe, Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0, 0.5, 0.1)), spec)
+    return probe_digest(_probe, Row(workload=tiny, variant="", title="", speeds=(1.0, 0.2, 0.2, 0.1)), spec)
 
 
 def _probe(row: Row, spec: RunSpec) -> tuple[float, ...]:

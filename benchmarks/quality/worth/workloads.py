@@ -21,8 +21,7 @@ from benchmarks.quality.untrained_model import TINY, model_folder
 from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from benchmarks.quality.worth.reduced_task import ReducedTask
 from gossamer.netsim.run.trained_swarm import MeasuredTrainer
-from gossamer.node.base.base import spec_based_on
-from gossamer.node.downloads import hub
+from gossamer.node.base.base import model_from_hub, spec_based_on
 from gossamer.training.data.corpus import Corpus
 from gossamer.training.data.location import DataLocation
 from gossamer.training.data.windows import IGNORE_INDEX
@@ -103,8 +102,8 @@ SECOND_MODEL = replace(
         lora=LoraSpec(),
         context=32,
     ),
-    conversations=45,
-    evaluated_bytes=16 << 10,
+    conversations=150,
+    evaluated_bytes=32 << 10,
 )
 CODE_14M = Workload(
     name="14m-code", title="pythia-14m, LoRA, code", model=_pythia(lora=True), source="stdlib", steps=200
@@ -244,14 +243,7 @@ def _base_of(model: HuggingFaceSpec) -> tuple[HuggingFaceSpec, Pretrained, Path]
     """Return ``model`` with its hashes, its files and their folder. A model without a name is the tiny one."""
     huggingface.libraries()  # Turns progress bars off.
     spec = RunSpec(name="worth", init="shared", model=model)
-    if model.name is UNSET:
-        folder: Path | None = model_folder(TINY, 1)
-    else:
-        assert isinstance(model.revision, str)
-        if hub.downloaded(model.name, model.revision) is None:
-            trio.run(spec_based_on, spec, None)
-        folder = hub.downloaded(model.name, model.revision)
-    assert folder is not None
+    folder = model_folder(TINY, 1) if model.name is UNSET else trio.run(model_from_hub, spec, model)[1]
     based = trio.run(spec_based_on, spec, folder).model
     assert isinstance(based, HuggingFaceSpec)
     return based, Pretrained.read(folder), folder

@@ -58,17 +58,31 @@ class Weighting:
         return {each.peer for each in standings if self.rewards_agreement and is_proven(each)}
 
     def for_scaling(self, record: MergeRecord) -> list[int]:
-        """Return the weights that learning rates adapt to. In a robust run, only accepted ones of full weight count."""
+        """Return the weights that learning rates adapt to."""
         if record.combines:
             return [1]
-        counted = record.contributors
-        if record.review:
-            rejected = rejected_by(record.review.verdicts)
-            full = self.proven(record.review.standings).union(entry.peer for entry in record.roster)
-            counted = [
-                each for i, each in enumerate(counted) if i not in rejected and each.peer in full
-            ] or counted
-        return capped_weights([each.weight for each in counted], ignore_idle=self.ignores_idle)
+        return capped_weights([each.weight for each in self._full(record)], ignore_idle=self.ignores_idle)
+
+    def leading_share(self, record: MergeRecord) -> float:
+        """Return the largest share of the tokens that a member has which agrees with the others, or 0.
+
+        Its count is not capped, because a false one can only lower the learning rates to those of one machine.
+        """
+        standings = record.review.standings if record.review else []
+        agreeing = {each.peer for each in standings if each.agreement > 0}
+        counted = self._full(record)
+        lead = max((each.weight for each in counted if each.peer in agreeing), default=0)
+        return lead / sum(each.weight for each in counted)
+
+    def _full(self, record: MergeRecord) -> Sequence[Contribution]:
+        """Return the accepted contributions of full weight, or all if there are none."""
+        if not record.review:
+            return record.contributors
+        rejected = rejected_by(record.review.verdicts)
+        full = self.proven(record.review.standings).union(entry.peer for entry in record.roster)
+        return [
+            each for i, each in enumerate(record.contributors) if i not in rejected and each.peer in full
+        ] or record.contributors
 
     def _believed(self, contributors: Sequence[Contribution], capped: Sequence[int]) -> list[int]:
         return [

@@ -20,8 +20,8 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
-LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 100, 4
-"""A member counts with at most this many times the median speed."""
+LEAD_AMONG_FRIENDS = 100
+"""A friend counts with at most this many times the median speed."""
 
 
 class EpochLimit:
@@ -31,7 +31,9 @@ class EpochLimit:
         self._batch = sequences_per_step(spec)
         self._shared = shared
         self._sequences = sequences
-        self._lead_max = LEAD_AMONG_STRANGERS if spec.merge.newcomers else LEAD_AMONG_FRIENDS
+        self._lead_max = (
+            spec.rules.reading_lead_among_strangers if spec.merge.newcomers else LEAD_AMONG_FRIENDS
+        )
         self._total = spec.train.steps
         self._counted: dict[PeerId, float] = {}
         """For each member, the sequences that it had read when first seen, plus those counted since."""

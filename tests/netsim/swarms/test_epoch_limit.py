@@ -1,6 +1,7 @@
 """A run with shared data ends once its epochs are read, however many members it has and whenever they come."""
 
 import random
+import statistics
 from functools import partial
 
 import pytest
@@ -13,7 +14,7 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.node.weights.pacing.epoch_limit import LEAD_AMONG_STRANGERS, EpochLimit
+from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.shares import Reading
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
@@ -27,10 +28,10 @@ STEPS, BATCH, STEP_S = 600, 4, 0.5
 SEQUENCES = STEPS * BATCH
 
 
-def spec_with(epochs, more=""):
+def spec_with(epochs, more="", recipe=LATEST):
     return parse_run_spec(f"""
 name = "shared"
-recipe = {LATEST}
+recipe = {recipe}
 train = {{ steps = {STEPS}, batch = {BATCH} }}
 exchange.every_steps = 10
 merge.wait_s_max = 10
@@ -115,6 +116,27 @@ def test_a_swarm_reads_more_in_proportion_to_its_added_speed(speeds, most, epoch
     assert 0.97 <= len(seen) / SEQUENCES / epochs <= 1.1
 
 
+def test_all_the_reading_of_a_fast_stranger_counts():
+    seen = read_in(for_strangers(spec_with(1)), [3, 0.5, 0.5])
+    assert 0.98 <= len(seen) / SEQUENCES <= 1.1
+
+
+@pytest.mark.parametrize(("recipe", "batches"), [(3, 8 / 3), (LATEST, 4 / 3)])
+def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one(recipe, batches):
+    gains = []
+
+    async def script(world):
+        nodes = await world.start_all()
+        await trio.sleep(3)
+        for _ in range(6):
+            await trio.sleep(1)
+            gains.extend(node.mode.trainer.swarm_gain for node in nodes)
+        return nodes
+
+    read_in(spec_with(1, recipe=recipe), [12, 2, 2], script)
+    assert statistics.median(gains) == pytest.approx(batches**0.5, abs=0.15)
+
+
 def test_members_come_and_go_and_the_founder_leaves():
     async def script(world):
         await world.start(0)
@@ -174,8 +196,9 @@ def test_the_time_remaining_counts_all_members():
     read_in(spec_with(1), [1] * 4, script)
 
 
-def test_a_false_report_counts_for_a_bounded_speed():
-    limit = EpochLimit.of(for_strangers(spec_with(1)), SEQUENCES)
+@pytest.mark.parametrize(("recipe", "lead"), [(3, 4), (LATEST, 8)])
+def test_a_false_report_counts_for_a_bounded_speed(recipe, lead):
+    limit = EpochLimit.of(for_strangers(spec_with(1, recipe=recipe)), SEQUENCES)
 
     def reading(peer, read, steps_per_s):
         return Reading(
@@ -186,5 +209,5 @@ def test_a_false_report_counts_for_a_bounded_speed():
         honest = [reading(peer, second * BATCH, 1.0) for peer in "ab"]
         lies = [reading(peer, second * 10**9, 1e9) for peer in ("voter", *"wxyz")]
         limit.update([*honest, *lies], reached_step=0, now_s=second, newcomers=set("wxyz"))
-    assert limit.step == pytest.approx(10 * (2 + 5 * LEAD_AMONG_STRANGERS))
-    assert limit.steps_per_s == pytest.approx(2 + 5 * LEAD_AMONG_STRANGERS)
+    assert limit.step == pytest.approx(10 * (2 + 5 * lead))
+    assert limit.steps_per_s == pytest.approx(2 + 5 * lead)

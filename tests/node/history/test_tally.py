@@ -3,6 +3,8 @@
 import msgspec
 import pytest
 
+from gossamer.gossip.merge.messages import Review
+from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.history import tally
 from gossamer.node.history.tally import MergeCounter
@@ -64,6 +66,19 @@ def test_a_fast_friend_is_credited_with_its_tokens(tokens, believed):
     )
     assert weighting.credited(record, (), ()) == {A: 10, B: 10, C: believed}
     assert sorted(weighting.for_scaling(record)) == [10, 10, 20]  # A false count must not lower the rates.
+
+
+@pytest.mark.parametrize(("agreement", "share"), [(300, 6 / 8), (0, 1 / 8)])
+def test_only_a_member_that_agrees_with_the_others_can_lead(agreement, share):
+    standings = [
+        msgspec.structs.replace(no_standing(peer), agreement=agreement if peer == C else 300)
+        for peer in THREE
+    ]
+    record = branch([], 1, {A: 10, B: 10, C: 60})[0].record
+    record = msgspec.structs.replace(
+        record, review=Review(standings=standings, verdicts=[], signatures=[], rollback_height=0, restores=0)
+    )
+    assert weighting_of(default_run("run")).leading_share(record) == share
 
 
 async def test_late_joiner_counts_only_the_merges_that_it_received():

@@ -49,8 +49,8 @@ def test_long_runs_and_small_batches_get_lower_whitened_rates():
     assert large.b > usual.b
 
 
-@pytest.mark.parametrize(("batch", "ratio"), [(1, 1), (2, 1), (8, 2**0.5), (64, 2**0.5)])
-def test_recipe_4_raises_the_whitened_rates_of_large_steps(batch, ratio):
+@pytest.mark.parametrize(("batch", "ratio"), [(1, 0.5**0.25), (2, 1), (8, 2**0.5), (64, 2**0.5)])
+def test_recipe_4_scales_the_whitened_rates_with_steps_of_any_size(batch, ratio):
     old, new = (
         rate_factors_in_run(spec_of(recipe, f"[model.lora]\n[train]\nbatch = {batch}"), DEEP)
         for recipe in (3, 4)

@@ -1,5 +1,7 @@
 """Every step counts the same, and slow members do not shorten a fast one's progress."""
 
+import math
+
 import pytest
 import torch
 
@@ -78,7 +80,8 @@ def test_a_short_input_that_claims_many_tokens_does_not_hold_the_others_back(spe
 
 def test_a_stranger_gains_nothing_beyond_twice_the_median(spec):
     boasting, *others = merged(for_strangers(spec), [10**7, 1, 1, 1], [7.0, 1, 1, 1], agreement=900)
-    assert [7 * boasting, *others] == pytest.approx([1.19, 0.59, 0.59, 0.59], abs=0.01)
+    assert [7 * boasting, *others] == pytest.approx([1.39, 0.7, 0.7, 0.7], abs=0.01)
+    assert math.hypot(7 * boasting, *others) < 2
 
 
 def test_inputs_that_all_reached_the_minimum_are_not_stretched(spec):
