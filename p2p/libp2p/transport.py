@@ -88,16 +88,19 @@ async def open_libp2p(
         public = public_transport(identity, limits, nursery, transport.meter)
         transport.attach_public_transport(public, private=swarm_key is not None)
         nursery.start_soon(transport.relay_access.close_idle)
-        for listener in listeners:
-            nursery.start_soon(trio.serve_listeners, transport._inbound.accept, [listener])
         for address, relay in relays.items():
             nursery.start_soon(
                 listen_through, transport.relay_access, relay, address, transport.set_reachable
             )
-        if listeners and not announce:
-            nursery.start_soon(transport.follow_interfaces, listeners)
+        serve = partial(trio.serve_listeners, transport._inbound.accept, handler_nursery=nursery)
         try:
-            yield transport
+            # The listeners close first. A peer that redials would take an aborted handshake for a wrong swarm key.
+            async with open_service_nursery() as accepting:
+                for listener in listeners:
+                    accepting.start_soon(serve, [listener])
+                if listeners and not announce:
+                    accepting.start_soon(transport.follow_interfaces, listeners)
+                yield transport
         finally:
             with trio.CancelScope(shield=True):
                 await transport.aclose()

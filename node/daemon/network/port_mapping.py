@@ -146,7 +146,9 @@ class PortMapping:
                 self._lost, self._external_host = False, ""
                 errors = [await self._keep_mapped_with(router) for router in self._routers]
                 self._report()
-                self._log_if_changed("no port forwarded by the router", error="; ".join(errors))
+                self._log_if_changed(
+                    "no port forwarded by the router", error="; ".join(dict.fromkeys(errors))
+                )
                 pause_s = FIRST_RETRY_S if self._lost else min(2 * pause_s, RETRY_S)
                 await trio.sleep(pause_s)
         finally:
