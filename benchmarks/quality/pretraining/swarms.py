@@ -26,7 +26,7 @@ from benchmarks.quality.pretraining.workload import (
     model_folder,
 )
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.padding import padded_updates, scaled_pushes
+from benchmarks.quality.worth.padding import padded_updates, scaled_limits
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.stored_results import probe_digest
 from gossamer.netsim.run.runner import simulating
@@ -83,7 +83,7 @@ class Swarm:
         with (
             simulating(spec.seed),
             padded_updates(REAL_PARAMETERS / PARAMETERS / CLOCK_FACTOR / LINK_FACTOR),
-            scaled_pushes(CLOCK_FACTOR * LINK_FACTOR),
+            scaled_limits(size_divisor=CLOCK_FACTOR * LINK_FACTOR, rate_divisor=LINK_FACTOR),
             # All members sum a part of a large model. This one would have two partitions, and so two busy links.
             mock.patch.multiple(
                 partitions, PARTITIONS_MAX=self.members, PARTITION_VALUES_MIN=1, _ALIGNMENT=256

@@ -5,12 +5,19 @@ Nodes store, hash and transfer the padding like any other bytes, so latency and 
 
 from __future__ import annotations
 
-from contextlib import AbstractContextManager
+from collections.abc import Iterator
+from contextlib import AbstractContextManager, contextmanager
+from dataclasses import replace
+from functools import partial
 from unittest import mock
 
 from torch import Tensor
 
+from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs import push
+from gossamer.gossip.blobs.messages import PUSH_BYTES_MAX
+from gossamer.netsim.run import trained_swarm
+from gossamer.netsim.world.network import open_sim_network
 from gossamer.training.codecs.codec import BlockCodec, check_size
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.kernels import PackedValues
@@ -55,6 +62,14 @@ def padded_updates(factor: float) -> AbstractContextManager[object]:
     return mock.patch.dict(UPDATE_CODECS, padded)
 
 
-def scaled_pushes(divisor: int) -> AbstractContextManager[object]:
-    """Return a context in which merges that are scaled down by ``divisor`` are pushed only if the real ones are."""
-    return mock.patch.object(push, "PUSH_BYTES_MAX", push.PUSH_BYTES_MAX // divisor)
+@contextmanager
+def scaled_limits(*, size_divisor: int, rate_divisor: int) -> Iterator[None]:
+    """Make nodes push and time out as at real size, although merges and bandwidths are divided by these numbers."""
+    limits = replace(
+        DEFAULT_LIMITS, merge_bytes_per_s_min=DEFAULT_LIMITS.merge_bytes_per_s_min // rate_divisor
+    )
+    with (
+        mock.patch.object(push, "PUSH_BYTES_MAX", PUSH_BYTES_MAX // size_divisor),
+        mock.patch.object(trained_swarm, "open_sim_network", partial(open_sim_network, limits=limits)),
+    ):
+        yield

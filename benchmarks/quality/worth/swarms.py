@@ -9,7 +9,7 @@ import msgspec
 
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.padding import padded_updates, scaled_pushes
+from benchmarks.quality.worth.padding import padded_updates, scaled_limits
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import miniature, miniature_spec, task_of, trainer_of
@@ -36,7 +36,7 @@ def train(row: Row, spec: RunSpec) -> Outcome:
     ]
     with (
         padded_updates(row.merged_values / row.link_divisor / trainers[0].layout.total),
-        scaled_pushes(row.link_divisor),
+        scaled_limits(size_divisor=row.link_divisor, rate_divisor=row.link_divisor),
     ):
         result = train_swarm(
             spec,
