@@ -64,7 +64,7 @@ class Weighting:
         return capped_weights([each.weight for each in self._full(record)], ignore_idle=self.ignores_idle)
 
     def leading_share(self, record: MergeRecord) -> float:
-        """Return the largest share of the tokens that a member has which agrees with the others, or 0.
+        """Return the share of the tokens held by the fastest member that agrees with the others, or 0.
 
         Its count is not capped, because a false one can only lower the learning rates to those of one machine.
         """
