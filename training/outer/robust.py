@@ -87,7 +87,7 @@ class Limits:
     lead_max: float
     """The largest factor on that norm that a member's token count can justify."""
     tokens_max: float
-    """The token count that is believed in stretching the average, in medians."""
+    """The cap on a token count when the average is rescaled, in medians."""
     opposition_max: float
     """The negative agreement that is tolerated, as a multiple of the majority's positive one."""
     probation: float

@@ -10,7 +10,7 @@ import math
 from collections.abc import Sequence
 
 LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 16, 4
-"""The stretch believes a member's token count up to this many times the median."""
+"""When the mean is rescaled, a member's token count is capped at this many times the median."""
 
 
 def equal_weights(weights: Sequence[int]) -> list[int]:
