@@ -46,8 +46,9 @@ class LearnerCommands:
             case protocol.ChooseSample():
                 sample = self._sample
                 return protocol.SampleFacts(sample.digest, sample.size, len(sample.pieces), sample.share)
-            case protocol.EvaluatePiece(piece=piece):
-                return self._sample.pieces[piece](self._values(command.uses_buffer)).tolist()
+            case protocol.EvaluatePieces(start=start, stop=stop):
+                values = self._values(command.uses_buffer)
+                return [loss for piece in self._sample.pieces[start:stop] for loss in piece(values).tolist()]
             case protocol.BeginCheckpoint():
                 release_unused()
                 self._parts = iter(learner.snapshot())

@@ -10,7 +10,7 @@ from torch import Tensor
 
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, WeightsSource
-from gossamer.node.trainer.protocol import ChooseSample, Evaluate, EvaluatePiece, SampleFacts
+from gossamer.node.trainer.protocol import ChooseSample, Evaluate, EvaluatePieces, SampleFacts
 
 PIECE_STEPS = 1 / 3
 """The simulator's cost of one piece of the held-out sample, in inner steps: it has no backward pass."""
@@ -35,8 +35,8 @@ class Evaluator:
     async def sample(self) -> SampleFacts:
         return await self.trainer.repeated(lambda: self.trainer.ask(ChooseSample(), SampleFacts))
 
-    async def piece_losses(self, piece: int, values: WeightsSource | None) -> Tensor:
-        """Return the loss of each target in one piece of the sample."""
-        trainer, command = self.trainer, EvaluatePiece(values is not None, piece)
-        cost_s = PIECE_STEPS * trainer.costs.step_s
+    async def piece_losses(self, pieces: range, values: WeightsSource | None) -> Tensor:
+        """Return the loss of each target in ``pieces`` of the sample. No step is taken between them."""
+        trainer, command = self.trainer, EvaluatePieces(values is not None, pieces.start, pieces.stop)
+        cost_s = len(pieces) * PIECE_STEPS * trainer.costs.step_s
         return torch.tensor(await trainer.repeated(lambda: trainer.ask(command, list[float], values), cost_s))

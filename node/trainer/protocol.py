@@ -178,11 +178,12 @@ class SampleFacts(msgspec.Struct, frozen=True):
     share: float
 
 
-class EvaluatePiece(BetweenSteps, frozen=True):
-    """-> list[float]: the losses of one piece of the held-out sample."""
+class EvaluatePieces(BetweenSteps, frozen=True):
+    """-> list[float]: the losses of consecutive pieces of the held-out sample."""
 
     uses_buffer: bool
-    piece: int
+    start: int
+    stop: int
 
 
 class BeginCheckpoint(BetweenSteps, frozen=True):
@@ -266,7 +267,7 @@ class Goodbye(Message, frozen=True):
 
 Command = (
     MapBuffer | Read | Write | Add | Withdraw | Train | Pause
-    | Resolve | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePiece
+    | Resolve | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePieces
     | BeginCheckpoint | NextPart | Restore | UseModel
     | News | Resume | Goodbye
 )  # fmt: skip

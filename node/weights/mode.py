@@ -459,9 +459,7 @@ class WeightsMode:
             self.defense.merged(adopted.record)
         self._report_daily_costs()
         await self._add_to_curve()
-        await self.branches.merged(
-            may_combine=bool(self.merger.rivals.members()) or self.merger.combiner.is_ready
-        )
+        await self.branches.merged(may_combine=self.merger.combiner.needs_rival_weights)
         if not self.has_final_merge() and (self.recipe.adaptive or isinstance(self.schedule.plan(), Train)):
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:

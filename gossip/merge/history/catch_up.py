@@ -37,6 +37,8 @@ is part of the key, so that a peer that corrupts a record cannot stop this node 
 """
 AWAY_PERIODS = 2.0
 """After this many merge periods without a record, the others may rightly have counted this node as absent."""
+YIELD_WAIT_S = 5.0
+"""The other side may count differently and be coming over. Without this wait, the two sides would trade branches."""
 
 Branch = list[CommittedRecord]
 Heads = Mapping[PeerId, bytes]
@@ -272,7 +274,10 @@ class MergeCatchUp:
         # A side whose branch already contains this one has nothing to combine.
         decides = other.decides_over(own) and not supersedes(theirs.head, self._own, rules)
         can_merge = not self._non_voters.stuck.issuperset(other.followers)
-        self._rivals.note_rivals(other.followers, theirs.head, decides=decides and can_merge)
+        has_combined = any(each.record.combines for each in since_fork)
+        self._rivals.note_rivals(
+            other.followers, theirs.head, decides=decides and can_merge, has_combined=has_combined
+        )
 
     # --- other runs -------------------------------------------------------------------------------------------
 
@@ -285,10 +290,12 @@ class MergeCatchUp:
         may_be_ancestor = newest.record.height < self._chain.records()[0].record.height
         if may_be_ancestor and not (is_growing or self._shape.rules.is_last_point(newest.record.point)):
             return
-        # The head may advance during the verification.
-        is_verified = self._should_yield(branch, heads) and await self._verify(branch, is_trusted=True)
-        if is_verified and self._should_yield(branch, heads):
-            await self._move_to(branch, heads)
+        if self._should_yield(branch, heads) and await self._verify(branch, is_trusted=True):
+            await trio.sleep(YIELD_WAIT_S)
+            arrived = {member: head for member, head in self._swarm.heads().items() if self._chain.get(head)}
+            heads = {**heads, **arrived}
+            if self._should_yield(branch, heads):
+                await self._move_to(branch, heads)
 
     def _should_yield(self, branch: Branch, heads: Heads) -> bool:
         own, rules = self._chain.records(), self._shape.rules

@@ -17,6 +17,8 @@ from gossamer.p2p.transport import PeerId
 
 HOLD_S, HOLD_BYTES_PER_S = 120.0, 1 << 16
 """A merge is held back for at most this time, plus that of sending the weights at this rate."""
+LONG_HOLD_FACTOR = 8
+"""A side that has combined an outdated head is only slow. It gets more time, or it would always be too late."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -24,6 +26,8 @@ class _Rival:
     head: BranchHead
     decides: bool
     """True if its side combines the branches."""
+    has_combined: bool
+    """True if its side has done so since the fork."""
 
 
 class Rivals:
@@ -41,8 +45,10 @@ class Rivals:
         """True while this node fetches a branch that it will probably move to, or defer to."""
         self.found = ChangeNotifier()
 
-    def note_rivals(self, peers: Collection[PeerId], head: BranchHead, *, decides: bool) -> None:
-        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides))
+    def note_rivals(
+        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, has_combined: bool
+    ) -> None:
+        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, has_combined))
         self.found.notify()
 
     def _current(self) -> dict[PeerId, _Rival]:
@@ -81,4 +87,5 @@ class Rivals:
             return False
         if self._held[0] != self._chain.head:
             self._held = self._chain.head, trio.current_time()
-        return trio.current_time() < self._held[1] + self._hold_s
+        was_late = any(rival.decides and rival.has_combined for rival in self._current().values())
+        return trio.current_time() < self._held[1] + self._hold_s * (LONG_HOLD_FACTOR if was_late else 1)

@@ -168,6 +168,10 @@ class ProposerRotation:
             or now_s >= self._turn_end_s()
         )
 
+    def has_later_turn_ended(self, ballot: Ballot, now_s: float) -> bool:
+        """Return whether a proposer has preempted ``ballot``, and its turn is over too."""
+        return self._highest is not None and self._highest > ballot and now_s >= self._turn_end_s()
+
     def _turn_end_s(self) -> float:
         """Return when the current proposer's turn ends if it is not heard from again."""
         if self._proposer_lost_s is not None:

@@ -66,6 +66,10 @@ class Attendance:
         alive = frozenset(self._swarm.alive())
         return alive - self._departures.abstaining() - self._guard.expelled(alive) - self._rivals.members()
 
+    def founders(self) -> set[PeerId]:
+        """Return the members that could form a new electorate if no voter is left."""
+        return set(self._swarm.alive()) - self._rivals.members() - (self._non_voters.stuck - {self._local})
+
     def for_proposal(
         self, interrupted_voters: frozenset[PeerId]
     ) -> tuple[frozenset[PeerId], frozenset[PeerId]]:
@@ -87,4 +91,6 @@ class Attendance:
         electorates = round_.voters(absent), interrupted_voters or round_.voters(absent)
         if not all(can_decide(voters, missing) for voters in electorates):
             absent = self.absent(missing)
+        if not round_.voters(absent):
+            alive &= self.founders()
         return alive - absent, frozenset(absent)

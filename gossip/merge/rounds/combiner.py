@@ -55,6 +55,11 @@ class Combiner:
             and not self._rivals.deferred_to()
         )
 
+    @property
+    def needs_rival_weights(self) -> bool:
+        """A branch that has been downloaded is combined even if its members have left meanwhile."""
+        return bool(self._rivals.members()) or self._examining.locked() or self.is_ready
+
     def verdict_on(self, branch: BranchHead) -> Kept | None:
         kept = self._verdicts.get(branch.record)
         is_only_own_finished = self._rules.ranks_as_finished(

@@ -91,7 +91,6 @@ class MergeMember:
         self._chain = context.chain
         self._all_reduce = context.all_reduce
         self._catch_up = context.catch_up
-        self._rivals = context.rivals
         self._host = context.host
         self._signer = context.swarm.signer
         self._local = context.swarm.local
@@ -359,12 +358,19 @@ class MergeMember:
         round_, record = self._chain.current_round, committed.record
         if record.parent == round_.parent:
             self._check_record(record, round_)
-            accepted = self._acceptor(round_).accepted
-            has_accepted = accepted is not None and accepted.record == record
-            if await self._step.commit(round_, committed, has_accepted=has_accepted):
+            if await self._step.commit(
+                round_, committed, agrees=self._agrees_with_electorate(round_, record)
+            ):
                 return
         # The record is for another round, or a minority decided it without this member. Catch-up handles both.
         self._catch_up.hint(peer, record_hash(record))
+
+    def _agrees_with_electorate(self, round_: MergeRound, record: MergeRecord) -> bool:
+        """A commit does not wait for votes that it does not need, so this node may not have had time to accept."""
+        accepted = self._acceptor(round_).accepted
+        if accepted is not None and accepted.record == record:
+            return True
+        return bool(round_.voters(record.absent)) and not self._present(record.absent)
 
     def _check_record(
         self, record: MergeRecord, round_: MergeRound, *, proposer: PeerId | None = None
@@ -426,7 +432,7 @@ class MergeMember:
         return set(peers) - self._attendance.absent(peers, ABSENT_PERIODS_CONFIRMED)
 
     def _check_founders(self, round_: MergeRound, record: MergeRecord) -> None:
-        alive = set(self._swarm.alive()).difference(self._rivals.members(), record.absent)
+        alive = self._attendance.founders().difference(record.absent)
         if not round_.voters(record.absent) and 2 * len(alive & electorate(record, round_)) <= len(alive):
             raise CallRefused("minority", "the record's electorate excludes most of the live members")
 

@@ -117,10 +117,10 @@ class OuterStep:
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
 
-    async def commit(self, round_: MergeRound, committed: CommittedRecord, *, has_accepted: bool) -> bool:
-        """3b. Append the signed record to the chain, unless a minority has decided it without this member."""
+    async def commit(self, round_: MergeRound, committed: CommittedRecord, *, agrees: bool) -> bool:
+        """3b. Append the signed record to the chain, unless a minority has decided it and this member disagrees."""
         check_decided(committed, round_, self._swarm.signer)
-        if is_binding := has_majority(committed, round_) or has_accepted:
+        if is_binding := has_majority(committed, round_) or agrees:
             await self._merger.extend([committed])
         return is_binding
 

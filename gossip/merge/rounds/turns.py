@@ -85,6 +85,7 @@ class ProposerTurns:
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
         self._non_voters = context.non_voters
         self._absent: frozenset[PeerId] = frozenset()
+        self._ballot = Ballot(attempt=0, proposer=self._local)
         self.attempts = 0
         self.failure = ""
         """Why the last attempt of this round failed, unless it only gave way to another."""
@@ -98,10 +99,15 @@ class ProposerTurns:
     def cancel_attempt(self) -> None:
         self._attempt.cancel()
 
-    def stop_waiting_for_absent(self) -> None:
-        """Start over if the running attempt has no quorum without a voter that has since become absent."""
+    def restart_if_blocked(self) -> None:
+        """Start over if the running attempt needs a voter that has since become absent, or was preempted in vain.
+
+        Two attempts that have split the votes would otherwise both wait for a hung member until they time out.
+        """
         newly_absent = self._attendance.for_proposal(self._interrupted_voters)[1] - self._absent
-        if not newly_absent.isdisjoint(self._non_voters.stuck):
+        if newly_absent & self._non_voters.stuck or self._rotation.has_later_turn_ended(
+            self._ballot, trio.current_time()
+        ):
             self.cancel_attempt()
 
     def begin_round(self) -> None:
@@ -209,7 +215,7 @@ class ProposerTurns:
             restore=restore,
             combined=combined,
         )
-        self.attempts, self._absent = self.attempts + 1, absent
+        self.attempts, self._absent, self._ballot = self.attempts + 1, absent, ballot
         outcome: RoundDecided | AttemptFailed | None = None
         with trio.CancelScope() as self._attempt:
             ended = await self._runner.run(proposal)

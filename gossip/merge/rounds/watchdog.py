@@ -51,7 +51,7 @@ class Watchdog:
                 self._rotation.began_s is not None
                 and trio.current_time() > self._rotation.began_s + 2 * HUNG_S
             ):
-                self._turns.stop_waiting_for_absent()
+                self._turns.restart_if_blocked()
                 self._probed_s = trio.current_time()
                 await self._host.wait_responsive()
                 self._probed_s = math.inf

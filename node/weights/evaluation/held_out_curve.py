@@ -37,6 +37,8 @@ from gossamer.training.outer.state import ModelOuterState
 log = structlog.get_logger()
 
 TIMINGS_KEPT = 5
+PIECES_AT_ONCE = 5
+"""This many pieces take less than the two steps for which a merge or a stop waits."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,10 +141,19 @@ class CurveRecorder:
         return self._evaluator is not None and not self._trainer.is_released
 
     async def loss_of(self, weights: Tensor) -> float:
-        """Return the loss of any flat ``weights`` on the sample. Raises TrainerPaused."""
-        async with self._lock:
-            await self._prepare()
-            return (await self._measure(weights, step=0, height=0))[0].point.loss
+        """Return the loss of any flat ``weights`` on the sample. Raises TrainerPaused.
+
+        Other members wait for it, so it takes longer turns than a point of the curve, and does not wait for one.
+        """
+        if not self._lock.locked() or self._sample is None:
+            async with self._lock:
+                await self._prepare()
+        assert self._sample is not None
+        assert self._evaluator is not None
+        pieces = range(self._sample.pieces)
+        turns = [pieces[first : first + PIECES_AT_ONCE] for first in pieces[::PIECES_AT_ONCE]]
+        losses = [await self._evaluator.piece_losses(turn, weights) for turn in turns]
+        return measurement_of(losses, step=0, height=0).point.loss
 
     async def best_weights(self) -> tuple[BestMerge, Tensor]:
         """Return the best merge and its flat weights. Raises GossamerError."""
@@ -237,7 +248,7 @@ class CurveRecorder:
         seconds, parts = 0.0, []
         for piece in range(self._sample.pieces):
             asked_s = trio.current_time()
-            parts.append(await self._evaluator.piece_losses(piece, weights))
+            parts.append(await self._evaluator.piece_losses(range(piece, piece + 1), weights))
             # Waiting for the running slice of inner steps costs no training time.
             seconds += trio.current_time() - max(asked_s, self._slice_ended_s)
         return measurement_of(parts, step=step, height=height), seconds

@@ -13,7 +13,6 @@ from dataclasses import dataclass, field
 from functools import partial
 
 import structlog
-import torch
 import trio
 
 from gossamer.common.errors import GossamerError
@@ -171,8 +170,8 @@ class Backstop:
             self._sample = await self._evaluator.sample()
         weights = None if state is None else partial(self._values.copy_weights, state)
         pieces = range(min(self._sample.pieces, PIECES))
-        losses = [await self._evaluator.piece_losses(piece, weights) for piece in pieces]
-        return torch.cat(losses).double().mean().nan_to_num(nan=math.inf).item()
+        losses = await self._evaluator.piece_losses(pieces, weights)
+        return losses.double().mean().nan_to_num(nan=math.inf).item()
 
     def _report(self, record: MergeRecord, reference: float, merged: float, *, keep_own: bool) -> None:
         harm = f"merge {record.height} raises this node's held-out loss from {reference:.3f} to {merged:.3f}"

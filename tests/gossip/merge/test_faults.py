@@ -330,3 +330,20 @@ async def test_members_that_merely_rest_are_not_warned(autojump_clock, is_routin
         await trio.sleep(20)
         assert any(merger.problem for merger in mergers)
         assert [bool(merger.warning) for merger in mergers] == [not is_routine] * 2
+
+
+async def test_proposers_that_have_split_the_votes_do_not_both_wait_for_a_hung_member(autojump_clock):
+    async with open_world(3) as world:
+        world.due(1)
+        await world.committed(1, within_s=10)
+        stored = trio.Event()
+        world[0].numbers.persist_results = lambda _: stored.wait()
+        world[2].numbers.persist_results = lambda _: trio.sleep_forever()
+        world[0].merger.due(2)
+        await trio.sleep(5)
+        attempts = world[1].merger.statistics().attempts
+        world[1].merger.due(2)
+        await trio.sleep(50)
+        assert world[1].merger.statistics().attempts > attempts
+        stored.set()
+        await world.committed(2, within_s=120)

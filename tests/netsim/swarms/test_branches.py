@@ -10,6 +10,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs.manifests import FOLDER
+from gossamer.gossip.merge.history.rivals import HOLD_S
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
@@ -18,11 +19,13 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.kept_branches import branch_weights
+from gossamer.node.weights.branches.means import BranchMeans
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from tests.conftest import deterministic_run
+from tests.sim.departures import until
 
 SPEC = parse_run_spec(f"""
 name = "branches"
@@ -113,13 +116,16 @@ class Friends:
         await self.agree()
 
     async def split(self, count, seconds):
+        await self.cut(count, seconds)
+        await self.agree()
+
+    async def cut(self, count, seconds):
         peers = [machine.peer for machine in self.world.machines]
         self.world.network.cut(peers[:count], peers[count:])
         self.are_apart = True
         await trio.sleep(seconds)
         self.are_apart = False
         self.world.network.heal()
-        await self.agree()
 
     async def agree(self):
         with trio.fail_after(120):
@@ -285,6 +291,41 @@ def test_a_branch_without_a_friends_data_does_not_remain_the_best_merge():
             assert (curve.problem(), curve.better_merge()) == ("", None)
 
     run(script, [2, 2], loss=lambda own, other: 3 - own / 100)
+
+
+@pytest.fixture
+def slow_comparisons(monkeypatch):
+    """Make the evaluation of two branches outlast the other side's first hold. Returns the members that began one."""
+    compare, began = BranchMeans.compare, []
+
+    async def slowly(means, *arguments, **options):
+        began.append(means._host.local)
+        await trio.sleep(HOLD_S + 40)
+        return await compare(means, *arguments, **options)
+
+    monkeypatch.setattr(BranchMeans, "compare", slowly)
+    return began
+
+
+def test_sides_reunite_although_the_first_combination_is_too_late(slow_comparisons):
+    async def script(friends):
+        await friends.cut(1, 60)
+        await until(lambda: len({mode.merger.head for mode in friends.modes}) == 1, 400)
+        assert len(slow_comparisons) == 2
+
+    run(script, [4, 4], limits=DEFAULT_LIMITS)
+
+
+def test_a_downloaded_branch_is_combined_after_its_member_has_left(slow_comparisons):
+    async def script(friends):
+        await friends.cut(1, 60)
+        await until(lambda: slow_comparisons, 60)
+        other, deciding = sorted(friends.world.machines, key=lambda machine: machine.peer in slow_comparisons)
+        friends.world.power_cut(other.number)
+        await trio.sleep(HOLD_S + 80)
+        assert friends.kept(other.number, deciding.node.mode.merge_host.global_weights) > 0.1
+
+    run(script, [4, 4])
 
 
 def test_a_branch_that_has_diverged_is_not_averaged():

@@ -130,3 +130,17 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
         await until(lambda: contributors(healthy) == 2, 60)
 
     run(script, checked=False)
+
+
+def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: height(world, 0), 60)
+        healthy, hung = [await world.start(number, bootstrap=0) for number in (1, 2)]
+        await until(lambda: contributors(founder) == 3, 60)
+        world.machines[2].compute.suspend()
+        world.machines[0].disk.capacity_bytes, world.fault_free_since_s = 0, None
+        await until(lambda: height(world, 1) > height(world, 0) + 1, 400)
+        assert hung.contact.local not in healthy.mode.merger.chain.current_round.members
+
+    run(script, for_strangers(FRIENDS), machines=3)

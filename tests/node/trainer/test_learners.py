@@ -158,13 +158,14 @@ async def test_evaluating_other_weights_leaves_the_live_ones(learner):
     trained, evaluator = learner.read(), Evaluator(learner, ())
     sample = await evaluator.sample()
     assert await evaluator.loss() == await evaluator.loss(trained) < await evaluator.loss(initial)
-    assert torch.equal(await evaluator.piece_losses(0, None), await evaluator.piece_losses(0, trained))
-    written = await evaluator.piece_losses(0, lambda buffer: buffer.copy_(initial))
-    assert torch.equal(written, await evaluator.piece_losses(0, initial))
-    assert (
-        sum([len(await evaluator.piece_losses(piece, initial)) for piece in range(sample.pieces)])
-        == sample.size
+    assert torch.equal(
+        await evaluator.piece_losses(range(1), None), await evaluator.piece_losses(range(1), trained)
     )
+    written = await evaluator.piece_losses(range(1), lambda buffer: buffer.copy_(initial))
+    assert torch.equal(written, await evaluator.piece_losses(range(1), initial))
+    pieces = [await evaluator.piece_losses(range(n, n + 1), initial) for n in range(sample.pieces)]
+    assert torch.equal(torch.cat(pieces), await evaluator.piece_losses(range(sample.pieces), initial))
+    assert sum(map(len, pieces)) == sample.size
     assert torch.equal(learner.read(), trained)
 
 

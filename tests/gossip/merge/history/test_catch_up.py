@@ -117,6 +117,35 @@ async def test_a_minority_yields_its_longer_branch_to_members_that_merge_no_more
         assert len(world[0].merger.head_record.record.contributors) == count
 
 
+async def test_a_minority_does_not_yield_to_members_that_are_coming_over(autojump_clock):
+    async with open_world(3) as world:
+        await split_with_a_longer_minority_branch(world, 1)
+        own, adoptions = world[2].merger.chain.records(), len(world[2].numbers.adoptions)
+        for member in world.up[:2]:
+            member.merger._catch_up._is_trusted = lambda *_: True
+        world.network.heal()
+        await trio.sleep(30)
+        assert [member.merger.head_record for member in world.up] == [own[-1]] * 3
+        assert len(world[2].numbers.adoptions) == adoptions
+
+
+async def test_newcomers_follow_the_last_voter_although_it_commits_before_they_accept(autojump_clock):
+    async with open_world(4) as world:
+        world.crash(2)
+        world.crash(3)
+        await trio.sleep(4 * PERIOD_S)
+        world.due(1)
+        await world.committed(1, within_s=10)
+        await world.start(2, 3)
+        await world.committed(1, within_s=10)
+        world.crash(1)
+        await trio.sleep(4 * PERIOD_S)
+        world[2].numbers.persist_results = world[3].numbers.persist_results = lambda _: trio.sleep(5)
+        world[0].merger.due(2)
+        await world.committed(2, within_s=30)
+        world.check_agreement()
+
+
 async def test_a_member_keeps_a_branch_whose_many_contributors_are_offline(autojump_clock):
     async with open_world(6) as world:
         for late in (3, 4, 5):
