@@ -8,10 +8,7 @@ from benchmarks.quality.adapters.workloads import SMOLLM2
 from benchmarks.quality.worth.workloads import miniature
 
 
-def test_each_recipe_and_swarm_gets_its_own_loss(capsys):
-    compare(replace(miniature(SMOLLM2), steps=9, name=SMOLLM2.name), seed=1)
-    printed = capsys.readouterr().out
-    losses = dict(re.findall(r"(recipe \d, \w+) members?: (\d+\.\d+)", printed))
-    assert len(losses) == 4
-    assert len(set(losses.values())) > 1
-    assert printed.count("worth") == 2
+def test_each_optimizer_gets_its_own_loss(capsys):
+    compare(replace(miniature(SMOLLM2), steps=9), seed=1)
+    losses = dict(re.findall(r", (\w+): (\d+\.\d+)", capsys.readouterr().out))
+    assert losses["AdamW"] != losses["whitened"]

@@ -7,11 +7,9 @@ from __future__ import annotations
 
 import argparse
 
-from benchmarks.quality.adapters.swarm import final_loss
-from benchmarks.quality.adapters.workloads import SMOLLM2_360M, spec_of
+from benchmarks.quality.adapters.workloads import SMOLLM2_360M, final_loss, spec_of
 from benchmarks.quality.worth.__main__ import set_up_trials
 from gossamer.netsim.run.worth import with_learning_rate
-from gossamer.training.spec.recipe_rules import LATEST
 
 
 def main() -> None:
@@ -19,9 +17,9 @@ def main() -> None:
     parser.add_argument("factors", nargs="*", type=float, default=[0.5, 1.0, 2.0], metavar="FACTOR")
     factors = parser.parse_args().factors
     set_up_trials()
-    spec = spec_of(SMOLLM2_360M, recipe=LATEST, seed=1)
+    spec = spec_of(SMOLLM2_360M, seed=1)
     for factor in factors:
-        loss = final_loss(SMOLLM2_360M, with_learning_rate(spec, factor * spec.optimizer.learning_rate), 1)
+        loss = final_loss(SMOLLM2_360M, with_learning_rate(spec, factor * spec.optimizer.learning_rate))
         print(f"{SMOLLM2_360M.title}, {factor:g} times the default rates: {loss:.3f}", flush=True)
 
 

@@ -1,4 +1,4 @@
-"""The models, their data and the run specs to compare."""
+"""The models to compare, and how one machine trains them."""
 
 from __future__ import annotations
 
@@ -6,8 +6,9 @@ from dataclasses import replace
 
 import msgspec
 
-from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload
+from benchmarks.quality.worth.workloads import HELD_OUT_BYTES, Workload, task_of, trainer_of
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, spec_from_fields
 
 
@@ -41,15 +42,21 @@ SMOLLM2_360M = replace(
 )
 
 
-def spec_of(workload: Workload, *, recipe: int, seed: int, length: int = 1, **optimizer: object) -> RunSpec:
-    """Return the defaults of ``recipe``, except for the keys in ``optimizer``."""
+def spec_of(workload: Workload, *, seed: int) -> RunSpec:
     fields = {
         "name": "adapters",
-        "recipe": recipe,
+        "recipe": LATEST,
         "seed": seed,
         "model": msgspec.to_builtins(workload.model),
         "data": {"source": workload.source, "held_out_bytes": HELD_OUT_BYTES},
-        "optimizer": optimizer,
-        "train": {"steps": length * workload.steps, "batch": workload.batch},
+        "train": {"steps": workload.steps, "batch": workload.batch},
     }
     return spec_from_fields(fields, origin="of the benchmark")
+
+
+def final_loss(workload: Workload, spec: RunSpec) -> float:
+    trainer = trainer_of(workload, spec, task_of(workload, spec, seed=b"%d" % spec.seed))
+    trainer.reader = None
+    while trainer.step < spec.train.steps:
+        trainer.run_slice(1)
+    return trainer.evaluate()
