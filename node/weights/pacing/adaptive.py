@@ -269,7 +269,9 @@ class AdaptivePace:
         """
         point = self._schedule.points_passed
         if point > self._last_point:
-            self._interval_steps = self._step_at(point) - self._step_at(self._last_point)
+            # The point jumps when a node joins or restarts, and when a run ends early.
+            if (self._last_point or merger.head_height == 1) and not self._schedule.is_final(point):
+                self._interval_steps = self._step_at(point) - self._step_at(self._last_point)
             self._last_point = point
         step = self._step_at(point) - self._slack_steps(swarm)
         if not self.epoch_limit and (reader := self._trainer.reader):  # The node may have started paused.

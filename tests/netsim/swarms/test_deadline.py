@@ -55,3 +55,15 @@ def test_run_of_a_released_recipe_refuses_a_deadline():
             (await world.start(0)).mode.request_finish(cancel=False, in_s=60)
 
     assert simulate(script, machines=1, spec=replace(SPEC, recipe=3)) == []
+
+
+def test_early_end_does_not_distort_the_reported_pace():
+    async def script(world):
+        node = await world.start(0)
+        await trio.sleep(60)
+        node.mode.request_finish(cancel=False)
+        await node.mode.wait_finished()
+        await trio.sleep(5)
+        assert 0 < status_of(node).pace.interval_steps <= 30
+
+    assert simulate(script, machines=1, spec=RUN, step_s=2) == []
