@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import math
-from collections import OrderedDict, defaultdict
+from collections import OrderedDict, defaultdict, deque
 from collections.abc import Sequence
+
+import trio
 
 from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.membership.messages import Heartbeat, SignedRegister
@@ -13,6 +15,7 @@ from gossamer.gossip.merge.messages import Ballot, CommittedRecord, MergeRecord
 from gossamer.gossip.merge.paxos.acceptor import AcceptorState
 from gossamer.gossip.merge.rounds.member import PROMISE
 from gossamer.gossip.merge.rules.record import MergeRound, electorate
+from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.node.persistent_state import PATH as NODE_STATE
@@ -133,7 +136,8 @@ class Agreement(BaseChecker):
     record as undecidable.
 
     A promise or acceptance, with all results of the accepted record, is on disk before it is sent, and binds
-    all later incarnations (Lamport, "Paxos Made Simple", 2001, section 2.2).
+    all later incarnations (Lamport, "Paxos Made Simple", 2001, section 2.2). Once a vote in another round has
+    replaced it, it binds only for as long as an absent voter is waited for.
     """
 
     name = "agreement"
@@ -144,6 +148,9 @@ class Agreement(BaseChecker):
         """Parent hash -> record hash -> (the record's ballot, its electorate)."""
         self._acceptor_states: OrderedDict[tuple[int, bytes], AcceptorState] = OrderedDict()
         """(machine, parent hash) -> the latest promise and acceptance."""
+        self._last_round: dict[int, bytes] = {}
+        self._expiring: deque[tuple[float, AcceptorState, int]] = deque()
+        """When each replaced vote stops binding, and its machine."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         chain = node.mode.merger.chain
@@ -184,6 +191,7 @@ class Agreement(BaseChecker):
         chain: MergeChain | None = None,
     ) -> None:
         """Check a new acceptor state. ``chain`` holds the records that precede the accepted one."""
+        self._expire_votes(machine.number, parent)
         before = self._acceptor_states.pop((machine.number, parent), AcceptorState(parent=parent))
         where = f"in round {short_hash(parent)}"
         if ballot_key(state.promised) < ballot_key(before.promised):
@@ -205,6 +213,16 @@ class Agreement(BaseChecker):
         self._acceptor_states[machine.number, parent] = state
         while len(self._acceptor_states) > ROUNDS_TRACKED * len(self.world.machines):
             self._acceptor_states.popitem(last=False)
+
+    def _expire_votes(self, number: int, parent: bytes) -> None:
+        now_s, last = trio.current_time(), self._last_round.get(number, parent)
+        self._last_round[number] = parent
+        if last != parent and (state := self._acceptor_states.get((number, last))):
+            self._expiring.append((now_s + ABSENT_PERIODS * self.world.spec.merge.period_s, state, number))
+        while self._expiring and self._expiring[0][0] < now_s:
+            _, state, voter = self._expiring.popleft()
+            if self._acceptor_states.get((voter, state.parent)) is state:
+                del self._acceptor_states[voter, state.parent]
 
     def _check_results(self, machine: MachineView, record: MergeRecord, chain: MergeChain | None) -> None:
         """Check that an accepted record's results are durable, or can be recomputed from durable blobs.

@@ -7,6 +7,7 @@ import msgspec
 import numpy as np
 import pytest
 import torch
+import trio
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -66,7 +67,7 @@ def world_of(machines: int) -> WorldView:
         )
         for number in range(machines)
     ]
-    return cast(WorldView, SimpleNamespace(machines=made, fault_free_since_s=None, core=()))
+    return cast(WorldView, SimpleNamespace(machines=made, spec=SPEC, fault_free_since_s=None, core=()))
 
 
 @pytest.fixture
@@ -332,7 +333,7 @@ async def test_acceptor_state_never_goes_back(
     assert (failures == []) == valid
 
 
-def test_acceptor_state_is_tracked_per_round_and_member(
+async def test_acceptor_state_is_tracked_per_round_and_member(
     agreement: Agreement, failures: list[FAILURE]
 ) -> None:
     machines = agreement.world.machines
@@ -340,6 +341,19 @@ def test_acceptor_state_is_tracked_per_round_and_member(
     agreement._check_vote(machines[1], RUN, vote(2))
     agreement._check_vote(machines[0], b"x" * 32, vote(0))
     assert failures == []
+
+
+@pytest.mark.parametrize(
+    ("is_replaced", "later_s", "valid"), [(True, 1, False), (True, 600, True), (False, 600, False)]
+)
+async def test_only_a_replaced_vote_expires(agreement, failures, is_replaced, later_s, valid, autojump_clock):
+    machine = agreement.world.machines[0]
+    agreement._check_vote(machine, RUN, vote(3))
+    if is_replaced:
+        agreement._check_vote(machine, b"x" * 32, vote(0))
+    await trio.sleep(later_s)
+    agreement._check_vote(machine, RUN, vote(0))
+    assert (failures == []) == valid
 
 
 async def test_unsynced_promise_is_a_failure(agreement: Agreement, failures: list[FAILURE]) -> None:
