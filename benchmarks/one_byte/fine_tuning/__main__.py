@@ -154,7 +154,7 @@ def main() -> None:
         description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter
     )
     parser.add_argument("table", choices=("alone", "swarm", "links"))
-    parser.add_argument("--model", choices=MODELS, default="distilgpt2")
+    parser.add_argument("--model", choices=MODELS, default="pythia-14m")
     parser.add_argument("--seeds", type=int, nargs="+", default=[1, 2])
     parser.add_argument(
         "--set", action="append", default=[], metavar="KEY=VALUE", help="change the one-byte spec"
