@@ -287,7 +287,7 @@ class MergeCatchUp:
         branch = await self._fetch_to_fork(peer, newest)
         is_growing = any(each.record.parent == earlier_head for each in branch)
         # A head that is older than the retained records may be an ancestor, whose members will catch up.
-        may_be_ancestor = newest.record.height < self._chain.records()[0].record.height
+        may_be_ancestor = all(newest.record.height < each.record.height for each in self._chain.records())
         if may_be_ancestor and not (is_growing or self._shape.rules.is_last_point(newest.record.point)):
             return
         if self._should_yield(branch, heads) and await self._verify(branch, is_trusted=True):
@@ -299,6 +299,8 @@ class MergeCatchUp:
 
     def _should_yield(self, branch: Branch, heads: Heads) -> bool:
         own, rules = self._chain.records(), self._shape.rules
+        if not own:
+            return False  # The branch was given up meanwhile, so this node catches up as a newcomer does.
         if rules.ranks_as_finished(own[-1].record.point) and not rules.ranks_as_finished(
             branch[-1].record.point
         ):

@@ -105,9 +105,8 @@ class ProposerTurns:
         Two attempts that have split the votes would otherwise both wait for a hung member until they time out.
         """
         newly_absent = self._attendance.for_proposal(self._interrupted_voters)[1] - self._absent
-        if newly_absent & self._non_voters.stuck or self._rotation.has_later_turn_ended(
-            self._ballot, trio.current_time()
-        ):
+        is_obsolete = self._rotation.has_later_turn_ended(self._ballot, trio.current_time())
+        if is_obsolete or newly_absent & self._non_voters.stuck:
             self.cancel_attempt()
 
     def begin_round(self) -> None:

@@ -11,7 +11,7 @@ import trio
 from msgspec import structs
 
 from gossamer.common.errors import CallRefused, GossamerError
-from gossamer.gossip.merge.history.catch_up import MergeCatchUp
+from gossamer.gossip.merge.history.catch_up import YIELD_WAIT_S, MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
@@ -127,6 +127,17 @@ async def test_a_minority_does_not_yield_to_members_that_are_coming_over(autojum
         await trio.sleep(30)
         assert [member.merger.head_record for member in world.up] == [own[-1]] * 3
         assert len(world[2].numbers.adoptions) == adoptions
+
+
+async def test_a_member_may_give_up_its_branch_while_it_waits_to_yield(autojump_clock):
+    async with open_world(3) as world:
+        await split_with_a_longer_minority_branch(world, 1)
+        world.network.heal()
+        await trio.sleep(YIELD_WAIT_S)
+        assert world[2].merger.head != world[0].merger.head
+        await world[2].merger.chain.replace_branch([])
+        await trio.sleep(20)
+        assert world[2].merger.head == world[0].merger.head
 
 
 async def test_newcomers_follow_the_last_voter_although_it_commits_before_they_accept(autojump_clock):
