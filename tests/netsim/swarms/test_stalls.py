@@ -21,6 +21,14 @@ def contributors(node):
     return len(node.mode.merger.head_record.record.contributors)
 
 
+async def founder_and_two_volunteers(world):
+    founder = await world.start(0)
+    await until(lambda: height(world, 0), 60)
+    volunteers = [await world.start(number, bootstrap=0) for number in (1, 2)]
+    await until(lambda: contributors(founder) == 3, 60)
+    return founder, *volunteers
+
+
 @pytest.mark.sweep
 @pytest.mark.parametrize("recipe", [LATEST, 3])
 def test_pair_goes_on_without_a_full_disk_and_takes_it_back(recipe):
@@ -56,10 +64,7 @@ def test_pair_goes_on_without_a_hung_device():
 @pytest.mark.system
 def test_volunteers_name_the_only_voter_that_cannot_merge_and_then_replace_it():
     async def script(world):
-        founder = await world.start(0)
-        await until(lambda: height(world, 0), 60)
-        first, second = [await world.start(number, bootstrap=0) for number in (1, 2)]
-        await until(lambda: contributors(founder) == 3, 60)
+        founder, first, second = await founder_and_two_volunteers(world)
         world.machines[0].disk.capacity_bytes, world.fault_free_since_s = 0, None
         await until(lambda: f"overdue: member {founder.contact.local[-8:]}" in first.mode.merger.warning, 160)
         await until(lambda: min(height(world, 1), height(world, 2)) > height(world, 0) + 1, 150)
@@ -134,10 +139,7 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
 
 def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():
     async def script(world):
-        founder = await world.start(0)
-        await until(lambda: height(world, 0), 60)
-        healthy, hung = [await world.start(number, bootstrap=0) for number in (1, 2)]
-        await until(lambda: contributors(founder) == 3, 60)
+        _, healthy, hung = await founder_and_two_volunteers(world)
         world.machines[2].compute.suspend()
         world.machines[0].disk.capacity_bytes, world.fault_free_since_s = 0, None
         await until(lambda: height(world, 1) > height(world, 0) + 1, 400)
