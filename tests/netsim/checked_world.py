@@ -11,7 +11,7 @@ from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.results import Failure
-from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.determinism import SimClock, fast_sleep
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
@@ -79,7 +79,7 @@ def simulate(
     def report(checker: str, what: str, machine: int | None) -> None:
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
-    with deterministic_run(seed):
+    with deterministic_run(seed), fast_sleep():
         trio.run(
             partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s, limits),
             clock=SimClock(),

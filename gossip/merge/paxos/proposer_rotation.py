@@ -112,12 +112,16 @@ class ProposerRotation:
 
     def adopted(self) -> None:
         """Note that the merge was adopted. If the next one is already wanted, it counts as begun."""
-        self.began_s = self._wanted_s if self._wanted_s < math.inf else None
+        self.began_s = self._wanted_s if self.is_wanted else None
 
     def forget_call(self, before_s: float) -> None:
         """Forget a merge that this node does not want, and that no member has called since ``before_s``."""
-        if self._wanted_s == math.inf and self._proposer_heard_s < before_s:
+        if not self.is_wanted and self._proposer_heard_s < before_s:
             self.began_s = None
+
+    @property
+    def is_wanted(self) -> bool:
+        return self._wanted_s < math.inf
 
     def want(self, now_s: float) -> None:
         """Ask for a turn in this round."""
@@ -222,6 +226,9 @@ class ProposerRotation:
         ``alive`` includes this node. ``behind`` is true if it cannot validate the results of a merge yet. The
         ``slow`` members propose last.
         """
+        turn_s = self._ranked_turn_s(parent, alive, now_s, behind, slow)
+        if not self._own_objections:
+            return turn_s
         # An objection to a binding record ends once a majority has proposed it. Members that do not object cannot
         # see that a turn has ended, so they would never get one if a proposer kept trying.
         # Their timeouts may be longer than this node's, so it waits longer each time.
@@ -230,14 +237,14 @@ class ProposerRotation:
             self._proposer_heard_s + self._own_objections * rotation_s,
             self._own_objected_s + TURN_LIMIT_FACTOR * rotation_s,
         )
-        return max(self._ranked_turn_s(parent, alive, now_s, behind, slow), yields_until_s)
+        return max(turn_s, yields_until_s)
 
     def _ranked_turn_s(
         self, parent: bytes, alive: Collection[PeerId], now_s: float, behind: bool, slow: Collection[PeerId]
     ) -> float:
         highest = self._highest
         delay_s = BEHIND_S if behind and len(alive) > 1 else 0.0
-        if self._wanted_s == math.inf:
+        if not self.is_wanted:
             return math.inf
         if highest is None and self.is_unscheduled:
             return self._wanted_s  # Only this node wants the merge, so no other would propose it.

@@ -8,6 +8,7 @@ import math
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.gossip.membership.members import HEARTBEAT_S_MIN
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.auditor import Ask
 from gossamer.gossip.merge.defense.guard import Guard
@@ -39,6 +40,8 @@ from gossamer.p2p.transport import PeerDown, PeerId
 
 TICK_S = 0.5
 """How often a node that waits for its turn checks whether the proposer is still alive."""
+TICKS_PER_WAIT = 40
+"""A distant turn, as in the merge of a large model, is checked less often, but at least once per heartbeat."""
 
 
 class ProposerTurns:
@@ -131,17 +134,27 @@ class ProposerTurns:
             ):
                 self._failed_with = None
                 self._rotation.retry_soon(now_s)
-            behind, slow = self._adopter.is_behind, self._last_to_propose()
-            able = self._attendance.alive() - self._non_voters.stuck
-            at_s = self._rotation.turn_s(self._chain.head, able, now_s, behind=behind, slow=slow)
+            at_s = self._turn_s(now_s)
             wait_s = at_s - now_s if self._departures.own is None else math.inf
             if wait_s <= 0 and not self._may_propose():
                 wait_s = TICK_S
             if wait_s <= 0:
                 await self._propose()
             else:
-                with trio.move_on_after(min(wait_s, TICK_S) if wait_s < math.inf else math.inf):
-                    await self._changed.wait()
+                await self._wait_for_change(wait_s)
+
+    def _turn_s(self, now_s: float) -> float:
+        if not self._rotation.is_wanted:
+            return math.inf
+        able = self._attendance.alive() - self._non_voters.stuck
+        return self._rotation.turn_s(
+            self._chain.head, able, now_s, behind=self._adopter.is_behind, slow=self._last_to_propose()
+        )
+
+    async def _wait_for_change(self, turn_in_s: float) -> None:
+        tick_s = min(max(turn_in_s / TICKS_PER_WAIT, TICK_S), HEARTBEAT_S_MIN)
+        with trio.move_on_after(min(turn_in_s, tick_s) if turn_in_s < math.inf else math.inf):
+            await self._changed.wait()
 
     def _may_propose(self) -> bool:
         if not (self._attendance.is_established(self._local) and self._standby.may_decide()):

@@ -131,7 +131,8 @@ class EarlyStopping:
                 continue
             elif not self._rules.is_last_point(merger.chain.current_round.point):
                 merger.due(self._rules.early_end_point, this_round_only=True)
-            with trio.move_on_after(POLL_S if self._patience or is_announced else SPREAD_VOTES_S):
+            may_stop_soon = is_announced or (self._patience and self._recorder.curve.is_rising)
+            with trio.move_on_after(POLL_S if may_stop_soon else SPREAD_VOTES_S):
                 await self._node.changed.wait()
 
     async def on_final_merge(self, merger: Merger) -> None:

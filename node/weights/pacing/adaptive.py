@@ -49,6 +49,10 @@ from gossamer.node.weights.pacing.stored_shares import StoredShares
 from gossamer.p2p.transport import PeerId
 
 POLL_S_MIN, POLL_S_MAX = 0.02, 1.0
+POLLS_PER_INTERVAL = 20
+"""Where merges are far apart, the members' progress is followed less often than POLL_S_MAX."""
+SPARSE_POLL_S_MAX = 4.0
+"""The interval can shrink at any time, for example when a slow member leaves."""
 SLACK_S, SLACK_POINTS = 2.0, 2
 """How far members' estimates of the run's progress may differ, as a time and in merge points."""
 CATCH_UP_FACTOR = 4.0
@@ -100,7 +104,7 @@ class AdaptivePace:
     # --- the members ------------------------------------------------------------------------------------------
 
     def swarm(self) -> SwarmPace:
-        return self._swarm_with(self.shares.limit)
+        return self._swarm_with(self._members(), self.shares.limit)
 
     def _advance_shares(self, median: MemberProgress) -> MemberProgress:
         self.shares.advance(
@@ -112,11 +116,13 @@ class AdaptivePace:
         )
         return self.shares.limit(median)
 
-    def _swarm_with(self, limit: Callable[[MemberProgress], MemberProgress]) -> SwarmPace:
+    def _swarm_with(
+        self, members: dict[PeerId, MemberPace], limit: Callable[[MemberProgress], MemberProgress]
+    ) -> SwarmPace:
         local = self._contact.local
         is_counted = self._contact.members.is_established(local) or are_all_voters_paused(self._node)
         newcomer = None if is_counted else local
-        swarm = SwarmPace.of(self._members(), every_steps=self._every_steps, newcomer=newcomer, limit=limit)
+        swarm = SwarmPace.of(members, every_steps=self._every_steps, newcomer=newcomer, limit=limit)
         if not 0 < swarm.progress.steps_per_s < self.imposed_steps_per_s:
             return swarm
         # Merge points now pass faster than members take steps, but merges must not.
@@ -148,6 +154,9 @@ class AdaptivePace:
 
     def _own(self) -> MemberPace:
         return MemberPace(self._own_progress(), self._own_interval().seconds)
+
+    def _own_step_s(self) -> float:
+        return MemberPace(self._own_progress(), interval_s=0.0).step_s
 
     def _own_progress(self) -> MemberProgress:
         return MemberProgress(
@@ -241,7 +250,7 @@ class AdaptivePace:
                 self.shares = SharePace(self._node.spec, self._absent.shares)
                 self.epoch_limit, self._skipped, self._last_point = None, 0, 0
             await self._absent.save()
-            swarm = self._swarm_with(self._advance_shares)
+            swarm = self._swarm_with(self._members(), self._advance_shares)
             self._follow_schedule(swarm, merger)
             self._disk.follow(
                 swarm, self._owners(len({*self._contact.swarm.alive()} - paused_members(self._node)))
@@ -258,7 +267,7 @@ class AdaptivePace:
                 # A member that has contributed wants the merge too, in case its proposer dies.
                 step = self._schedule.deadline.limit(swarm.progress.step, trio.current_time())
                 merger.due(self._point_at(step), this_round_only=True)
-            with trio.move_on_after(min(max(wait_s, POLL_S_MIN), POLL_S_MAX) if wait_s > 0 else POLL_S_MAX):
+            with trio.move_on_after(_poll_s(wait_s, swarm.interval_s)):
                 await self._node.changed.wait()
 
     def _follow_schedule(self, swarm: SwarmPace, merger: Merger) -> None:
@@ -337,7 +346,10 @@ class AdaptivePace:
     # --- taking part ------------------------------------------------------------------------------------------
 
     def slow_members(self) -> frozenset[PeerId]:
-        swarm = self.swarm()
+        return self._slow_among(self._members())
+
+    def _slow_among(self, members: dict[PeerId, MemberPace]) -> frozenset[PeerId]:
+        swarm = self._swarm_with(members, self.shares.limit)
         if not self._shape.rules.has_seeders:
             return swarm.slow
         return swarm.slow.union(
@@ -350,8 +362,9 @@ class AdaptivePace:
         return is_newcomer and bool(uplinks.voters) and not uplinks.can_seed(self._uplink() or 0.0)
 
     def slowest_step_s(self) -> float:
-        slow = self.slow_members()
-        return max(member.step_s for peer, member in self._members().items() if peer not in slow)
+        members = self._members()
+        slow = self._slow_among(members)
+        return max(member.step_s for peer, member in members.items() if peer not in slow)
 
     async def takes_part(self, point: int) -> bool:
         swarm, now_s = self.swarm(), trio.current_time()
@@ -376,7 +389,7 @@ class AdaptivePace:
             await self._wait_until(lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
 
     def _has_long_steps(self, swarm: SwarmPace) -> bool:
-        return STEPS_PER_MERGE * self._own().step_s > swarm.tolerated_s
+        return STEPS_PER_MERGE * self._own_step_s() > swarm.tolerated_s
 
     def handover_interval_s(self) -> float:
         """A handover takes a single upload of the contribution, which is a fraction of a merge's traffic."""
@@ -397,7 +410,7 @@ class AdaptivePace:
 
     def _would_miss_end(self, swarm: SwarmPace) -> bool:
         """Return whether the run ends before this node could finish another of its long steps."""
-        return self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < self._own().step_s
+        return self._has_long_steps(swarm) and _eta_s(swarm.progress, 1.0) < self._own_step_s()
 
     # --- training ---------------------------------------------------------------------------------------------
 
@@ -413,7 +426,7 @@ class AdaptivePace:
             swarm = self.swarm()
         elif merger.merges_behind > 1:
             await self._wait_until(
-                lambda: not merger.is_behind, timeout_s=BEHIND_STEP_SHARE * self._own().step_s
+                lambda: not merger.is_behind, timeout_s=BEHIND_STEP_SHARE * self._own_step_s()
             )
         step = int(max(self.shares.rate_step(swarm.progress.step), self._schedule.deadline.step))
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
@@ -431,7 +444,7 @@ class AdaptivePace:
 
     async def _meet_swarm(self, merger: Merger) -> None:
         """Adopt the merges of the last step and, if it is due, contribute. Near the end, await the final merge."""
-        step_s = self._own().step_s
+        step_s = self._own_step_s()
         await self._wait_until(lambda: not merger.is_behind, timeout_s=step_s)
         swarm = self.swarm()
         if merger.is_behind or not self._is_due(swarm):
@@ -453,6 +466,11 @@ class AdaptivePace:
             while not (condition() or self._node.pause.is_wanted):
                 with trio.move_on_after(POLL_S_MIN):
                     await self._node.changed.wait()
+
+
+def _poll_s(due_in_s: float, interval_s: float) -> float:
+    poll_s = min(max(interval_s / POLLS_PER_INTERVAL, POLL_S_MAX), SPARSE_POLL_S_MAX)
+    return min(max(due_in_s, POLL_S_MIN), poll_s) if due_in_s > 0 else poll_s
 
 
 def _eta_s(progress: MemberProgress, point: float) -> float:

@@ -21,10 +21,11 @@ def paused_members(node: Node[Mode]) -> frozenset[PeerId]:
 def are_all_voters_paused(node: Node[Mode]) -> bool:
     """Return whether only newcomers can be training. Their progress then counts, or they could never earn a vote."""
     members = node.contact.members
-    paused = [is_paused(beat) for _, beat, _ in members.latest_heartbeats(trio.current_time())]
-    if members.is_established(node.contact.local):
-        paused.append(node.pause.is_active)
-    return bool(paused) and all(paused)
+    is_voter = members.is_established(node.contact.local)
+    if is_voter and not node.pause.is_active:
+        return False
+    others = members.latest_heartbeats(trio.current_time())
+    return (is_voter or bool(others)) and all(is_paused(beat) for _, beat, _ in others)
 
 
 def counted_heartbeats(node: Node[Mode]) -> Heartbeats:
