@@ -20,6 +20,15 @@ GENERATED_IDS = {
     "custom": "85696ee3487e1a19227677501246318a2cbe4e10a9f13f90f9b2e081b71049f6",
 }
 """The ids that version 0.1.0 gave to the specs that it generated, which are in ``specs/``."""
+RECIPE_4_IDS = {
+    "": "7d6b66c5a5541541f48c1ee301bdd50a",
+    'model.kind = "huggingface"': "5f81f635e7a07da9e36d54418012fbf2",
+    'model.kind = "huggingface"\nmodel.from_scratch = true': "95ea2103f3d0ed4badf15fe452bd62e2",
+    'model.kind = "huggingface"\n[model.lora]': "1a5f17fa8f1d59671349b0753c76d090",
+    "[one_byte]": "b0cafd5f1955ee8412d1da757f327086",
+    'model.kind = "huggingface"\n[model.lora]\n[one_byte]': "af15d9267b28e0e64415a226d3642f4e",
+}
+"""The first halves of the ids that version 0.4.0 gave to specs that leave all other keys to the recipe."""
 
 
 @pytest.fixture(scope="module")
@@ -39,6 +48,12 @@ def test_the_list_is_complete(now):
 def test_specs_generated_by_the_first_version_keep_their_ids(name):
     spec = parse_run_spec((LIST.parent / "specs" / f"{name}.toml").read_text())
     assert run_id(spec).hex() == GENERATED_IDS[name]
+
+
+@pytest.mark.parametrize("keys", RECIPE_4_IDS)
+def test_the_defaults_of_recipe_4_keep_their_ids(keys):
+    spec = parse_run_spec(f'name = "run"\nrecipe = 4\n{keys}')
+    assert run_id(spec).hex().startswith(RECIPE_4_IDS[keys])
 
 
 def test_breaking_changes_are_detected() -> None:

@@ -21,6 +21,12 @@ Each archive holds homes that were stopped midway, their data, and the output of
 * ``done-a`` has a finished run with a result.
 * ``shards-a`` is paused at step 47 of one epoch over the four shards of ``large_records``.
 * ``loop-a`` is the home of a ``gossamer.Swarm`` with ``Adapted`` layers and a parameter that only the optimizer has.
+
+b206fcb is version 0.4.0, with recipe 4. Both of its runs mix two sources of shared data:
+
+* ``scratch-a`` founded a run with ``--from-scratch``, and ``scratch-b`` joined it. Both are paused after merge 12, and
+  have asked for a deadline.
+* ``public-a`` has finished a run with ``--full`` and the rules for strangers.
 """
 
 import contextlib
@@ -41,9 +47,11 @@ from safetensors.torch import load_file
 from torch import nn
 
 from gossamer import Swarm, WhitenedLoRA
+from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.home.folder import Home
 from gossamer.node.model import chat_models
 from gossamer.node.runs.trained_precision import remember_precision, trained_precision
+from gossamer.training.data.notes import read_note, write_note
 from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
@@ -52,6 +60,9 @@ pytestmark = pytest.mark.system
 
 HOMES = Path(__file__).with_name("homes")
 LOG = Path("log")
+DEADLINE_S = 30 * 86_400
+"""Stored deadlines have passed, so they are moved this far into the future."""
+ANY_PORT = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
 
 @pytest.fixture
@@ -70,6 +81,10 @@ def unpack(tmp_path, monkeypatch):
         for pattern in ("runs/*/options.json", "runs/*/base-path", "specs/*.json", "**/origin"):
             for file in home.glob(pattern):
                 file.write_text(file.read_text().replace("/stored/", f"{tmp_path.as_posix()}/"))
+        for note in home.glob("specs/*.origin"):
+            write_note(note, read_note(note, bytes).replace(b"/stored", bytes(tmp_path)))
+        for request in home.glob("runs/*/finish.json"):
+            request.write_text(json.dumps({"at_s": wall_time_s() + DEADLINE_S}))
         for peers in home.glob("runs/*/peers.json"):
             peers.write_text(re.sub(r"/tcp/\d+", f"/tcp/{absent_peer.getsockname()[1]}", peers.read_text()))
         for path in (home, *home.rglob("*")):
@@ -371,3 +386,45 @@ def test_an_own_loop_of_9ad1888(unpack, ask):
         )
     finally:
         swarm.close(wait=False)
+
+
+MERGE_12 = "bdcfbc35e5f4c55a25a674e43d08f79859312dbb1f8b980d97ef3b12e27af1ef"
+
+
+def test_repeating_the_pretraining_command_of_b206fcb_resumes_its_run(unpack, ask):
+    unpack("b206fcb", "scratch-a")
+    stored = stored_status("scratch-a")
+    (base,) = Path("home").glob("runs/*/base/model.safetensors")
+    written_ns = base.stat().st_mtime_ns
+    model = ("--model", "./shape", "--from-scratch", "--steps", "800", "--private")
+    data = ("--data", "prose.jsonl", "--data", "sums.jsonl", "--mix", "75,25", "--share-data")
+    with node(*model, *data, *ANY_PORT) as process:
+        status = status_when(ask, process, lambda now: now["last_merge"] and now["pause"])
+        assert (status["run_id"], status["step"]) == (stored["run_id"], 126)
+        assert exported(ask, "last.safetensors") == MERGE_12
+        ask("resume")
+        status = status_when(ask, process, lambda now: now["step"] > 130)
+        assert_history_is_kept(stored, status)
+        assert list(missing_keys(shape(stored), shape(status))) == []
+    assert base.stat().st_mtime_ns == written_ns
+
+
+def test_a_member_of_b206fcb_recomputes_a_lost_state_from_the_outer_momentum(unpack, ask):
+    unpack("b206fcb", "scratch-b")
+    (last_state,) = Path("home").glob("runs/*/shards/3ebbf1e4*")
+    last_state.unlink()
+    with node(*ANY_PORT) as process:
+        status = status_when(ask, process, lambda now: now["last_merge"] and now["pause"])
+        assert (status["peer"], status["step"]) == (stored_status("scratch-b")["peer"], 125)
+        assert exported(ask, "last.safetensors") == MERGE_12
+
+
+def test_a_finished_public_run_of_b206fcb(unpack, ask):
+    unpack("b206fcb", "public-a")
+    stored = stored_status("public-a")
+    assert exported(ask, "last") == stored["last_merge"]["weights_hash"]
+    with node("--no-train", *ANY_PORT) as process:  # It measures nothing, so its result is the stored one.
+        status = status_when(ask, process, lambda now: now["result"])
+        assert status["run_id"] == stored["run_id"]
+        for key in ("loss_before", "loss_after", "verdict", "tokens", "sources"):
+            assert status["result"][key] == stored["result"][key]
