@@ -47,7 +47,7 @@ GROWTH_MAX = 10
 
 SPEC = """
 name = "soak"
-recipe = 4
+recipe = 5
 [model]
 layers = 1
 width = 32

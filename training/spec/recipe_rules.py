@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-RecipeNumber: TypeAlias = Literal[2, 3, 4]
+RecipeNumber: TypeAlias = Literal[2, 3, 4, 5]
 """The values of a spec's ``recipe``. A spec without that key has recipe 1."""
 
-LATEST: Final = 4
+LATEST: Final = 5
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -88,7 +88,8 @@ class RecipeRules:
         return self is RULES_BY_RECIPE[LATEST]
 
 
-_FOURTH = RecipeRules()
+_FIFTH = RecipeRules()
+_FOURTH = replace(_FIFTH)
 _THIRD = replace(
     _FOURTH,
     has_deadlines=False,
@@ -135,7 +136,7 @@ _FIRST = replace(
     shares_program_state=False,
     projects_frozen_tensors=False,
 )
-RULES_BY_RECIPE: Final = {1: _FIRST, 2: _SECOND, 3: _THIRD, 4: _FOURTH}
+RULES_BY_RECIPE: Final = {1: _FIRST, 2: _SECOND, 3: _THIRD, 4: _FOURTH, 5: _FIFTH}
 
 
 def rules_of(recipe: object) -> RecipeRules:

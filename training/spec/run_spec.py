@@ -92,9 +92,9 @@ class RunSpec(Section, frozen=True):
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
     """The name of the run, shown in status output and swarm listings."""
     recipe: RecipeNumber | UnsetType = UNSET
-    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `4`, as generated
-    specs do; all members then need Gossamer 0.4 or later. With `3` or `2`, the run behaves as in Gossamer 0.3 or
-    0.2, and if omitted, as in Gossamer 0.1.
+    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `5`, as generated
+    specs do; all members then need Gossamer 0.5 or later. With `4`, `3` or `2`, the run behaves as in Gossamer 0.4,
+    0.3 or 0.2, and if omitted, as in Gossamer 0.1.
     """
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """Random seed for the initial weights and the order of batches. Change it to repeat a run with different

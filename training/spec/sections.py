@@ -60,7 +60,7 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     mixed: (
         Annotated[tuple[MixedSourceSpec, ...], Meta(min_length=1, max_length=SOURCES_MAX - 1)] | UnsetType
     ) = UNSET
-    """The sources that are mixed into `data.shared`, as `--mix` writes them. This needs recipe 4."""
+    """The sources that are mixed into `data.shared`, as `--mix` writes them. This needs recipe 4 or later."""
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):

@@ -54,7 +54,8 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     """
     swarm_epochs_max: Annotated[float, Meta(gt=0, le=1e9)] | UnsetType = UNSET
     """A swarm learns less from each token than one machine, so it reads more than `epochs` to reach about the same
-    loss, but at most this many epochs. If omitted, `epochs` holds for any number of members. This needs recipe 4.
+    loss, but at most this many epochs. If omitted, `epochs` holds for any number of members. This needs recipe 4
+    or later.
     """
     size_bytes: Annotated[int, Meta(ge=1, le=SHARED_BYTES_MAX)]
     """The size of the files. A member downloads exactly this much, unless they are streamed."""
