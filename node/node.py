@@ -115,7 +115,7 @@ class Node(Generic[M]):
         """Notified whenever training may be able to continue, or the run may have finished."""
         self.pause = Pause(runtime, options, self.changed)
         self.checkpoints = Checkpoints(disk)
-        trained = learner.layout.total if isinstance(learner, TrainerHandle) else 0
+        trained = learner.size.values if isinstance(learner, TrainerHandle) else 0
         self.write_budget = WriteBudget(options.disk_bytes_per_day_max, trained)
         self.block_list = BlockList(disk, contact.reputation)
         self.blob_server = blobs or open_blobs(transport, disk, options)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from dataclasses import dataclass, replace
 
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.node.weighting import weighting_of
@@ -86,14 +87,14 @@ class Recipe(MergeRules):
             counts_steps=self.spec.counts_steps_equally,
         )
 
-    def shape(self, partitions: Partitions) -> MergeShape:
+    def shape(self, partitions: Partitions, scale: Scale = UNSCALED) -> MergeShape:
         sizes, updates = partitions.sizes, self.updates
-        weights = tuple(FP32.size_bytes(size) for size in sizes)
+        weights = tuple(scale.up(FP32.size_bytes(size)) for size in sizes)
         if updates is None:
             return MergeShape(weights, rules=self)
         by_partition = [
             [
-                codec.size_bytes(size)
+                scale.up(codec.size_bytes(size))
                 for codec in codecs_by_precision(updates.for_partition(partitions, at).codec, size)
             ]
             for at, size in enumerate(sizes)
@@ -103,7 +104,7 @@ class Recipe(MergeRules):
             weights,
             updates=usual,
             closing=tuple(closing) if self.spec.rules.has_closing_merges else (),
-            states=tuple(state_bytes(size, momentum=self.stores_momentum) for size in sizes),
+            states=tuple(scale.up(state_bytes(size, momentum=self.stores_momentum)) for size in sizes),
             turns=partitions.by_fragment if is_streaming(self.spec.outer) else (),
             rules=self,
         )

@@ -2,14 +2,12 @@
 
 from __future__ import annotations
 
+from gossamer.common.size_policy import LARGE_STATE_BYTES, SizePolicy
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.training.inner.trainer import LARGE_WEIGHTS_BYTES
-from gossamer.training.outer.residuals import LARGE_VALUES, residual_writes
+from gossamer.training.outer.residuals import residual_writes
 
 RECORD_BYTES = 32 << 10
 """A merge's promise, acceptance and record, in whole blocks and with the file system's own changes."""
-LARGE_BYTES = 64 << 20
-"""Smaller results are always written in full, unless merges are frequent."""
 WRITTEN_EVERY = 6
 """One in this many large merges is written in full, so a restart replays fewer updates than this."""
 WRITTEN_EVERY_MAX = 32
@@ -20,7 +18,7 @@ def written_every(shape: MergeShape) -> int:
     """Return the number of merges from one full write of the results to the next."""
     if shape.is_frequent:
         return max(WRITTEN_EVERY, min(sum(shape.states) // sum(shape.updates), WRITTEN_EVERY_MAX))
-    return WRITTEN_EVERY if sum(shape.states) >= LARGE_BYTES else 1
+    return WRITTEN_EVERY if sum(shape.states) >= LARGE_STATE_BYTES else 1
 
 
 def merge_writes(shape: MergeShape, owners: int = 2) -> float:
@@ -32,9 +30,9 @@ def merge_writes(shape: MergeShape, owners: int = 2) -> float:
 
 def checkpoint_writes(file_bytes: int, weights_bytes: int) -> int:
     """Return what a checkpoint writes. The trainer first copies large weights into a mapped file."""
-    return file_bytes + (weights_bytes if weights_bytes > LARGE_WEIGHTS_BYTES else 0)
+    return file_bytes + (weights_bytes if SizePolicy.of_weights(weights_bytes).copies_while_training else 0)
 
 
 def best_merge_writes(weights_bytes: int) -> int:
     """Return what a new best merge writes. Large weights are first evaluated from a mapped file."""
-    return weights_bytes * (2 if weights_bytes // 4 > LARGE_VALUES else 1)
+    return weights_bytes * (2 if SizePolicy.of_weights(weights_bytes).spills_buffers else 1)

@@ -106,7 +106,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
         self._credit_step = credit // GRANTS_PER_WINDOW
         """The most bytes that the peer may have read without returning credit."""
         self._bytes_sent = 0
-        self._frame_bytes = FRAME_PAYLOAD_BYTES
+        self.frame_bytes = FRAME_PAYLOAD_BYTES
         self._sending = False
         self._eof_sent = False
         self._writable = trio.lowlevel.ParkingLot()
@@ -194,7 +194,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
             with trio.move_on_after(self._timeout_s) as timeout:
                 while view:
                     await self._wait_credit()
-                    size = min(len(view), self._credit, self._frame_bytes)
+                    size = min(len(view), self._credit, self.frame_bytes)
                     await self._sink.wait_sendable(long=self._is_long_after(size))
                     self._check_open()
                     self._send_frame(view[:size])
@@ -218,7 +218,7 @@ class FlowStream(trio.abc.HalfCloseableStream):
         return self._fits_one_frame(size) and self._sink.sendable(long=self._is_long_after(size))
 
     def _fits_one_frame(self, size: int) -> bool:
-        return size <= self._credit and size <= self._frame_bytes
+        return size <= self._credit and size <= self.frame_bytes
 
     @property
     def is_long(self) -> bool:

@@ -11,13 +11,11 @@ from blake3 import blake3
 
 from gossamer.common.buffers import Data, allocate_buffer
 from gossamer.common.limits import Limits
+from gossamer.common.size_policy import COPIED_DOWNLOAD_BYTES_MAX
 from gossamer.gossip.blobs.manifests import chunk_count, ref_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
-
-COPIED_BYTES_MAX = 64 << 20
-"""A larger interrupted download keeps its whole buffer instead of a copy of its chunks, and resumes in place."""
 
 
 class HolderFailed(Exception):
@@ -75,11 +73,14 @@ class BlobDownload:
         """Save an unfinished download for the next fetch, if any of it is usable."""
         if not self.missing or not (self._partial_chunks or (self.hashes is not None and self.received)):
             return
-        if self.received > COPIED_BYTES_MAX:
-            cache.put(self.ref, self.hashes, self.chunks, self._partial_chunks, buffer=self.buffer)
-        else:
-            # Copy the chunks: views would keep the whole buffer alive.
-            cache.put(self.ref, self.hashes, list(map(bytes, self.chunks)), self._partial_chunks)
+        chunks, buffer = self._saved_chunks()
+        cache.put(self.ref, self.hashes, chunks, self._partial_chunks, buffer=buffer)
+
+    def _saved_chunks(self) -> tuple[list[Data], memoryview | None]:
+        if self.received > COPIED_DOWNLOAD_BYTES_MAX:
+            return self.chunks, self.buffer
+        # Copy the chunks: views would keep the whole buffer alive.
+        return list(map(bytes, self.chunks)), None
 
     @property
     def received(self) -> int:
@@ -112,16 +113,18 @@ class BlobDownload:
     def accept_chunk(self, index: int, sender: PeerId) -> None:
         """Accept the chunk that ``sender`` has written to its buffer. Raises HolderFailed if the hash differs."""
         self._partial_chunks.pop(index, None)
-        chunk = self.chunk_buffer(index)
-        digest = blake3(chunk).digest()
+        digest = self._digest(index)
         if self.hashes is None:
             # The manifest of a single-chunk blob is computed from the chunk instead of being fetched.
             self.accept_manifest(Manifest(size=self.ref.size, chunks=[digest]))
         elif self.hashes[index] != digest:
             raise HolderFailed("hash", f"chunk {index} does not match its hash")
-        self.chunks[index] = chunk
+        self.chunks[index] = self.chunk_buffer(index)
         self.missing -= 1
         self.senders.add(sender)
+
+    def _digest(self, index: int) -> bytes:
+        return blake3(self.chunk_buffer(index)).digest()
 
 
 @dataclass(frozen=True, slots=True)

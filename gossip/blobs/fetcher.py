@@ -81,6 +81,7 @@ class BlobFetcher:
         on_bytes: Callable[[PeerId, float], None] = lambda peer, now_s: None,
     ) -> None:
         self.on_bytes = on_bytes
+        self.new_download: Callable[[BlobRef, list[PeerId]], BlobDownload] = BlobDownload
         self.stalls = StallDetector(limits)
         self.transport = transport
         self.reputation = reputation
@@ -139,7 +140,7 @@ class BlobFetcher:
             raise FetchFailed(f"a blob of {ref.size} bytes, the limit is {self.limits.shard_bytes_max}")
         usable = [peer for peer in holders if not self.reputation.is_blocked(peer)]
         self._rng.shuffle(usable)
-        download = BlobDownload(ref, usable)
+        download = self.new_download(ref, usable)
         download.is_slow = is_slow
         if (saved := self.partial_downloads.take(ref)) is not None:
             download.resume_from(saved)

@@ -26,6 +26,8 @@ from gossamer.gossip.blobs.manifests import (
     FOLDER,
     Blob,
     BlobMissing,
+    ManifestBuilder,
+    chunk_count,
     chunk_size,
     manifest_of,
     path_of,
@@ -121,6 +123,21 @@ class BlobStore:
     def rename_file(self, path: str, to: str) -> None:
         self._file_backed.rename_file(path, to)
 
+    def blob_of(self, data: Data) -> Blob:
+        """Hash ``data`` for ``put``, on any thread. Merges hash through the store, which the simulator scales."""
+        return Blob.of(data)
+
+    def blob_builder(self, size: int) -> ManifestBuilder:
+        """Like ``blob_of``, for ``size`` bytes that arrive in parts."""
+        return ManifestBuilder(size)
+
+    async def _manifest_of(self, data: Data) -> tuple[BlobRef, Manifest]:
+        return await manifest_of(data)
+
+    def _digest(self, ref: BlobRef, index: int, stored: bytes) -> bytes:
+        """Return the hash of a chunk that was read from disk."""
+        return blake3(stored).digest()
+
     async def put(
         self, data: Data | Blob, *, owner: str | None = None, sync: bool = False, volatile: bool = False
     ) -> BlobRef:
@@ -132,7 +149,7 @@ class BlobStore:
         if isinstance(data, Blob):
             blob = data
         else:
-            data_ref, manifest = await manifest_of(data)
+            data_ref, manifest = await self._manifest_of(data)
             blob = Blob(data, manifest, data_ref)
         ref = blob.ref
         await trio.lowlevel.checkpoint()
@@ -227,7 +244,7 @@ class BlobStore:
             data = await self._read(ref, entry, 0, ref.size)
         else:
             data = await self._checked(ref, entry, self._disk.view(path_of(ref)))
-        actual_ref, manifest = await manifest_of(data)
+        actual_ref, manifest = await self._manifest_of(data)
         if actual_ref != ref:
             raise await self._damaged_on_disk(ref, entry)
         if self._entries.get(ref) is entry:
@@ -252,7 +269,7 @@ class BlobStore:
             return await self.get(ref)
         entry, manifest = self._entry(ref), await self.manifest(ref)
         chunk = await self._read(ref, entry, start, size)
-        if blake3(chunk).digest() != manifest.chunks[index]:
+        if self._digest(ref, index, chunk) != manifest.chunks[index]:
             raise await self._damaged_on_disk(ref, entry)
         return chunk
 
@@ -269,8 +286,8 @@ class BlobStore:
 
     async def _manifest_on_disk(self, ref: BlobRef, entry: _Entry) -> Manifest:
         hashes = [
-            blake3(await self._read(ref, entry, start, CHUNK_BYTES)).digest()
-            for start in range(0, ref.size, CHUNK_BYTES)
+            self._digest(ref, index, await self._read(ref, entry, index * CHUNK_BYTES, CHUNK_BYTES))
+            for index in range(chunk_count(ref))
         ]
         manifest = Manifest(size=ref.size, chunks=hashes)
         if ref_of(manifest) != ref:

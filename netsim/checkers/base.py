@@ -13,6 +13,11 @@ from typing import Any, ClassVar, Concatenate, Generic, ParamSpec, Protocol, Typ
 
 import trio
 
+from gossamer.common.buffers import Data
+from gossamer.common.size_policy import Scale
+from gossamer.gossip.blobs.manifests import path_of
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.checkers.contributions import blob_ref_of
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork
@@ -71,6 +76,10 @@ class WorldView(Protocol):
     @property
     def spec(self) -> RunSpec:
         """The spec of the run."""
+
+    @property
+    def scale(self) -> Scale:
+        """The size of the model that the learners stand in for."""
 
     @property
     def fault_free_since_s(self) -> float | None:
@@ -218,6 +227,16 @@ class BaseChecker:
         for machine in self.honest():
             if machine.weights_node is not None:
                 yield machine, machine.weights_node
+
+    def ref_of(self, content: bytes) -> BlobRef:
+        return blob_ref_of(content, self.world.scale)
+
+    def content_of(self, ref: BlobRef) -> Data | None:
+        """Return a blob's content if any running honest node holds it."""
+        for machine, node in self.running():
+            if data := node.store.peek(ref) or machine.disk.peek(path_of(ref)):
+                return data
+        return None
 
     def is_honest(self, peer: str) -> bool:
         if len(self._numbers) != len(self.world.machines):

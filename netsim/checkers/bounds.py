@@ -66,7 +66,7 @@ class Bounded(BaseChecker):
             self._check_store(machine, node)
 
     def _check_store(self, machine: MachineView, node: WeightsNode) -> None:
-        stored = sum(map(len, machine.disk.files_in(FOLDER).values()))
+        stored = sum(machine.disk.size_of(*file) for file in machine.disk.files_in(FOLDER).items())
         quota_bytes = node.store.statistics().quota_bytes
         if stored > quota_bytes:
             self.fail(f"bytes in {FOLDER}/: more than {quota_bytes}", machine.number)

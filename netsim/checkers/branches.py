@@ -5,14 +5,11 @@ from __future__ import annotations
 import numpy as np
 import torch
 
-from gossamer.common.buffers import Data
-from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, Combination, CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
-from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
-from gossamer.netsim.checkers.contributions import Values, blob_ref_of, partitions_of, split_partitions
+from gossamer.netsim.checkers.contributions import Values, partitions_of, split_partitions
 from gossamer.netsim.checkers.order import damaged_under
 from gossamer.netsim.checkers.record_graph import RecordGraph, claimed_tokens
 from gossamer.netsim.world.trainer import trainer_of
@@ -87,7 +84,7 @@ class Combinations(BaseChecker):
         total = ours.astype(np.float64) * leads[0] + theirs.astype(np.float64) * leads[1]
         mean = (total / sum(leads)).astype(np.float32)
         if is_mean and record.results != [
-            blob_ref_of(part.tobytes()) for part in split_partitions(partitions, mean)
+            self.ref_of(part.tobytes()) for part in split_partitions(partitions, mean)
         ]:
             return f"is not the mean of its branches, which have {leads[0]} and {leads[1]} tokens"
         if combination.kept != "both" and not self._is_worse(mean, than=ours if keeps_own else theirs):
@@ -117,18 +114,10 @@ class Combinations(BaseChecker):
     def _weights_of(self, record: MergeRecord, partitions: Partitions) -> Values | None:
         parts = []
         for ref, size in zip(record.results, partitions.sizes, strict=True):
-            if (data := self._bytes_of(ref)) is None:
+            if (data := self.content_of(ref)) is None:
                 return None
             parts.append(np.frombuffer(data, np.float32)[:size])
         return np.concatenate(parts)
-
-    def _bytes_of(self, ref: BlobRef) -> Data | None:
-        path = f"{FOLDER}/{ref.root.hex()}-{ref.size}"
-        for machine, node in self.running():
-            data = node.store.peek(ref) or machine.disk.files_in(FOLDER).get(path)
-            if data is not None and blob_ref_of(bytes(data)) == ref:
-                return data
-        return None
 
 
 class ForkChoice(BaseChecker):

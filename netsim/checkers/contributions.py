@@ -12,11 +12,13 @@ import numpy as np
 import numpy.typing as npt
 from blake3 import blake3
 
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.blobs.manifests import ref_of
 from gossamer.gossip.blobs.messages import CHUNK_BYTES, Manifest
 from gossamer.gossip.merge.messages import Contribution
 from gossamer.gossip.merge.rules.record import MergeRound, genesis_hash
 from gossamer.gossip.messages import BlobRef
+from gossamer.netsim.world.scaled_blobs import scaled_blob
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
@@ -109,7 +111,7 @@ def average(
 
 
 def partitions_of(node: WeightsNode) -> Partitions:
-    return merge_partitions(node.mode.trainer.layout, node.spec)
+    return merge_partitions(node.mode.trainer.layout, node.spec, node.mode.trainer.size.scale)
 
 
 def split_partitions(partitions: Partitions, values: Values) -> list[Values]:
@@ -117,7 +119,9 @@ def split_partitions(partitions: Partitions, values: Values) -> list[Values]:
 
 
 @functools.lru_cache(maxsize=REF_CACHE_SIZE)
-def blob_ref_of(data: bytes) -> BlobRef:
+def blob_ref_of(data: bytes, scale: Scale = UNSCALED) -> BlobRef:
+    if scale.enlarges:
+        return scaled_blob(data, scale).ref
     chunks = [
         blake3(data[start : start + CHUNK_BYTES]).digest() for start in range(0, len(data), CHUNK_BYTES)
     ]

@@ -21,7 +21,6 @@ from gossamer.netsim.checkers.contributions import (
     ObservedContribution,
     Values,
     average,
-    blob_ref_of,
     newcomers_among,
     partitions_of,
     sends_full_weights,
@@ -130,7 +129,7 @@ class ExactAverage(BaseChecker):
         if observed.contribution.peer != machine.identity.peer or (
             sends_full_weights(self.world.spec, parent)
             and observed.contribution.inputs
-            != [blob_ref_of(parts[partition].tobytes()) for partition in observed.contribution.moved]
+            != [self.ref_of(parts[partition].tobytes()) for partition in observed.contribution.moved]
         ):
             self.fail(
                 f"the contribution to round {short_hash(parent)} does not match the node's weights",
@@ -164,7 +163,7 @@ class ExactAverage(BaseChecker):
                     machine.number,
                 )
         if not has_sums(record):
-            stored = [self._bytes_of(ref) for ref in record.results]
+            stored = [self.content_of(ref) for ref in record.results]
             sized = zip(stored, partitions.sizes, strict=True)
             states = [None if data is None else split_state(data, size) for data, size in sized]
             return self._remember_state(name, record, states)
@@ -173,7 +172,7 @@ class ExactAverage(BaseChecker):
         if before is None and self.world.spec.merge.robust:
             return None  # The owners depend on the parent. The members that held it have checked the record.
         shape, round_ = (
-            self._recipe.shape(partitions),
+            self._recipe.shape(partitions, self.world.scale),
             before or MergeRound(record.run, record.parent, 0, 0, (), 0),
         )
         summed_by = owners_in(round_, record.contributors, shape)
@@ -184,7 +183,7 @@ class ExactAverage(BaseChecker):
                 self._check_result(machine, partitions, record, partition, result, name, new)
         if self._updates is not None:
             results = [
-                np.frombuffer(data, np.float32) for ref in record.results if (data := self._bytes_of(ref))
+                np.frombuffer(data, np.float32) for ref in record.results if (data := self.content_of(ref))
             ]
             if len(results) == len(partitions):
                 self._remember_state(name, record, [(values, np.zeros_like(values)) for values in results])
@@ -208,7 +207,7 @@ class ExactAverage(BaseChecker):
             return
         weights = [contribution.weight for contribution in record.contributors]
         expected = average(known, weights, new, ignore_idle=self.world.spec.train.sampling == "disjoint")
-        if result != blob_ref_of(expected.tobytes()):
+        if result != self.ref_of(expected.tobytes()):
             self.fail(
                 f"partition {partition} of record {short_hash(name)} is not the average of its inputs",
                 machine.number,
@@ -226,9 +225,9 @@ class ExactAverage(BaseChecker):
         ramp = min(1.0, passed / warmup) if warmup else 1.0
         after = list(self._states.get(record.parent) or [None] * len(partitions))
         for partition, update in zip(record.moved, record.updates, strict=True):
-            result, state, data = record.results[partition], after[partition], self._bytes_of(update)
+            result, state, data = record.results[partition], after[partition], self.content_of(update)
             if state is None or data is None:
-                stored = self._bytes_of(result)
+                stored = self.content_of(result)
                 after[partition] = None if stored is None else split_state(stored, partitions.size(partition))
                 continue
             optimizer = self._updates.for_update(len(data), partitions.size(partition))
@@ -236,7 +235,7 @@ class ExactAverage(BaseChecker):
             memory = optimizer.momentum_factor * ramp * share
             delta = optimizer.codec.decode(data, partitions.size(partition)).numpy()
             after[partition] = expected = nesterov_step(*state, delta, rate=rate, beta=memory)
-            if result != blob_ref_of(np.concatenate(expected[: 1 + self._recipe.stores_momentum]).tobytes()):
+            if result != self.ref_of(np.concatenate(expected[: 1 + self._recipe.stores_momentum]).tobytes()):
                 self.fail(
                     f"partition {partition} of record {short_hash(name)} does not follow from its update",
                     machine.number,
@@ -261,7 +260,7 @@ class ExactAverage(BaseChecker):
                 for state, part in zip(known, parts, strict=True)
             )
         else:
-            wrong = [blob_ref_of(part.tobytes()) for part in parts] != adoption.record.results
+            wrong = [self.ref_of(part.tobytes()) for part in parts] != adoption.record.results
         if wrong:
             self.fail(
                 f"the weights adopted for record {short_hash(adoption.record_hash)} differ from its results",
@@ -275,13 +274,8 @@ class ExactAverage(BaseChecker):
         if (observed := self._contributions.find(parent, contribution)) is not None:
             return split_partitions(partitions, observed.values)[partition]
         ref = contribution.inputs[contribution.moved.index(partition)]
-        data = self._bytes_of(ref)
+        data = self.content_of(ref)
         return None if data is None else np.frombuffer(data, np.float32)
-
-    def _bytes_of(self, ref: BlobRef) -> Data | None:
-        """Return a blob's contents if any running honest node has it in memory."""
-        copies = (node.store.peek(ref) for _, node in self.running())
-        return next((data for data in copies if data is not None), None)
 
 
 def split_state(state: Data, count: int) -> tuple[Values, Values]:

@@ -242,8 +242,10 @@ class Rebase(BaseChecker):
         contribution, partitions = observed.contribution, partitions_of(node)
         for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):
             at = slice(*partitions.bounds[partition : partition + 2])
-            codec = codec_for(self._updates.codec, partitions.size(partition), [ref.size])
-            if not (codec.lossless and has_snapshot) and (data := node.store.peek(ref)) is not None:
+            codec = codec_for(
+                self._updates.codec, partitions.size(partition), [self.world.scale.down(ref.size)]
+            )
+            if not (codec.lossless and has_snapshot) and (data := self.content_of(ref)) is not None:
                 values[at] = state.partition(partition).global_weights - codec.decode(
                     data, partitions.size(partition)
                 )

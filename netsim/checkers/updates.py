@@ -22,7 +22,6 @@ from gossamer.netsim.checkers.contributions import (
     ContributionLog,
     Values,
     average,
-    blob_ref_of,
     newcomers_among,
     partitions_of,
     sends_full_weights,
@@ -103,6 +102,7 @@ class ExactUpdates(BaseChecker):
         host, partitions, codec = node.mode.merge_host, partitions_of(node), self._updates.codec
         spec = self.world.spec
         error_feedback = spec.merge.replicas == 1
+        residual_dtype = torch.bfloat16 if node.mode.trainer.size.spills_buffers else torch.float32
         residuals: dict[int, Values | None] = {}
         """Each partition's residual after the committed sums, or None if an input was not observed."""
         pending: dict[BlobRef, tuple[int, Values | None]] = {}
@@ -135,12 +135,12 @@ class ExactUpdates(BaseChecker):
                     return
                 values = split_partitions(partitions, observed.values)
                 encoded = [
-                    codec_of(partition, ref.size).encode(
+                    codec_of(partition, self.world.scale.down(ref.size)).encode(
                         torch.from_numpy(global_weights[partition] - values[partition])
                     )
                     for partition, ref in zip(moved, observed.contribution.inputs, strict=True)
                 ]
-                if observed.contribution.inputs != list(map(blob_ref_of, encoded)):
+                if observed.contribution.inputs != list(map(self.ref_of, encoded)):
                     self.fail(
                         f"the pseudo-gradient for round {short_hash(parent)} does not match the node's weights",
                         machine.number,
@@ -158,7 +158,7 @@ class ExactUpdates(BaseChecker):
                 return None
             before = residuals.get(partition, ZERO_RESIDUAL)
             round_ = node.mode.merger.chain.round_after(parent)
-            given = [data for _, ref, _ in inputs if (data := node.store.peek(ref)) is not None]
+            given = [data for _, ref, _ in inputs if (data := self.content_of(ref)) is not None]
 
             def summed(result: PartitionResult) -> None:
                 if result.update is None or residuals.get(partition, ZERO_RESIDUAL) is not before:
@@ -187,13 +187,14 @@ class ExactUpdates(BaseChecker):
                 expected = expected + before
                 wire = codec_of(partition, *map(len, given))
                 data = wire.encode(torch.from_numpy(expected))
-                if result.update != blob_ref_of(data):
+                if result.update != self.ref_of(data):
                     self.fail(
                         f"the update of partition {partition} in round {short_hash(parent)} is not its inputs' average",
                         machine.number,
                     )
                 if error_feedback:
-                    pending[result.update] = partition, expected - wire.decode(data, len(expected)).numpy()
+                    error = torch.from_numpy(expected) - wire.decode(data, len(expected))
+                    pending[result.update] = partition, error.to(residual_dtype).float().numpy()
 
             return summed
 

@@ -9,7 +9,6 @@ from gossamer.common.buffers import Data
 from gossamer.gossip.blobs.manifests import FOLDER, Blob
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
-from gossamer.netsim.checkers.contributions import blob_ref_of
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
@@ -55,11 +54,11 @@ class Hashes(BaseChecker):
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
 
         def fetched(blob: Blob, ref: BlobRef, *_: object, **__: object) -> None:
-            if blob_ref_of(bytes(blob.data)) != ref:
+            if self.ref_of(bytes(blob.data)) != ref:
                 self.fail(f"a fetch of blob {short_hash(ref.root)} returned the wrong bytes", machine.number)
 
         def got(data: Data, ref: BlobRef) -> None:
-            if blob_ref_of(bytes(data)) != ref:
+            if self.ref_of(bytes(data)) != ref:
                 self.fail(
                     f"the store returned the wrong bytes for blob {short_hash(ref.root)}", machine.number
                 )
@@ -79,7 +78,7 @@ class Hashes(BaseChecker):
         for path, data in files.items():
             if self._verified.get((machine.number, path)) is data:
                 continue
-            ref = blob_ref_of(data) if data else None
+            ref = self.ref_of(data) if data else None
             if ref is not None and path == f"{FOLDER}/{ref.root.hex()}-{ref.size}":
                 self._verified[machine.number, path] = data
             elif path not in machine.disk.damaged:

@@ -49,6 +49,8 @@ FRAGMENT_SIZE_MIN = 32
 """The moments of smaller fragments vary so much by chance that honest members would ban each other."""
 LOSS_MIN = 1.0
 """Added to every loss, to mimic the irreducible loss of real data."""
+MUON_BYTES = 5
+"""The optimizer state per value in pretraining: Muon's momentum, and AdamW's moments for the embeddings."""
 
 Floats = NDArray[np.float32]
 Doubles = NDArray[np.float64]
@@ -66,6 +68,8 @@ class QuadraticProblem:
     curvature_spread: float = 10.0
     """The ratio of the largest curvature, which is 1, to the smallest."""
     learning_rate: float = 0.05
+    optimizer_bytes: int = 0
+    """The bytes per value that a checkpoint holds in place of a real optimizer's state."""
 
     def __post_init__(self) -> None:
         if not 0 < self.learning_rate < 2 or self.curvature_spread < 1:
@@ -82,6 +86,7 @@ class _Checkpoint(GossipMessage, frozen=True, kw_only=True):
     tokens: Count
     weights: bytes
     reading: bytes | UnsetType = UNSET
+    optimizer: bytes | UnsetType = UNSET
 
 
 @dataclass(frozen=True, slots=True)
@@ -224,6 +229,7 @@ class Quadratic:
             step=self.step,
             tokens=self.tokens,
             weights=self._live.tobytes(),
+            optimizer=bytes(self.problem.optimizer_bytes * len(self._live)) or UNSET,
             reading=msgspec.json.encode(self.reader.state()) if self._reads and self.reader else UNSET,
         )
         return SEALED_CBOR.encode(saved)

@@ -34,7 +34,7 @@ class Hardware:
     disk_s: float
     undiallable: bool
     runs_ahead: bool
-    has_large_model: bool
+    skips_snapshots: bool
 
 
 @dataclass(frozen=True, slots=True)
@@ -125,7 +125,7 @@ def hardware(scenario: Scenario, seed: int, number: int) -> Hardware:
         disk_s=sample_range(rng, scenario.machines.disk_s, logarithmic=True),
         undiallable=rng.random() < network.undiallable and number > 0,
         runs_ahead=rng.random() < scenario.machines.runs_ahead,
-        has_large_model=rng.random() < scenario.machines.large_model,
+        skips_snapshots=rng.random() < scenario.machines.large_model,
     )
 
 

@@ -36,7 +36,7 @@ from gossamer.netsim.world.node_errors import capture_logged_errors, describe_er
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.netsim.world.topology import draw_topology
 from gossamer.netsim.world.trace import Trace
-from gossamer.netsim.world.world import SimMachine, World, ed25519_signer, stub_signer
+from gossamer.netsim.world.world import SimMachine, World, ed25519_signer, stub_signer, without_snapshots
 from gossamer.node.costs import Costs
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.schedules import Schedule
@@ -245,7 +245,9 @@ class _Run:
             costs=Costs(step_s=scenario.machines.step_s),
             trains=not scenario.nodes - scenario.keepers <= number < scenario.nodes,
         )
-        machine.runs_ahead, machine.has_large_model = own.runs_ahead, own.has_large_model
+        machine.runs_ahead = own.runs_ahead
+        if own.skips_snapshots:
+            machine.size_policy = without_snapshots
         self._numbers[machine.peer] = number
         network = self._world.network
         network.set_bandwidth(

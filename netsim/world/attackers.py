@@ -32,7 +32,6 @@ from gossamer.node.weights.exchanges.snapshots import SnapshotServer
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.layout import TensorSpan
-from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.schedules import Schedule
 
 
@@ -106,7 +105,7 @@ def _serving_forged_fragments(forge: Forge) -> Callable[[WeightsNode], None]:
 
 def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
-        partitions = merge_partitions(node.mode.trainer.layout, node.spec)
+        partitions = node.mode.merge_host.values.partitions
 
         async def sum_partition(
             honest: Callable[..., Awaitable[PartitionResult]],

@@ -15,14 +15,28 @@ from typing import Protocol
 
 import trio
 
+from gossamer.common.buffers import Data
 from gossamer.common.limits import Limits
 from gossamer.netsim.world.circuits import Circuit, MemberCircuit
 from gossamer.netsim.world.determinism import SimClock, sim_clock
 from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES, AccessLinks, Cuts, LinkModel
-from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FlowStream
+from gossamer.p2p.flow import DATA_FRAMES_QUEUED, FRAME_PAYLOAD_BYTES, FlowStream
 from gossamer.p2p.libp2p.tcp.metered import Meter
 from gossamer.p2p.streams.protocols import ProtocolRouter
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
+
+VALUES_PER_FRAME_BYTE = 650
+"""Frames grow with a large model, which saves events. A compressed pseudo-gradient still fills over 150 of them."""
+FRAME_BYTES_MAX = 512 << 10
+"""Half of a stream's window, so that one frame is sent while the credit for the previous one returns."""
+FRAME_S_MAX = 0.21
+"""The longest time that an enlarged frame occupies a link, and so delays small messages. It is 512 KiB at 20 Mbit/s."""
+QUEUED_BYTES = DATA_FRAMES_QUEUED * FRAME_PAYLOAD_BYTES
+"""A connection queues as many bytes in enlarged frames as it would in ordinary ones."""
+
+
+def frame_bytes_for(model_values: int) -> int:
+    return min(model_values // VALUES_PER_FRAME_BYTE, FRAME_BYTES_MAX)
 
 
 class FrameType(IntEnum):
@@ -41,7 +55,7 @@ class DeliveryObserver(Protocol):
     """An observer of every delivery. Hosts are identified by number."""
 
     def delivered(
-        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
+        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: Data
     ) -> None:
         """Record that a frame has arrived."""
 
@@ -54,6 +68,8 @@ class NetworkState:
         self.clock: SimClock = sim_clock()
         self.rng = rng
         self.cuts = Cuts()
+        self.frame_bytes_max = 0
+        """Direct connections may enlarge their frames up to this size."""
         self.trace: DeliveryObserver | None = None
         self.deliveries = 0
         """The number of frames delivered. ``messages`` counts only data frames."""
@@ -101,12 +117,13 @@ class Endpoint:
         self._network = host.network
         self._ids = itertools.count(1 if outbound else 2, 2)
         self._last_due_s = self._free_s = 0.0
-        self._held_outbound: deque[tuple[FrameType, int, bytes, bool]] = deque()
+        self._held_outbound: deque[tuple[FrameType, int, Data, bool]] = deque()
         """Outgoing frames held back by a network partition."""
-        self._held_inbound: deque[tuple[FrameType, int, bytes]] = deque()
+        self._held_inbound: deque[tuple[FrameType, int, Data]] = deque()
         """Incoming frames that were in flight when a network partition began."""
         self._unsent = [0, 0]
         """The numbers of data frames queued for the uplink: of short streams, and of long ones."""
+        self._unsent_long_bytes = 0
         self._uplink_waiters = trio.lowlevel.ParkingLot()
 
     def reroute(self, circuit: Circuit | None, link: LinkModel) -> None:
@@ -129,7 +146,7 @@ class Endpoint:
         """Whether a network partition holds outgoing frames."""
         return any(itertools.starmap(self._network.cuts.blocks, self.hops))
 
-    def send_frame(self, kind: FrameType, stream_id: int, payload: bytes = b"", long: bool = False) -> None:
+    def send_frame(self, kind: FrameType, stream_id: int, payload: Data = b"", long: bool = False) -> None:
         """Send a frame through the local uplink, the network and the remote downlink.
 
         On the uplink, it overtakes the frames of long streams unless it is ``long`` itself.
@@ -143,14 +160,16 @@ class Endpoint:
             self._propagate(kind, stream_id, payload)
         elif kind is FrameType.DATA:
             self._unsent[long] += 1
+            self._unsent_long_bytes += long * len(payload)
             up.transmit(
                 self, len(payload), self._on_uplink_sent, stream_id, payload, long, overtakes=not long
             )
         else:
             up.transmit(self, len(payload), self._propagate, kind, stream_id, payload, overtakes=not long)
 
-    def _on_uplink_sent(self, stream_id: int, payload: bytes, long: bool) -> None:
+    def _on_uplink_sent(self, stream_id: int, payload: Data, long: bool) -> None:
         self._unsent[long] -= 1
+        self._unsent_long_bytes -= long * len(payload)
         self._uplink_waiters.unpark_all()
         self._propagate(FrameType.DATA, stream_id, payload)
 
@@ -173,7 +192,7 @@ class Endpoint:
         self._held_outbound.clear()
         self.abort("the power went")
 
-    def _propagate(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+    def _propagate(self, kind: FrameType, stream_id: int, payload: Data) -> None:
         network, link = self._network, self.link
         self.host.meter.bytes_sent += len(payload) + FRAME_OVERHEAD_BYTES
         sent_s = network.clock.current_time()
@@ -187,7 +206,7 @@ class Endpoint:
         arrive = self._pass_relay if self._was_relayed else self.other.arrive
         network.clock.at(due_s, arrive, kind, stream_id, payload)
 
-    def _pass_relay(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+    def _pass_relay(self, kind: FrameType, stream_id: int, payload: Data) -> None:
         circuit = self._draining = self._draining if self._frames_at_relay else self.circuit
         if isinstance(circuit, MemberCircuit):
             self._frames_at_relay += 1
@@ -204,13 +223,13 @@ class Endpoint:
                 if stream := side.streams.pop(stream_id, None):
                     stream.mark_broken("the relay closed the circuit")
 
-    def _leave_relay(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+    def _leave_relay(self, kind: FrameType, stream_id: int, payload: Data) -> None:
         self._frames_at_relay -= 1
         self._bytes_at_relay -= len(payload)
         self._uplink_waiters.unpark_all()
         self.other.arrive(kind, stream_id, payload)
 
-    def arrive(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+    def arrive(self, kind: FrameType, stream_id: int, payload: Data) -> None:
         """Pass an incoming frame through the downlink, behind any that are already queued."""
         down = self.host.access_links.down
         if down.free:
@@ -218,7 +237,7 @@ class Endpoint:
         elif not self.closed:
             down.transmit(self, len(payload), self.deliver, kind, stream_id, payload)
 
-    def deliver(self, kind: FrameType, stream_id: int, payload: bytes) -> None:
+    def deliver(self, kind: FrameType, stream_id: int, payload: Data) -> None:
         """Deliver an incoming frame, or hold it if a network partition began while it was in flight."""
         if self.closed:
             return
@@ -241,7 +260,7 @@ class Endpoint:
             case FrameType.DATA:
                 self._deliver_data(stream_id, payload)
             case FrameType.OPEN:
-                self._answer(stream_id, ProtocolName(payload.decode()))
+                self._answer(stream_id, ProtocolName(str(payload, "utf-8")))
             case FrameType.AGREED:
                 if stream := self.streams.get(stream_id):
                     stream.agree()
@@ -262,7 +281,7 @@ class Endpoint:
             case FrameType.BREAK:
                 self.abort("the connection broke")
 
-    def _deliver_data(self, stream_id: int, payload: bytes) -> None:
+    def _deliver_data(self, stream_id: int, payload: Data) -> None:
         self._network.messages += 1
         stream = self.streams.get(stream_id)
         if stream is None:
@@ -323,7 +342,8 @@ class Endpoint:
     def sendable(self, *, long: bool) -> bool:
         """Return whether the uplink queue can take another data frame. A relay buffers one stream's window."""
         is_relay_full = long and self._bytes_at_relay >= self._network.limits.receive_window_bytes
-        return self._unsent[long] < DATA_FRAMES_QUEUED and not is_relay_full
+        is_queue_full = long and self._unsent_long_bytes >= QUEUED_BYTES
+        return self._unsent[long] < DATA_FRAMES_QUEUED and not (is_queue_full or is_relay_full)
 
     async def wait_sendable(self, *, long: bool) -> None:
         """Wait for space in the uplink queue, as for a socket buffer. Streams take turns."""
@@ -332,7 +352,20 @@ class Endpoint:
 
     def send_data(self, stream: FlowStream, payload: memoryview) -> None:
         """Send data. The receiver closes the connection if the data exceeds its window."""
-        self.send_frame(FrameType.DATA, stream.stream_id, bytes(payload), stream.is_long)
+        needs_copy = len(payload) <= FRAME_PAYLOAD_BYTES or not isinstance(payload.obj, bytes)
+        self.send_frame(
+            FrameType.DATA, stream.stream_id, bytes(payload) if needs_copy else payload, stream.is_long
+        )
+        if self._network.frame_bytes_max > FRAME_PAYLOAD_BYTES:
+            stream.frame_bytes = self._frame_bytes()
+
+    def _frame_bytes(self) -> int:
+        """Return the size of a stream's next frame, which follows the current bandwidth."""
+        if self.circuit is not None:
+            return FRAME_PAYLOAD_BYTES
+        links = (self.host.access_links.up, self.link, self.other.host.access_links.down)
+        fitting = FRAME_S_MAX * min(link.bytes_per_s for link in links)
+        return max(FRAME_PAYLOAD_BYTES, int(min(fitting, self._network.frame_bytes_max)))
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         self.send_frame(FrameType.CREDIT, stream.stream_id, count.to_bytes(8, "big"))

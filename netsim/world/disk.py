@@ -25,6 +25,7 @@ import numpy as np
 import trio
 
 from gossamer.common.buffers import Data
+from gossamer.common.size_policy import UNSCALED
 from gossamer.common.system.files import FileInUse
 from gossamer.common.system.names import are_distinct, is_portable_path
 from gossamer.gossip.disk import PartReader
@@ -35,6 +36,8 @@ OperationHook = Callable[[int, str, str], None]
 
 SCANNED_S = 90.0
 """How long the virus scanner holds a new file. It is far slower than a real one, so that nodes run into it."""
+SCALED_FOLDERS = ("shards/", "checkpoints/", "best/", "branches/")
+"""The files in these folders hold weights, so they count as large as those of the simulated model."""
 
 
 class _NoRollback(Enum):
@@ -105,6 +108,7 @@ class SimDisk:
         self, *, capacity_bytes: int = 1 << 30, rng: random.Random | None = None, windows_rules: bool = False
     ) -> None:
         self.windows_rules = windows_rules
+        self.scale = UNSCALED
         self.refused_deletes = 0
         self.capacity_bytes = capacity_bytes
         """May be changed at any time. If it is below the space in use, all writes fail."""
@@ -131,6 +135,10 @@ class SimDisk:
     def used_bytes(self) -> int:
         return self._used_bytes
 
+    def size_of(self, path: str, data: Data) -> int:
+        """Return the space that ``data`` takes as the file ``path``."""
+        return self.scale.up(len(data)) if path.startswith(SCALED_FOLDERS) else len(data)
+
     async def read(self, path: str) -> bytes:
         return await self.read_part(path, 0, sys.maxsize)
 
@@ -149,7 +157,8 @@ class SimDisk:
 
     async def read_part(self, path: str, start: int, size: int) -> bytes:
         files = self._folder(path).files
-        number = await self._begin("read", path, len(files.get(path, b"")[start : start + size]))
+        available = max(0, self.size_of(path, files.get(path, b"")) - start)
+        number = await self._begin("read", path, min(size, available))
         if path not in files:
             raise FileNotFoundError(errno.ENOENT, "No such file or directory", path)
         part = files[path][start : start + size]
@@ -158,14 +167,15 @@ class SimDisk:
 
     async def write_atomic(self, path: str, data: bytes | memoryview, *, sync: bool = True) -> None:
         """Replace ``path``. Raises ENOSPC unless the new contents fit alongside the old ones."""
-        number = await self._begin("write", path, len(data))
-        if len(data) > self.capacity_bytes - self._used_bytes:
+        size = self.size_of(path, data)
+        number = await self._begin("write", path, size)
+        if size > self.capacity_bytes - self._used_bytes:
             raise OSError(errno.ENOSPC, "No space left on device", path)
         folder = self._folder(path)
         if self.windows_rules:
             self._check_windows_write(folder, path, data)
             self._scanned_until_s[path] = trio.current_time() + SCANNED_S
-        self._used_bytes += len(data) - len(folder.files.get(path, b""))
+        self._used_bytes += size - self.size_of(path, folder.files.get(path, b""))
         folder.write(path, bytes(data), sync=sync)
         if sync:  # otherwise a power cut may restore the damaged contents
             self.damaged.discard(path)
@@ -185,17 +195,14 @@ class SimDisk:
             if path in folder.files:
                 if self.windows_rules:
                     self._check_windows_delete(path)
-                self._used_bytes -= len(folder.files[path])
+                self._used_bytes -= self.size_of(path, folder.files[path])
                 folder.delete(path)
             await self._run_effect_hook(number, "delete", path)
 
     async def list(self, folder: str) -> _Listing:
         """Return the sorted (path, size) pairs of the files directly in ``folder``."""
         number = await self._begin("list", folder, 0)
-        directory = self._folders.get(folder)
-        listing = (
-            [] if directory is None else sorted((path, len(data)) for path, data in directory.files.items())
-        )
+        listing = [(path, self.size_of(path, data)) for path, data in self.files_in(folder).items()]
         await self._run_effect_hook(number, "list", folder)
         return listing
 
@@ -209,7 +216,7 @@ class SimDisk:
         for folder in self._folders.values():
             self.damaged |= folder.cut_power(self._rng)
         self._used_bytes = sum(
-            len(data) for folder in self._folders.values() for data in folder.files.values()
+            self.size_of(*file) for folder in self._folders.values() for file in folder.files.items()
         )
 
     def flip_bit(self, path: str, byte: int, bit: int = 0) -> None:
@@ -235,6 +242,11 @@ class SimDisk:
         """Return the current files directly in ``folder``, sorted by path, without taking virtual time."""
         directory = self._folders.get(folder)
         return dict(sorted(directory.files.items())) if directory is not None else {}
+
+    def peek(self, path: str) -> bytes | None:
+        """Return the contents of an undamaged file, without taking virtual time."""
+        directory = self._folders.get(path.rpartition("/")[0])
+        return None if directory is None or path in self.damaged else directory.files.get(path)
 
     def is_unsynced(self, path: str) -> bool:
         """Return whether a power cut now could change the current state of ``path``."""

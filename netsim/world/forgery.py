@@ -18,7 +18,7 @@ from gossamer.training.codecs.codec import BlockCodec
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.state import merge_partitions, outer_optimizer_of
+from gossamer.training.outer.state import outer_optimizer_of
 
 P = ParamSpec("P")
 R = TypeVar("R")
@@ -33,7 +33,7 @@ def override(method: Callable[P, R], replacement: Callable[Concatenate[Callable[
 
 def contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
     def corrupt(node: WeightsNode) -> None:
-        partitions = merge_partitions(node.mode.trainer.layout, node.spec)
+        partitions = node.mode.merge_host.values.partitions
         updates = outer_optimizer_of(node.spec.outer)
 
         async def contribute(

@@ -35,7 +35,7 @@ _Queued: TypeAlias = tuple[int, Callable[..., None], tuple[Any, ...], bool]
 
 
 class AccessLink:
-    """A machine's uplink or downlink. Flows share it round-robin, one frame of at most 64 KiB per turn.
+    """A machine's uplink or downlink. Flows share it round-robin, one frame per turn.
 
     Small frames do not end a turn, and need none if their flow has nothing else queued.
     """

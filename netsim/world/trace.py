@@ -8,11 +8,16 @@ from typing import TextIO
 
 from blake3 import blake3
 
+from gossamer.common.buffers import Data
 from gossamer.netsim.results import Event
 from gossamer.netsim.world.connection import FrameType
+from gossamer.p2p.flow import FRAME_PAYLOAD_BYTES
 
 _STAMP = struct.Struct("<dIIBI")
-"""A delivery is hashed as time, source, target, frame type and stream id, followed by its payload."""
+"""A delivery is hashed as time, source, target, frame type and stream id, followed by its payload.
+
+Only the start of an enlarged frame counts. The rest belongs to a blob, whose hash is in other messages.
+"""
 
 
 class Trace:
@@ -23,9 +28,9 @@ class Trace:
         self._file = file
 
     def delivered(
-        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
+        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: Data
     ) -> None:
-        self._hash.update(_STAMP.pack(at_s, source, target, kind, stream_id) + payload)
+        self._hash.update(_STAMP.pack(at_s, source, target, kind, stream_id) + payload[:FRAME_PAYLOAD_BYTES])
         if self._file is not None:
             line = {
                 "at_s": at_s,

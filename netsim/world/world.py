@@ -6,7 +6,8 @@ import contextlib
 import random
 import time
 from collections.abc import AsyncIterator, Callable, Collection, Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
+from functools import partial
 from typing import Any, Protocol, cast
 
 import torch
@@ -15,11 +16,14 @@ from blake3 import blake3
 from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey
 
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.common.size_policy import UNSCALED, Scale, SizePolicy
 from gossamer.gossip.disk import Disk
 from gossamer.netsim.world.compute import SimCompute
+from gossamer.netsim.world.connection import frame_bytes_for
 from gossamer.netsim.world.determinism import frozen
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
+from gossamer.netsim.world.scaled_blobs import ScaledDownload, ScaledStore
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
 from gossamer.netsim.world.trainer import SimLauncher, SimTrainer, trainer_of
 from gossamer.node.costs import Costs
@@ -28,10 +32,11 @@ from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.deferred_deletes import DeferredDeletes
 from gossamer.node.hours import Hours
 from gossamer.node.mode import Mode
-from gossamer.node.node import Node
+from gossamer.node.node import Node, open_blobs
 from gossamer.node.pause import starts_paused
 from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.storage_needs import AUTOMATIC_QUOTA_PER_VALUE, QUOTA_BYTES_MIN
 from gossamer.node.trainer.link import TrainerGone
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.node.weights.supervisor import supervise
@@ -64,8 +69,7 @@ class SimMachine:
     """As with ``--hours``. Virtual time starts at midnight."""
     runs_ahead: bool = False
     """See ``SimTrainer``."""
-    has_large_model: bool = False
-    """If true, its nodes contribute without a snapshot, as they do for models above ``SNAPSHOT_VALUES_MAX``."""
+    size_policy: Callable[[int, Scale], SizePolicy] = SizePolicy.of
     launcher: SimLauncher | None = None
     """Set once a trainer of the running node has been killed or paused."""
     corrupt: Callable[[Any], None] | None = None
@@ -152,8 +156,14 @@ class World:
         signer: Callable[[int, int], Signer] = stub_signer,
         eligible: Eligible | None = None,
         failed: Callable[[SimMachine, BaseException], None] | None = None,
+        scale: Scale = UNSCALED,
     ) -> None:
-        """``failed`` receives any exception that ends a node. Without it, the exception propagates."""
+        """``failed`` receives any exception that ends a node. Without it, the exception propagates.
+
+        ``scale`` states the size of the model that the learners stand in for.
+        """
+        self.scale = scale
+        network.frame_bytes_max = frame_bytes_for(scale.model_values)
         self.network = network
         self.spec = spec
         self.seed = seed
@@ -181,10 +191,13 @@ class World:
     ) -> SimMachine:
         """Add a machine, initially switched off."""
         number = len(self.machines)
+        if disk is None:
+            disk = SimDisk(capacity_bytes=real_disk_bytes(self.scale)) if self.scale.enlarges else SimDisk()
+        disk.scale = self.scale
         machine = SimMachine(
             number=number,
             identity=self._signer(self.seed, number),
-            disk=disk or SimDisk(),
+            disk=disk,
             compute=compute or SimCompute(),
             costs=costs or Costs(),
             trains=trains,
@@ -377,8 +390,6 @@ class World:
             machine.node = self._build(machine, runtime, options, state, paused)
             if machine.trains and (paused or machine.hours) and machine.weights_node is not None:
                 self._launcher(machine, machine.weights_node)
-            if machine.has_large_model and machine.weights_node is not None:
-                machine.weights_node.mode.merge_host.values.always_snapshots = False
             if machine.corrupt is not None:
                 machine.corrupt(machine.node)
             for observer in self.observers:
@@ -394,18 +405,44 @@ class World:
             learner = SimTrainer(
                 learner, machine.compute, machine.costs, runs_ahead=machine.runs_ahead, paused=paused
             )
-        return build_node(
+            learner.size = machine.size_policy(learner.layout.total, self.scale)
+        blobs = open_blobs(runtime.transport, runtime.disk, options)
+        if self.scale.enlarges:
+            blobs.store = ScaledStore(runtime.disk, self.scale, quota_bytes=options.store_bytes_max)
+        node = build_node(
             runtime,
             options,
             spec=self.spec,
             state=state,
             learner=learner,
             eligible=lambda peer: self._eligible is None or self._eligible(machine.peer, peer),
+            blobs=blobs,
         )
+        if self.scale.enlarges:
+            node.fetcher.new_download = partial(ScaledDownload, self.scale)
+        return node
+
+
+def real_disk_bytes(scale: Scale) -> int:
+    """Return the capacity with which a node gets its production quota, which is half of a simulated disk."""
+    return 2 * max(QUOTA_BYTES_MIN, AUTOMATIC_QUOTA_PER_VALUE * scale.model_values)
+
+
+def without_snapshots(trained: int, scale: Scale) -> SizePolicy:
+    """Return a policy under which even a small model contributes straight from its live weights."""
+    return replace(SizePolicy.of(trained, scale), contributes_snapshots=False)
 
 
 def task_name(machine: int) -> str:
     return f"machine {machine}"
+
+
+def current_machine_name() -> str:
+    """Return the short name, such as ``m3``, of the machine that the current task runs on."""
+    task = trio.lowlevel.current_task()
+    while not task.name.startswith("machine ") and task.parent_nursery is not None:
+        task = task.parent_nursery.parent_task
+    return task.name.replace("machine ", "m")
 
 
 def text_learners(spec: RunSpec, corpus: Corpus, *, machines: int) -> LearnerFactory:

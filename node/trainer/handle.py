@@ -21,6 +21,7 @@ from torch import Tensor
 
 from gossamer.common.background import in_thread
 from gossamer.common.buffers import Data
+from gossamer.common.size_policy import SizePolicy
 from gossamer.node.compute import Compute
 from gossamer.node.costs import Costs
 from gossamer.node.trainer.buffer_state import BufferState, Change
@@ -56,6 +57,7 @@ class TrainerHandle(abc.ABC):
     def __init__(self, spec: RunSpec, layout: ParameterLayout, compute: Compute, folder: Path) -> None:
         self.spec = spec
         self.layout = layout
+        self.size = SizePolicy.of(layout.total)
         self.step = self.idle_steps = self.tokens = 0
         """``step`` changes only with a report, so that it is constant while the node plans the next slice."""
         self.stage = (0, spec.train.steps)

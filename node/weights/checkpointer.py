@@ -12,11 +12,12 @@ import structlog
 import trio
 
 from gossamer.common.buffers import release_unused
+from gossamer.common.size_policy import LARGE_STATE_BYTES
 from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.write_budget import CHECKPOINT_S_MIN, WriteBudget
-from gossamer.node.write_sizes import LARGE_BYTES, checkpoint_writes
+from gossamer.node.write_sizes import checkpoint_writes
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.state import state_bytes
@@ -89,7 +90,8 @@ class Checkpointer:
 
     @property
     def _budget_interval_s(self) -> float:
-        size = checkpoint_writes(self._checkpoints.size, 4 * self._trainer.layout.total)
+        model = self._trainer.size
+        size = checkpoint_writes(model.scale.up(self._checkpoints.size), 4 * model.values)
         return (
             self._budget.checkpoint_interval_s(size) if self._checkpoints.size and not self.problem else 0.0
         )
@@ -102,7 +104,7 @@ class Checkpointer:
 
         A checkpoint during a merge would need the memory of both. It is deferred only once, in case no merge comes.
         """
-        is_large = state_bytes(self._trainer.layout.total) >= LARGE_BYTES
+        is_large = state_bytes(self._trainer.size.values) >= LARGE_STATE_BYTES
         return is_large and trio.current_time() < self._begun_s + 2 * max(
             self._interval_s, self._budget_interval_s
         )

@@ -16,7 +16,7 @@ import trio
 
 from gossamer.netsim.world.crash_injection import Moment, at_operation
 from gossamer.netsim.world.network import SimHost
-from gossamer.netsim.world.world import SimMachine, World
+from gossamer.netsim.world.world import SimMachine, World, without_snapshots
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
@@ -132,7 +132,8 @@ def run_with_deaths(
         machine = world.machines[victim]
         for other in range(MACHINES):
             world.machines[other].runs_ahead = spec is SPEC
-            world.machines[other].has_large_model = (other + seed) % 2 == 0
+            if (other + seed) % 2 == 0:
+                world.machines[other].size_policy = without_snapshots
             if other != victim:
                 world.switch_on(other, bootstrap=(0,) if other else None)
         for death in deaths:

@@ -30,6 +30,7 @@ from torch import Tensor
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
+from gossamer.common.size_policy import SizePolicy
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.allocator import trim_cache
@@ -72,8 +73,6 @@ from gossamer.training.spec.sections import WhitenedSpec
 from gossamer.training.tokens.shards.reader import reader_of
 
 CHECKPOINT_FORMAT = "2"
-LARGE_WEIGHTS_BYTES = 128 << 20
-"""Above this size a copy of the weights or optimizer state can outlast a step, so steps do not wait for copies."""
 TRIAL_VALUES = 1 << 20
 """About this many values of the gradient are compared between the compiled and the eager model."""
 TRIAL_HEADROOM = 64
@@ -333,7 +332,7 @@ class Trainer:
 
     @property
     def _is_large(self) -> bool:
-        return self._live.nbytes > LARGE_WEIGHTS_BYTES
+        return SizePolicy.of_weights(self._live.nbytes).copies_while_training
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""

@@ -11,12 +11,13 @@ from itertools import pairwise
 
 from torch import Tensor
 
+from gossamer.common.size_policy import UNSCALED, Scale, SizePolicy
 from gossamer.training.layout import ParameterLayout, TensorSpan
 
 PARTITIONS_MAX = 8
 """The most members that sum in parallel. Each partition adds one reference per contributor to the merge record."""
-LARGE_VALUES_MIN, LARGE_PARTITIONS_MAX = 1 << 24, 16
-"""From recipe 2, a model this large has more partitions, because its sums take far longer to send than its records."""
+LARGE_PARTITIONS_MAX = 16
+"""The same limit for a model that has fine partitions."""
 PARTITIONS_STREAMED_MAX = 48
 """Limit across all fragments with streaming. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
@@ -25,6 +26,8 @@ PARTITION_VALUES_MIN = 1 << 14
 """A smaller partition is not worth a separate request."""
 _ALIGNMENT = 4096
 """Partition alignment, a multiple of every codec's block size. Only a fragment's last partition is unaligned."""
+_SCALED_ALIGNMENT = 256
+"""A small learner that stands in for a large model needs a finer alignment to get partitions of similar sizes."""
 STATE_VALUES_MAX = 1 << 27
 """The largest partition whose global weights and momentum together fit in 1 GiB, the blob limit of earlier releases."""
 
@@ -40,15 +43,24 @@ class Partitions:
 
     @classmethod
     def of(
-        cls, layout: ParameterLayout, *, streaming: bool, states: bool = False, finer: bool = False
+        cls,
+        layout: ParameterLayout,
+        *,
+        streaming: bool,
+        states: bool = False,
+        finer: bool = False,
+        scale: Scale = UNSCALED,
     ) -> Partitions:
         """Partition ``layout``, with at least one partition per fragment.
 
         With ``streaming``, each merge covers one fragment, so each fragment gets enough partitions to share
         the work. With ``states``, merge results hold both global weights and momentum, which limits the
-        partition size. With ``finer``, a large model gets more partitions.
+        partition size. With ``finer``, a large model gets more partitions. ``scale`` gives a simulated learner
+        as many partitions as its model.
         """
-        total_max = LARGE_PARTITIONS_MAX if finer and layout.total >= LARGE_VALUES_MIN else PARTITIONS_MAX
+        is_fine = finer and SizePolicy.of(layout.total, scale).has_fine_partitions
+        total_max = LARGE_PARTITIONS_MAX if is_fine else PARTITIONS_MAX
+        alignment = _SCALED_ALIGNMENT if scale.enlarges else _ALIGNMENT
         count_max = total_max // layout.fragments
         if streaming:
             count_max = min(PARTITIONS_MAX, PARTITIONS_STREAMED_MAX // layout.fragments)
@@ -58,11 +70,11 @@ class Partitions:
             start, size = layout.bounds[fragment], layout.fragment_size(fragment)
             if layout.has_buffers:
                 count_max = 1 if fragment else total_max - 1
-            count = max(1, min(size // PARTITION_VALUES_MIN, count_max))
-            if states and size > STATE_VALUES_MAX:
-                count = max(count, -(-size // (STATE_VALUES_MAX - _ALIGNMENT)))
+            count = max(1, min(scale.up(size) // PARTITION_VALUES_MIN, count_max))
+            if states and scale.up(size) > STATE_VALUES_MAX:
+                count = max(count, -(-scale.up(size) // (STATE_VALUES_MAX - _ALIGNMENT)))
             bounds += [
-                start + size * partition // count // _ALIGNMENT * _ALIGNMENT for partition in range(1, count)
+                start + size * partition // count // alignment * alignment for partition in range(1, count)
             ]
             bounds.append(start + size)
             firsts.append(len(bounds) - 1)

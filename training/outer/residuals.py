@@ -8,21 +8,20 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from gossamer.common.size_policy import SizePolicy
 from gossamer.training.outer.partition_sums import ErrorFeedbackResidual
 
-LARGE_VALUES = 1 << 26
-"""The residuals of a model with more values are in bf16, and do not all fit in the buffer pool."""
 RESIDENT_SHARE = 0.5
 
 
 def residual_writes(values: int, owners: int) -> float:
     """Return the bytes of residuals that one of ``owners`` members writes for a merge of the whole model."""
-    return 2 * values * max(0.0, 1 / owners - RESIDENT_SHARE) if values > LARGE_VALUES else 0.0
+    return 2 * values * max(0.0, 1 / owners - RESIDENT_SHARE) if SizePolicy.of(values).spills_buffers else 0.0
 
 
 class Residuals:
-    def __init__(self, sizes: Sequence[int]) -> None:
-        self._is_large = sum(sizes) > LARGE_VALUES
+    def __init__(self, sizes: Sequence[int], policy: SizePolicy) -> None:
+        self._is_large = policy.spills_buffers
         self._residuals = [ErrorFeedbackResidual(size, is_half=self._is_large) for size in sizes]
         self._by_last_use = list(self._residuals)
 

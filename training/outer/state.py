@@ -20,6 +20,7 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.training import kernels
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.codecs.codec import (
@@ -227,10 +228,14 @@ def correction_of(spec: OuterSpec) -> Correction | None:
     return "momentum" if spec.variance_correction == "momentum" else "rescale"
 
 
-def merge_partitions(layout: ParameterLayout, spec: RunSpec) -> Partitions:
+def merge_partitions(layout: ParameterLayout, spec: RunSpec, scale: Scale = UNSCALED) -> Partitions:
     states = outer_optimizer_of(spec.outer) is not None
     return Partitions.of(
-        layout, streaming=is_streaming(spec.outer), states=states, finer=spec.rules.has_fine_partitions
+        layout,
+        streaming=is_streaming(spec.outer),
+        states=states,
+        finer=spec.rules.has_fine_partitions,
+        scale=scale,
     )
 
 

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple, NoReturn
 import structlog
 import trio
 
+from gossamer.common.buffers import Data
 from gossamer.gossip.merge.messages import CommittedRecord, Contribution, MergePlan
 from gossamer.gossip.merge.paxos.effects import AttemptFailed, SendRequest
 from gossamer.gossip.merge.rules.record import record_hash
@@ -25,7 +26,7 @@ from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.connection import FrameType
 from gossamer.netsim.world.links import FRAME_OVERHEAD_BYTES
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.netsim.world.world import SimMachine
+from gossamer.netsim.world.world import SimMachine, current_machine_name
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.robust import RobustAverage
@@ -62,7 +63,7 @@ class Member:
 
 
 class History:
-    """An observer of the world and the network, and the receiver of ``patches.Probes``."""
+    """An observer of the world and the network, and the receiver of ``probes.Probes``."""
 
     def __init__(self, *, verbose: bool) -> None:
         self._verbose = verbose
@@ -112,11 +113,11 @@ class History:
         self._trace(f"  m{machine.number} ends: {how}")
 
     def delivered(
-        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: bytes
+        self, at_s: float, source: int, target: int, kind: FrameType, stream_id: int, payload: Data
     ) -> None:
         stream = (source, target, stream_id) if source < target else (target, source, stream_id)
         if kind is FrameType.OPEN:
-            self._protocols[stream] = sys.intern(payload.decode().split("/")[2])
+            self._protocols[stream] = sys.intern(str(payload, "utf-8").split("/")[2])
         self.bytes_sent[self._protocols[stream]] += len(payload) + FRAME_OVERHEAD_BYTES
 
     def _stepped(self, member: Member, _: object, steps: int) -> None:
@@ -166,11 +167,11 @@ class History:
                         self.plans.add(key)
                         attendance = self._attendance(plan.contributors)
                         self._trace(
-                            f"  {_current_machine()} plans: {attendance}, timeout {plan.timeout_s:.0f} s"
+                            f"  {current_machine_name()} plans: {attendance}, timeout {plan.timeout_s:.0f} s"
                         )
                 case AttemptFailed(why=why):
                     self._count(f"attempt failed: {why}")
-                    self._trace(f"  {_current_machine()} fails: {why}")
+                    self._trace(f"  {current_machine_name()} fails: {why}")
 
     def download_began(self, ref: BlobRef) -> None:
         self.state_fetches += ref.size in next(iter(self.members.values())).host.shape.states
@@ -206,7 +207,7 @@ class History:
         if event in COUNTED_LOGS:
             self._count(f"{event}: {entry.get('reason') or entry.get('problem')}")
         if event in COUNTED_LOGS or level != "info":
-            self._trace(f"  {_current_machine()} {event}: {', '.join(map(str, entry.values()))}")
+            self._trace(f"  {current_machine_name()} {event}: {', '.join(map(str, entry.values()))}")
         raise structlog.DropEvent
 
     def _count(self, event: str) -> None:
@@ -231,11 +232,3 @@ def _hook(method: Callable[..., Any]) -> Hook[..., Any]:
         raise RuntimeError(f"the observer of {name} failed") from error
 
     return Hook(method, on_bug)
-
-
-def _current_machine() -> str:
-    """Return the short name of the machine that the current task runs on."""
-    task = trio.lowlevel.current_task()
-    while not task.name.startswith("machine ") and task.parent_nursery is not None:
-        task = task.parent_nursery.parent_task
-    return task.name.replace("machine ", "m")

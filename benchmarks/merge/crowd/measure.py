@@ -14,7 +14,7 @@ import trio
 from benchmarks.merge.crowd.cases import Case
 from benchmarks.merge.crowd.figures import Figures, Outcome
 from benchmarks.merge.crowd.history import History
-from benchmarks.merge.crowd.patches import patched
+from benchmarks.merge.crowd.probes import probed
 from benchmarks.merge.crowd.swarm import Crowd
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.netsim.run.runner import simulating
@@ -28,7 +28,7 @@ LIMITS = dataclasses.replace(DEFAULT_LIMITS, merging_members_max=DEFAULT_LIMITS.
 def measure(case: Case, *, cpu_s_max: float = math.inf, verbose: bool = False) -> Figures:
     """Simulate ``case``, shortened if it takes more than ``cpu_s_max`` of CPU time."""
     history, began_s = History(verbose=verbose), time.process_time()
-    with history.reading_logs(), patched(case.values, history), torch.inference_mode(), simulating(case.seed):
+    with history.reading_logs(), probed(history), torch.inference_mode(), simulating(case.seed):
         figures = trio.run(_run, case, history, began_s + cpu_s_max, clock=SimClock())
     return figures | {"cpu_s": time.process_time() - began_s}
 

@@ -6,46 +6,22 @@ import itertools
 import random
 import time
 from dataclasses import dataclass
-from functools import cache
 
 import numpy as np
 import trio
 
 from benchmarks.merge.crowd.cases import Case
 from benchmarks.merge.crowd.history import History
-from benchmarks.merge.crowd.patches import VALUES
-from gossamer.netsim.learners.quadratic import Floats, Quadratic, QuadraticProblem
-from gossamer.netsim.world.disk import SimDisk
+from benchmarks.merge.stand_in import MBIT, PROBLEM, VALUES, PooledQuadratic
+from gossamer.common.size_policy import Scale
+from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.netsim.world.network import LinkModel, Route, SimNetwork
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.node.costs import Costs
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import run_id
 
-MBIT = 1e6 / 8
-DISK_BYTES = 40 << 30
 GATHERING_S_MAX = 120
-PROBLEM = QuadraticProblem(dimension=VALUES, noise=4.0, curvature_spread=1.0, learning_rate=2e-5)
-
-
-@cache
-def _noise_pool() -> Floats:
-    return np.random.default_rng(0).standard_normal(1 << 22, np.float32)
-
-
-class PooledQuadratic(Quadratic):
-    """Takes its noise from a shared pool, which is much cheaper than drawing it."""
-
-    def _draw(self, step: int) -> Floats:
-        start = self._normal.integers(len(_noise_pool()) - VALUES)
-        return _noise_pool()[start : start + VALUES]
-
-
-class DiscardedDisk(SimDisk):
-    """The disk of a machine that never returns, so that a power cut need not tear its files."""
-
-    def power_cut(self) -> None:
-        """Do nothing."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,7 +38,14 @@ class Crowd:
         self._history = history
         self._nursery = nursery
         self._rng = random.Random(case.seed)
-        self.world = World(network, nursery, spec=case.spec(), seed=case.seed, learners=self._learner)
+        self.world = World(
+            network,
+            nursery,
+            spec=case.spec(),
+            seed=case.seed,
+            learners=self._learner,
+            scale=Scale(case.values, VALUES),
+        )
         self.world.observers += [history]
         network.trace = history
         network.draw_links(self._link)
@@ -114,7 +97,7 @@ class Crowd:
 
     def _add_machine(self, seat: Seat) -> SimMachine:
         costs = Costs(step_s=self._case.step_s * self._rng.uniform(0.97, 1.03), evaluate_s=0.0)
-        machine = self.world.add_machine(disk=DiscardedDisk(capacity_bytes=DISK_BYTES), costs=costs)
+        machine = self.world.add_machine(costs=costs)
         network = self.world.network
         network.set_bandwidth(
             machine.peer, up_bytes_per_s=seat.uplink_bytes_per_s, down_bytes_per_s=self._case.down * MBIT

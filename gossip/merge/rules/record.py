@@ -22,6 +22,7 @@ from msgspec.structs import asdict
 
 from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
+from gossamer.common.size_policy import SizePolicy
 from gossamer.gossip.merge.messages import (
     Acknowledgement,
     AcknowledgementClaim,
@@ -54,7 +55,6 @@ RANKED_TOKENS_MAX = 1 << 30
 """The most that one record adds to a rank, so that false counts cannot exhaust it."""
 ROSTER_ROUNDS = 3
 """A member leaves the roster when its last contribution is more than this many rounds old."""
-FIXED_OWNERS_BYTES = 1 << 28
 FIXED_OWNERS_MAX = 8
 """With more contributors than a model has partitions, ownership has to rotate to spread the traffic."""
 CONTRIBUTION_PURPOSE = "gossamer/contribution/1"
@@ -294,7 +294,7 @@ def owners_in(
     if shape.closing and rules.replicas == 1 and len(everyone) <= FIXED_OWNERS_MAX:
         salt = round_.run + bytes(8)
     elif rules.robust:
-        is_fixed = rules.replicas == 1 and sum(shape.weights) > FIXED_OWNERS_BYTES
+        is_fixed = rules.replicas == 1 and SizePolicy.of_weights(sum(shape.weights)).has_fixed_owners
         salt = round_.run + (0 if is_fixed else round_.height).to_bytes(8, "big")
     usual = owners(salt, everyone, len(moved), rules.replicas)
     return dict(zip(moved, owners(salt, eligible, len(moved), rules.replicas, usual), strict=True))

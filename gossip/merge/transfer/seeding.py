@@ -15,6 +15,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.common.size_policy import SEEDED_BYTES_MIN
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import AwaitUpdate, MergeRecord, MergeReply
@@ -26,8 +27,6 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
-SEEDED_BYTES_MIN = 1 << 20
-"""For a smaller update, the second hop takes longer than it saves."""
 LOAD_FACTOR_MAX = 2
 """A seeder takes at most this multiple of an even share of the partitions. The owners serve the rest."""
 

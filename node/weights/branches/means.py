@@ -12,7 +12,6 @@ import torch
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Kept
@@ -70,7 +69,7 @@ class BranchMeans:
         results = []
         for partition, ref in enumerate(branch.results):
             mean = await self._mean(own, partition, ref, weights)
-            blob = await self._trainer.in_background(partial(Blob.of, memory_of(mean)))
+            blob = await self._trainer.in_background(partial(self._store.blob_of, memory_of(mean)))
             results.append(await self._store.put(blob, owner=owner))
         return results
 

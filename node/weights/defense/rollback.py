@@ -15,6 +15,7 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.size_policy import LARGE_STATE_BYTES
 from gossamer.gossip.membership.messages import RESULTS_VOTED_MAX, RollbackVote
 from gossamer.gossip.merge.defense.votes import VoteCount
 from gossamer.gossip.merge.merger import Merger
@@ -25,7 +26,6 @@ from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import KeptMerge, RollbackStatus
-from gossamer.node.write_sizes import LARGE_BYTES
 
 KEPT_MAX, KEPT_BYTES_MAX = 6, 4 << 30
 """Limits on the kept merges. They also use at most a quarter of the blob store's quota."""
@@ -39,7 +39,7 @@ def is_kept_height(height: int, size: int) -> bool:
 
     Large merges take long to write, so only the multiples of 8 among those are kept.
     """
-    return height % max(8 if size >= LARGE_BYTES else 1, (1 << height.bit_length()) >> 3) == 0
+    return height % max(8 if size >= LARGE_STATE_BYTES else 1, (1 << height.bit_length()) >> 3) == 0
 
 
 class _Kept(msgspec.Struct, frozen=True):

@@ -113,7 +113,7 @@ class CurveRecorder:
         """Start measuring ``merge`` in the background if a point is due."""
         is_due = is_point_due(self.curve, self.budget, merge.step) and not self._trainer.is_released
         # Any point may be the best so far, whose weights are written.
-        rest_s = self._writes.best_merge_interval_s(best_merge_writes(4 * self._trainer.layout.total))
+        rest_s = self._writes.best_merge_interval_s(best_merge_writes(4 * self._trainer.size.values))
         is_due &= trio.current_time() >= self._best_written_s + rest_s
         if self._evaluator and is_due and self._merges_in.statistics().tasks_waiting_receive:
             self._merges_in.send_nowait(merge)

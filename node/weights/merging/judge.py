@@ -6,7 +6,7 @@ import contextlib
 from collections.abc import Callable, Sequence
 
 from gossamer.common.errors import GossamerError
-from gossamer.gossip.blobs.manifests import Blob, BlobMissing
+from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord, Verdict
 from gossamer.gossip.merge.rules.standings import Trust
@@ -50,7 +50,7 @@ class NodeMergeJudge:
                 total, verdict = self._values.robust_sum(partition, inputs, trust, payloads, residual=None)
             except ValueError as error:
                 raise GossamerError(f"the inputs have no sum: {error}") from error
-            return Blob.of(total.data).ref, verdict
+            return self._store.blob_of(total.data).ref, verdict
 
         return await self._trainer.in_background(compute, cost_s=self._trainer.costs.mix_s)
 

@@ -12,6 +12,7 @@ from dataclasses import dataclass
 import msgspec
 from torch import Tensor
 
+from gossamer.common.size_policy import SAVED_CONTRIBUTION_BYTES_MAX
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import Precision
@@ -23,10 +24,6 @@ from gossamer.node.weights.merging.adoption import AdoptionPlan, carry_over, con
 from gossamer.node.weights.merging.values import MergeValues, PendingContribution
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.state import ModelOuterState
-
-SAVED_BYTES_MAX = 16 << 20
-"""Encoding a larger contribution would stall the event loop, for the sake of the steps during one merge."""
-COPIED_VALUES_MAX = 1 << 24
 
 
 class SavedContribution(msgspec.Struct, frozen=True):
@@ -63,7 +60,8 @@ class Resumption:
     def capture(self, parent: bytes, pending: PendingContribution, tokens: int) -> None:
         """Note the contribution that a checkpoint contains. Call this on the training worker."""
         parts = [values.data for _, values in sorted(pending.sent.items())]
-        fits = len(parts) == len(self._values.partitions) and sum(map(len, parts)) <= SAVED_BYTES_MAX
+        size = self._values.size.scale.up(sum(map(len, parts)))
+        fits = len(parts) == len(self._values.partitions) and size <= SAVED_CONTRIBUTION_BYTES_MAX
         if fits and self._values.recipe.combines_branches and parent != self._saved_parent:
             self._unsaved = SavedContribution(parent, pending.weight, tokens, list(map(bytes, parts)))
 
@@ -83,7 +81,7 @@ class Resumption:
         saved = await _FILE.load(disk)
         if saved is not None and saved.parent == based_on and saved.tokens <= trainer.tokens:
             self._inherited = saved
-        if trainer.layout.total <= COPIED_VALUES_MAX and not trainer.spec.is_custom:
+        if trainer.size.copies_resumed_weights and not trainer.spec.is_custom:
             with contextlib.suppress(WeightsUnavailable):  # The trainer has died, and is being replaced.
                 self._resumed = await trainer.between_steps(trainer.copy), trainer.tokens
 

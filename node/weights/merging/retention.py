@@ -16,6 +16,7 @@ import outcome
 import trio
 
 from gossamer.common.errors import GossamerError
+from gossamer.common.size_policy import WRITE_AHEAD_BYTES_MIN
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, updates_retained
@@ -36,8 +37,6 @@ CATCH_UP_PAUSE_S = 5.0
 """A peer that is catching up requests a chunk at least this often."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
-WRITE_AHEAD_BYTES_MIN = 1 << 20
-"""Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
 ATTEMPT_BLOBS_MAX = 4096
 """Limit on the tracked blobs of merge attempts. Older ones stay in the store until they are evicted."""
 

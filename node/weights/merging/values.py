@@ -16,7 +16,7 @@ from msgspec import UNSET
 from torch import Tensor
 
 from gossamer.common.buffers import Data, raise_memory_budget
-from gossamer.gossip.blobs.manifests import Blob, ManifestBuilder
+from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import InputRefused, ResultRefused
 from gossamer.gossip.merge.messages import MergeRecord, PartitionResult, Verdict
@@ -73,8 +73,6 @@ STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
 """Volatile store capacity, in models: the old and new state; the sent, received and averaged pseudo-gradients."""
 MEMORY_BYTES_PER_VALUE = 11
 """The buffer pool's budget. It fits the state, one partition of the next state, and compressed pseudo-gradients."""
-SNAPSHOT_VALUES_MAX = 1 << 22
-"""A model with more values is encoded straight from its live weights if possible, because a copy is too costly."""
 VALIDATED_MAX = 256
 """Limit on the results cached as valid in one round. It is reached only if many proposals fail."""
 CACHED_SUMS_MAX = 4
@@ -124,17 +122,15 @@ class MergeValues:
         self, trainer: TrainerHandle, recipe: Recipe, *, store: BlobStore, reputation: PeerReputation
     ) -> None:
         self.recipe = recipe
-        self.partitions = merge_partitions(trainer.layout, recipe.spec)
+        self.partitions = merge_partitions(trainer.layout, recipe.spec, trainer.size.scale)
         self._trainer = trainer
         self._store = store
         self._reputation = reputation
         self._streaks = OutlierStreaks()
         self._updates = recipe.updates
-        self._total = trainer.layout.total
-        self.always_snapshots = self._total <= SNAPSHOT_VALUES_MAX
-        """The simulator clears this to take the path of large models with a small one."""
-        raise_memory_budget(MEMORY_BYTES_PER_VALUE * self._total)
-        self._residuals = Residuals(self.partitions.sizes)
+        self.size = trainer.size
+        raise_memory_budget(MEMORY_BYTES_PER_VALUE * trainer.layout.total)
+        self._residuals = Residuals(self.partitions.sizes, self.size)
         self._sums_made: dict[int, dict[BlobRef, PartitionSum]] = {}
         """This round's lossily compressed sums, per partition."""
         self._applied: dict[tuple[int, BlobRef], BlobRef] = {}
@@ -144,7 +140,7 @@ class MergeValues:
         """This round's validated results. Each is checked when it is computed, proposed and accepted."""
         self._states: dict[int, tuple[BlobRef, OuterState | LazyOuterState]] = {}
         """The latest result of each partition and its decoded state, which saves reading it again."""
-        self.shape = recipe.shape(self.partitions)
+        self.shape = recipe.shape(self.partitions, self.size.scale)
         store.allow_volatile(
             int(STATES_AT_ONCE * sum(self.shape.states)) + UPDATES_AT_ONCE * sum(self.shape.updates)
         )
@@ -155,7 +151,7 @@ class MergeValues:
         A rebase otherwise subtracts the decoded pseudo-gradient, so it does not matter which steps that included.
         """
         is_compressed = base is not None and self._updates is not None and not self._updates.codec.lossless
-        return self.always_snapshots or is_final or not is_compressed
+        return self.size.contributes_snapshots or is_final or not is_compressed
 
     def reference(
         self, pending: PendingContribution | None, state: ModelOuterState | None, partition: int
@@ -202,11 +198,11 @@ class MergeValues:
 
         def encode_and_hash() -> list[Blob]:
             if all(partition in pending.sent for partition in moved):
-                return [Blob.of(pending.sent[partition].data) for partition in moved]
+                return [self._store.blob_of(pending.sent[partition].data) for partition in moved]
             for partition in moved:
                 self._residuals[partition].prefetch()
             parts = self._trainer.use_weights(encode) if pending.values is None else encode(pending.values)
-            return list(map(Blob.of, parts))
+            return list(map(self._store.blob_of, parts))
 
         blobs = await self._trainer.in_background(encode_and_hash)
         return [await self._store.put(blob, owner=owner, volatile=True) for blob in blobs]
@@ -326,11 +322,11 @@ class MergeValues:
         if isinstance(total, InputFault):
             return total
         if base is None:
-            return Blob.of(total.data)
+            return self._store.blob_of(total.data)
         if verdict is None and total.correction and total.correction.dispersion:
             verdict = Verdict(dispersion=total.correction.dispersion)
         stored = self._outer_step(base, inputs.partition, total.data, summing.reference, inputs.warming_up)
-        return Blob.of(total.data), total, stored, verdict
+        return self._store.blob_of(total.data), total, stored, verdict
 
     def robust_sum(
         self,
@@ -405,7 +401,7 @@ class MergeValues:
         optimizer, before = self._optimizer(partition), base.partition(partition)
         momentum = self.recipe.stores_momentum
         size = state_bytes(len(before.global_weights), momentum=momentum)
-        builder = ManifestBuilder(size)
+        builder = self._store.blob_builder(size)
 
         def hash_block(offset: int, data: memoryview) -> None:
             if offset < size:

@@ -52,7 +52,7 @@ class BulkStream(FlowStream):
 
     def send_in_bulk(self, *, long: bool) -> None:
         """Start sending bulk frames, at the peer's request."""
-        self._frame_bytes = LONG_FRAME_BYTES if long else BULK_FRAME_BYTES
+        self.frame_bytes = LONG_FRAME_BYTES if long else BULK_FRAME_BYTES
         self._credit_step = BULK_GRANT_BYTES
 
     def deliver_sealed(self, sealed: Sealed) -> None:

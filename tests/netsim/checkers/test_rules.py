@@ -12,6 +12,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.common.limits import Limits
+from gossamer.common.size_policy import UNSCALED
 from gossamer.gossip.blobs.manifests import manifest_of
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, CommittedRecord, MergeRecord, RosterEntry
@@ -67,7 +68,9 @@ def world_of(machines: int) -> WorldView:
         )
         for number in range(machines)
     ]
-    return cast(WorldView, SimpleNamespace(machines=made, spec=SPEC, fault_free_since_s=None, core=()))
+    return cast(
+        WorldView, SimpleNamespace(machines=made, spec=SPEC, scale=UNSCALED, fault_free_since_s=None, core=())
+    )
 
 
 @pytest.fixture

@@ -86,7 +86,7 @@ def test_logarithmic_range_has_the_geometric_mean_as_median() -> None:
 def test_default_hardware_is_unlimited() -> None:
     hardware = draw.hardware(scenario(), 1, 1)
     assert hardware == draw.Hardware(
-        1.0, math.inf, math.inf, 0.0, undiallable=False, runs_ahead=False, has_large_model=False
+        1.0, math.inf, math.inf, 0.0, undiallable=False, runs_ahead=False, skips_snapshots=False
     )
 
 

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.forgery import override
+from gossamer.netsim.world.world import without_snapshots
 from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.sections import ScheduleSpec
@@ -75,8 +76,9 @@ def sizes(refs):
 def test_result_of_a_member_alone_is_what_it_trained(preset, snapshots, leaves):
     async def script(world):
         changes = track_progress(world)
+        if not snapshots:
+            world.machines[0].size_policy = without_snapshots
         [node] = await world.start_all()
-        node.mode.merge_host.values.always_snapshots = snapshots
         await until(lambda: node.step > 25, 60)
         await (world.leave(0) if leaves else finish([node]))
         assert error_of(node, world, sum(changes)) < 1e-5

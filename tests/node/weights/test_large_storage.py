@@ -78,7 +78,7 @@ async def test_large_state_is_mapped_from_its_blob_and_verified(tmp_path):
 
 
 async def test_large_download_resumes_in_place(monkeypatch):
-    monkeypatch.setattr(download, "COPIED_BYTES_MAX", 0)
+    monkeypatch.setattr(download, "COPIED_DOWNLOAD_BYTES_MAX", 0)
     blob, cache = Blob.of(b"x" * (CHUNK_BYTES + 5)), PartialDownloadCache(Limits())
     first, second = BlobDownload(blob.ref, []), BlobDownload(blob.ref, [])
     first.accept_manifest(blob.manifest)

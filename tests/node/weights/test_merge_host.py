@@ -355,7 +355,7 @@ async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock)
 
 
 async def test_large_merge_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
     disk, head = SimDisk(), GENESIS
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     for height in (1, 2):
@@ -384,7 +384,7 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
 
 
 async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autojump_clock, monkeypatch):
-    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.trainer.copy = node.trainer.peek = None  # A call would fail.
     ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
@@ -403,7 +403,7 @@ async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autoj
 async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_out(
     autojump_clock, monkeypatch
 ):
-    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.trainer.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
@@ -420,7 +420,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
 async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
     autojump_clock, monkeypatch, updates, step
 ):
-    monkeypatch.setattr("gossamer.node.weights.merging.values.SNAPSHOT_VALUES_MAX", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=updates)
     node.trainer.step = step
     await node.host.contribute(GENESIS, [0], Precision.USUAL)
@@ -456,7 +456,7 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
 
 @pytest.mark.parametrize("merges", [1, 2, WRITTEN_EVERY, WRITTEN_EVERY + 1, 2 * WRITTEN_EVERY])
 async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
     updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     head, known, results = GENESIS, {}, []
@@ -489,7 +489,7 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
 
 
 async def test_large_result_stays_pinned_while_a_peer_fetches_it(monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
     first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     await adopt_left_out(node, first)

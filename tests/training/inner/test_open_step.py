@@ -66,7 +66,7 @@ def test_running_out_of_memory_in_a_suspended_step_counts_no_micro_batch_twice(t
 
 
 def test_muon_suspends_the_update_of_a_large_model_before_any_weight_changes(corpus, monkeypatch):
-    monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.PAUSED_COPY_VALUES_MAX", 0)
     spec = parse_run_spec(TINY + '[optimizer]\nkind = "muon"')
     suspended, whole = (Trainer.build(spec, corpus, device="cpu") for _ in range(2))
     suspended.should_suspend, reads = lambda: True, []

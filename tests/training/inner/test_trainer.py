@@ -138,7 +138,7 @@ def test_a_checkpoint_reflects_the_moment_it_started(spec: RunSpec, make_trainer
 def test_no_step_of_a_large_model_waits_for_a_checkpoint(
     spec: RunSpec, make_trainer: MakeTrainer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.PAUSED_COPY_VALUES_MAX", 0)
     monkeypatch.setattr("gossamer.training.serialization.PART_VALUES", 1000)
     trainer, resumed = make_trainer(spec), make_trainer(spec)
     trainer.run_slice(3)
@@ -162,7 +162,7 @@ def test_no_step_of_a_large_model_waits_for_a_checkpoint(
 def test_checkpoint_of_a_large_model_may_include_later_steps_only(
     trainer: Trainer, monkeypatch: pytest.MonkeyPatch, change: Callable[[Trainer], None]
 ) -> None:
-    monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", 0)
+    monkeypatch.setattr("gossamer.common.size_policy.PAUSED_COPY_VALUES_MAX", 0)
     copied = trainer.snapshot()
     trainer.run_slice(2)
     learned = trainer.read()
@@ -172,9 +172,9 @@ def test_checkpoint_of_a_large_model_may_include_later_steps_only(
     assert torch.equal(trainer.read(), learned)
 
 
-@pytest.mark.parametrize("large_bytes", [0, 1 << 40])
-def test_copy_for_the_node_never_includes_a_later_step(trainer, monkeypatch, large_bytes):
-    monkeypatch.setattr("gossamer.training.inner.trainer.LARGE_WEIGHTS_BYTES", large_bytes)
+@pytest.mark.parametrize("values_max", [0, 1 << 40])
+def test_copy_for_the_node_never_includes_a_later_step(trainer, monkeypatch, values_max):
+    monkeypatch.setattr("gossamer.common.size_policy.PAUSED_COPY_VALUES_MAX", values_max)
     before, out = trainer.read(), torch.zeros(trainer.layout.total)
     finish = trainer.lazy_read_into(out)
     trainer.run_slice(2)

@@ -5,7 +5,7 @@ import mmap
 import pytest
 import torch
 
-from gossamer.common import buffers
+from gossamer.common import buffers, size_policy
 from gossamer.node.write_budget import WriteBudget
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
@@ -18,14 +18,14 @@ COUNT, PARTITIONS = 4096, 8
 
 @pytest.mark.parametrize("owners", [1, 2, 4])
 def test_a_founder_writes_no_residuals_once_others_have_joined(tmp_path, monkeypatch, owners):
-    monkeypatch.setattr(residuals, "LARGE_VALUES", 0)
+    monkeypatch.setattr(size_policy, "IN_MEMORY_VALUES_MAX", 0)
     monkeypatch.setattr(buffers, "_pool", buffers.BufferPool())
     for name in ("REUSED_BYTES_MIN", "SPILLED_BYTES_MIN", "DISK_RESERVE_BYTES"):
         monkeypatch.setattr(buffers, name, 1)
     buffers.use_scratch_folder(tmp_path)
     codec, values = UPDATE_CODECS["nf2"], torch.randn(COUNT, generator=torch.Generator().manual_seed(0))
     total = PartitionSum(codec.encode(values), codec, [(EncodedValues(FP32, FP32.encode(values), COUNT), 1)])
-    kept = residuals.Residuals([COUNT] * PARTITIONS)
+    kept = residuals.Residuals([COUNT] * PARTITIONS, size_policy.SizePolicy.of(COUNT * PARTITIONS))
     unmoved = [ErrorFeedbackResidual(COUNT, is_half=True) for _ in range(PARTITIONS)]
 
     def merge(owned):
