@@ -228,6 +228,15 @@ class BaseChecker:
             if machine.weights_node is not None:
                 yield machine, machine.weights_node
 
+    def transfer_s(self) -> float:
+        """Return how long one update of real size takes on the slowest link, or 0 if the world states no size."""
+        if not self.world.scale.enlarges:
+            return 0.0
+        shapes = (node.mode.merge_host.shape for _, node in self.running())
+        size = max((sum(shape.updates or shape.weights) for shape in shapes), default=0)
+        links = (host.access_links for host in self.world.network.hosts.values())
+        return max((size / min(link.up.bytes_per_s, link.down.bytes_per_s) for link in links), default=0.0)
+
     def ref_of(self, content: bytes) -> BlobRef:
         return blob_ref_of(content, self.world.scale)
 

@@ -76,11 +76,13 @@ class Bounded(BaseChecker):
         limits, transport = node.contact.limits, node.runtime.transport
         stored, merges = node.store.statistics(), node.mode.merger.statistics()
         peers = len(transport.peers())
+        # Blobs of real size take so long that both sides of a connection can use all of their fetches at once.
+        transfers = 2 * limits.fetches_max * peers if self.world.scale.enlarges else 0
         yield "connections", peers, limits.peers_max
-        yield "streams", transport.traffic().streams_open, STREAMS_BASE + STREAMS_PER_PEER * peers
+        yield "streams", transport.traffic().streams_open, STREAMS_BASE + STREAMS_PER_PEER * peers + transfers
         if (root := self._roots.get(machine.number)) is not None:
             members = len(node.contact.members)
-            tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members
+            tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members + transfers
             yield "tasks", len(tasks_under(root)), tasks_max
         yield (
             "registers",

@@ -13,6 +13,7 @@ from gossamer.node.checkpoints import FOLDER, NAME, Checkpoint
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.weights.checkpointer import SHARE_MAX
 from gossamer.node.weights.mode import WeightsNode
+from gossamer.node.write_sizes import checkpoint_writes
 
 HISTORY_MAX = 4
 """The number of checkpoints tracked per machine, which is more than a node retains."""
@@ -39,6 +40,15 @@ class _Incarnation:
     """Since when the process has had steps that no checkpoint covers."""
     stop_request: tuple[float, int] | None = None
     """The time and the step at which the process was asked to stop."""
+
+
+def _lag_s_max(node: WeightsNode) -> float:
+    """A real model's checkpoint waits for the write budget, and then up to as long again for a merge."""
+    model = node.mode.trainer.size
+    if not model.scale.enlarges:
+        return LAG_S_MAX
+    written = checkpoint_writes(model.scale.up(node.checkpoints.size), 4 * model.values)
+    return LAG_S_MAX + 2 * node.write_budget.checkpoint_interval_s(written)
 
 
 class CheckpointDurability(BaseChecker):
@@ -116,7 +126,7 @@ class CheckpointDurability(BaseChecker):
                 incarnation.behind_since_s = None
             elif incarnation.behind_since_s is None:
                 incarnation.behind_since_s = now_s
-            elif now_s - incarnation.behind_since_s > LAG_S_MAX + incarnation.took_s_max / SHARE_MAX:
+            elif now_s - incarnation.behind_since_s > _lag_s_max(node) + incarnation.took_s_max / SHARE_MAX:
                 self.fail(
                     f"is at step {node.mode.trainer.step}, but last saved step {incarnation.saved_step}",
                     machine.number,

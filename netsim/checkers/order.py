@@ -249,10 +249,11 @@ class Agreement(BaseChecker):
 def not_durable(machine: MachineView, refs: Sequence[BlobRef]) -> list[str]:
     """Return the paths of blobs that a power cut could lose, ignoring those damaged by a disk fault."""
     disk = machine.disk
-    held = disk.files_in(FOLDER)
     paths = [f"{FOLDER}/{ref.root.hex()}-{ref.size}" for ref in refs]
     return [
-        path for path in paths if path not in disk.damaged and (path not in held or disk.is_unsynced(path))
+        path
+        for path in paths
+        if path not in disk.damaged and (disk.peek(path) is None or disk.is_unsynced(path))
     ]
 
 

@@ -37,6 +37,8 @@ HEALED_S = 30.0
 """The time after a fault within which connections are restored and silent members are no longer suspected."""
 COMMIT_S = 120.0
 """The time to commit a merge once nothing is left to wait for. It covers the calls, the sums and a few attempts."""
+TRANSFERS_PER_MERGE = 8
+"""At real size, a member uploads up to two updates' bytes for a merge, and may get only a quarter of its link."""
 MERGES_TO_AGREE = 3
 LAG_MERGES_MAX = 16
 TAKEN_OVER_S = 30.0
@@ -154,12 +156,12 @@ class MergeProgress(BaseChecker):
             self._rank, self._waiting_since_s = max(rank, self._rank), None
         elif self._waiting_since_s is None:
             self._waiting_since_s = now_s
-        elif now_s - self._waiting_since_s > self._timeout_s:
+        elif now_s - self._waiting_since_s > (
+            timeout_s := self._timeout_s + TRANSFERS_PER_MERGE * self.transfer_s()
+        ):
             height = with_best_head(nodes).mode.merger.head_height
             problems = "; ".join(sorted({node.mode.merger.problem for node in nodes} - {""}))
-            self.fail(
-                f"no merge for {self._timeout_s:g} s after merge {height}: {problems or 'no reason given'}"
-            )
+            self.fail(f"no merge for {timeout_s:g} s after merge {height}: {problems or 'no reason given'}")
 
     def _is_due(self, nodes: list[WeightsNode]) -> bool:
         """Return whether the first merge point after the best head is due."""
@@ -239,7 +241,7 @@ class FinalAgreement(BaseChecker):
 
     def finished(self, now_s: float) -> None:
         self.check(now_s)
-        if self.world.core and now_s - self._agreed_s > TAKEN_OVER_S:
+        if self.world.core and now_s - self._agreed_s > TAKEN_OVER_S + self.transfer_s():
             since = (
                 f"for {now_s - self._agreed_s:.0f} s" if self._agreed_s > 0 else "at any time in the phase"
             )

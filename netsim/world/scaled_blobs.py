@@ -20,28 +20,31 @@ from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
-DIGESTS_CACHED = 1024
-"""All members hash the same chunks. This covers those of a merge among dozens of members."""
+HASHES_CACHED = 512
+"""All members hash the same blobs and chunks. This covers those of a merge among 30 members."""
 
 _ZEROS = bytes(CHUNK_BYTES)
 _DISCARDED = memoryview(bytearray(CHUNK_BYTES))
 """Receives every chunk that has no content."""
 
 
-@lru_cache(maxsize=DIGESTS_CACHED)
+@lru_cache(maxsize=HASHES_CACHED)
 def _padded_digest(content: bytes, size: int) -> bytes:
     return blake3(content).update(memoryview(_ZEROS)[len(content) : size]).digest()
 
 
-def scaled_blob(content: Data, scale: Scale) -> Blob:
-    size = scale.up(len(content))
-    data = bytes(content)
+@lru_cache(maxsize=HASHES_CACHED)
+def _address(content: bytes, size: int) -> tuple[Manifest, BlobRef]:
     hashes = [
-        _padded_digest(data[start : start + CHUNK_BYTES], min(CHUNK_BYTES, size - start))
+        _padded_digest(content[start : start + CHUNK_BYTES], min(CHUNK_BYTES, size - start))
         for start in range(0, size, CHUNK_BYTES)
     ]
     manifest = Manifest(size=size, chunks=hashes)
-    return Blob(content, manifest, ref_of(manifest))
+    return manifest, ref_of(manifest)
+
+
+def scaled_blob(content: Data, scale: Scale) -> Blob:
+    return Blob(content, *_address(bytes(content), scale.up(len(content))))
 
 
 class _ScaledBuilder(ManifestBuilder):

@@ -1,0 +1,134 @@
+"""The conditions of a case, the names that select them, and the times that its links allow."""
+
+from __future__ import annotations
+
+import re
+from dataclasses import dataclass
+from functools import cached_property
+
+from msgspec.structs import replace
+
+from benchmarks.merge.stand_in import MBIT
+from gossamer.netsim.plan.jobs import ONE_EPOCH, WIDTH
+from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
+from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.pretraining import Pretraining
+from gossamer.training.spec.recipe import merge_steps
+from gossamer.training.spec.run_spec import RunSpec
+
+MILLIONS = 362
+"""The size of SmolLM2-360M."""
+TOKENS_PER_S = 60_000
+"""The assumed speed of an RTX 4090 on that model."""
+CONTEXT = 2048
+TOKENS_PER_VALUE = 20
+UP_MBIT = 20
+DOWN_MBIT = 100
+STATE_BYTES_PER_VALUE = 8
+"""The global weights and the outer momentum, in fp32."""
+PRIVATE_MERGE_BYTES_PER_VALUE = 0.76
+"""The uplink time that a merge may take, including the idle share of the link."""
+PUBLIC_MERGE_BYTES_PER_VALUE = 1.1
+"""The same if sums are replicated."""
+MERGE_S_PER_MILLION = 0.3
+"""On fast links, the budget for disk writes sets the interval between merges."""
+
+WORDS = {
+    "membersN": "N members instead of 4, including those that join",
+    "joinersN": "N members join at once instead of 1",
+    "sizeN": f"N million values instead of {MILLIONS}",
+    "upN": f"uplinks of N Mbit/s instead of {UP_MBIT}",
+    "ageN": "the run has had N merges instead of 33",
+    "awayN": "the interruption lasts N seconds",
+    "quotaN": "a blob quota of N bytes per value instead of the automatic one",
+    "waitN": "wait N minutes for a member, even if that is past the limit",
+    "public": "the spec with --public",
+}
+
+
+@dataclass(frozen=True)
+class Case:
+    """See ``WORDS``."""
+
+    script: str
+    members: int = 4
+    joiners: int = 1
+    size: int = MILLIONS
+    up: int = UP_MBIT
+    age: int = 33
+    away: int = 0
+    quota: int = 0
+    wait: int = 0
+    public: bool = False
+
+    @classmethod
+    def parse(cls, name: str) -> Case:
+        """Parse ``SCRIPT-WORD-...``. Raises ValueError."""
+        script, *words = name.split("-")
+        numbers = {}
+        for word in words:
+            if re.sub(r"[1-9]\d*$", "N", word.lower()) not in WORDS or not word.islower():
+                raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")
+            if word != "public":
+                key = word.rstrip("0123456789")
+                numbers[key] = int(word.removeprefix(key))
+        case = cls(script, public="public" in words, **numbers)
+        if case.holders < 1:
+            raise ValueError(f"{name} needs at least {case.joiners + 1} members")
+        return case
+
+    @property
+    def values(self) -> int:
+        return self.size * 10**6
+
+    @property
+    def state_bytes(self) -> int:
+        return STATE_BYTES_PER_VALUE * self.values
+
+    @property
+    def holders(self) -> int:
+        """The number of members that are there throughout."""
+        return self.members - self.joiners
+
+    @cached_property
+    def spec(self) -> RunSpec:
+        """The spec of ``gossamer run --from-scratch --share-data`` on a machine with a GPU."""
+        model = HuggingFaceSpec(from_scratch=True, context=CONTEXT)
+        spec = fine_tuning_run(
+            "real-size", model=model, source="text", parameters=self.values, accelerated=True
+        )
+        spec = Pretraining(parameters=self.values, width=WIDTH, for_gpus=True).applied_to(spec)
+        steps = TOKENS_PER_VALUE * self.values // _tokens_per_step(spec)
+        spec = replace(
+            spec,
+            data=replace(spec.data, shared=replace(ONE_EPOCH, swarm_epochs_max=4.0)),
+            train=replace(spec.train, steps=steps),
+            exchange=replace(spec.exchange, every_steps=merge_steps(steps)),
+        )
+        return for_strangers(spec) if self.public else spec
+
+    @property
+    def step_s(self) -> float:
+        return _tokens_per_step(self.spec) / TOKENS_PER_S * self.size / MILLIONS
+
+    def upload_s(self, bytes_per_value: float) -> float:
+        return bytes_per_value * self.values / (self.up * MBIT)
+
+    @property
+    def merge_s(self) -> float:
+        """A generous interval between two merges."""
+        return max(
+            self.upload_s(PUBLIC_MERGE_BYTES_PER_VALUE if self.public else PRIVATE_MERGE_BYTES_PER_VALUE),
+            MERGE_S_PER_MILLION * self.size,
+            self.spec.exchange.every_steps * self.step_s,
+        )
+
+    @property
+    def download_s(self) -> float:
+        """The time in which every joiner would get the state if the links carried nothing else."""
+        uplinks = min(self.holders / self.joiners, DOWN_MBIT / self.up)
+        return self.upload_s(STATE_BYTES_PER_VALUE) / uplinks
+
+
+def _tokens_per_step(spec: RunSpec) -> int:
+    return spec.train.batch * (spec.train.accumulate or 1) * CONTEXT

@@ -1,0 +1,75 @@
+"""Runs one case and returns its figures and faults."""
+
+from __future__ import annotations
+
+import logging
+import random
+from dataclasses import dataclass
+
+import structlog
+import torch
+import trio
+
+from benchmarks.merge.real_size.cases import Case
+from benchmarks.merge.real_size.scripts import SCRIPTS
+from benchmarks.merge.real_size.swarm import Swarm
+from gossamer.netsim.run.runner import simulating
+from gossamer.netsim.world.determinism import SimClock
+from gossamer.netsim.world.network import LinkModel, open_sim_network
+from gossamer.netsim.world.patching import replace_function
+from gossamer.node.weights.defense import rollback
+from gossamer.node.weights.defense.rollback import is_kept_height
+
+LINK = LinkModel(latency_s=0.03)
+EARLIER_MERGES = 224
+"""Rollback states are kept as if this many merges had come before. A young run keeps more, which helps a joiner."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    figures: dict[str, float]
+    faults: list[str]
+    problems: list[str]
+    warnings: dict[str, int]
+
+
+def measure(case: Case, *, seed: int = 0, verbose: bool = False) -> Outcome:
+    log_config = structlog.get_config()
+    try:
+        with (
+            replace_function(is_kept_height, _is_kept_mid_run, rollback),
+            torch.inference_mode(),
+            simulating(seed),
+        ):
+            return trio.run(_run, case, seed, verbose, clock=SimClock())
+    finally:
+        structlog.configure(**log_config)
+
+
+def _is_kept_mid_run(height: int, size: int) -> bool:
+    return is_kept_height(EARLIER_MERGES + height, size)
+
+
+async def _run(case: Case, seed: int, verbose: bool) -> Outcome:
+    async with open_sim_network(random.Random(seed), link=LINK) as network, trio.open_nursery() as nursery:
+        swarm = Swarm(case, network, nursery, seed=seed, verbose=verbose)
+        structlog.configure(
+            processors=[swarm.read_log], wrapper_class=structlog.make_filtering_bound_logger(logging.INFO)
+        )
+        await SCRIPTS[case.script](swarm)
+        for checker in swarm.checkers:
+            checker.finished(trio.current_time())
+        outcome = _outcome_of(swarm)
+        nursery.cancel_scope.cancel()
+    return outcome
+
+
+def _outcome_of(swarm: Swarm) -> Outcome:
+    seen = swarm.seen
+    figures = swarm.figures | {
+        "merges": len(seen.merges),
+        "s longest gap": seen.longest_gap_s,
+        "s usual interval": swarm.usual_interval_s,
+        "Mbit/s estimated uplink": seen.uplink_mbit,
+    }
+    return Outcome(figures, list(swarm.faults), list(seen.problems.values()), dict(seen.warnings))

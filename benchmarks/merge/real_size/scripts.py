@@ -1,0 +1,214 @@
+"""What happens in each kind of case, and what must hold."""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Awaitable, Callable
+
+import trio
+
+from benchmarks.merge.real_size.cases import MILLIONS, UP_MBIT, Case
+from benchmarks.merge.real_size.swarm import Swarm, node_of, until
+from benchmarks.merge.stand_in import MBIT
+from gossamer.netsim.world.network import Route
+
+JOIN_S_MAX = {2: 30 * 60, 4: 12 * 60}
+"""The time for one member to join at the default size and bandwidth, by the number of members."""
+RECEIVED_BYTES_PER_VALUE_MAX = 4300 / MILLIONS
+"""A member may download about one and a half states before it is in a merge."""
+GAP_INTERVALS_MAX = 4
+STOP_S_MAX = 150
+UPLINK_ERROR_MAX = 0.25
+INTERRUPTED_SHARE = 0.75
+"""A download is interrupted so late that starting it again would exceed the limit on received bytes."""
+NIGHT_MERGES = 34
+"""More than the number of updates that members retain."""
+TRAINER_START_S = 30
+
+
+async def steady(swarm: Swarm) -> None:
+    """Nothing happens. Three merges in a row must include everyone."""
+    case = swarm.case
+    await swarm.found(case.members)
+    seen = swarm.observe()
+    await until(lambda: len(seen.merges) >= 3, 6 * case.merge_s)
+    counts = [len(merge.contributors) for merge in seen.merges]
+    swarm.figures["GB a day"] = seen.gb_per_day(swarm.founder)
+    swarm.require(counts == [case.members] * 3, f"the merges had {counts} contributors")
+    swarm.require(not seen.warnings, "a node logged a warning")
+
+
+async def join(swarm: Swarm) -> None:
+    """A member joins late. With awayN, its line fails during the download."""
+    await _arrive(swarm)
+    if swarm.case.away:
+        swarm.nursery.start_soon(_interrupt_download, swarm, swarm.disconnect)
+    await _expect_catch_up(swarm)
+
+
+async def killed(swarm: Swarm) -> None:
+    """A member joins late, is killed during the download, and starts again after awayN."""
+    await _arrive(swarm)
+    swarm.nursery.start_soon(_interrupt_download, swarm, swarm.reboot)
+    await _expect_catch_up(swarm)
+
+
+async def night(swarm: Swarm) -> None:
+    """A member stops, and returns after the others have deleted the updates that it missed."""
+    await swarm.found(swarm.case.members)
+    with swarm.bypassing_links():
+        await swarm.world.leave(swarm.last.number)
+        await swarm.merge(NIGHT_MERGES)
+    await swarm.mid_merge()
+    await swarm.start(swarm.last)
+    await _expect_catch_up(swarm)
+
+
+async def slow(swarm: Swarm) -> None:
+    """A member joins on a downlink that is too slow for the updates. Its status must say so."""
+    case = swarm.case
+    half_an_update_bytes = case.values / 8
+    swarm.set_downlink(swarm.last, half_an_update_bytes / case.merge_s / MBIT)
+    await _arrive(swarm)
+    await _expect_problem(swarm, "slow")
+
+
+async def relayed(swarm: Swarm) -> None:
+    """A member joins through a public relay. Its status must name the relay as a problem."""
+    for other in swarm.machines[:-1]:
+        swarm.world.network.set_route(other.peer, swarm.last.peer, Route.PUBLIC_RELAY)
+    await _arrive(swarm)
+    await _expect_problem(swarm, "relay")
+
+
+async def reboot(swarm: Swarm) -> None:
+    """A member is killed, and starts again after awayN."""
+    await _run_until_mid_merge(swarm)
+    await swarm.reboot()
+    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.merge_s)
+
+
+async def outage(swarm: Swarm) -> None:
+    """A member's line fails for awayN."""
+    await _run_until_mid_merge(swarm)
+    await swarm.disconnect()
+    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.merge_s)
+
+
+async def pause(swarm: Swarm) -> None:
+    """A member pauses for awayN."""
+    await _run_until_mid_merge(swarm)
+    seen = swarm.observe()
+    away_s = swarm.case.away or swarm.case.merge_s
+    swarm.world.pause(swarm.last.number, away_s, restart_s=TRAINER_START_S)
+    await trio.sleep(away_s)
+    swarm.figures["GB a day while paused"] = seen.gb_per_day(swarm.last)
+    await _expect_in_merge(swarm, 3 * swarm.case.merge_s)
+
+
+async def stop(swarm: Swarm) -> None:
+    """A member stops cleanly. Its last steps must be merged without holding up the others."""
+    case = swarm.case
+    await _run_until_mid_merge(swarm)
+    seen = swarm.observe()
+    progress = node_of(swarm.last).mode.merge_host.progress
+    await swarm.world.leave(swarm.last.number)
+    swarm.figures["s to stop"] = seen.elapsed_s
+    if _has_default_sizes(case):
+        swarm.require(seen.elapsed_s <= STOP_S_MAX, f"stopping took over {STOP_S_MAX} s")
+    unmerged = progress.unmerged // case.spec.train.batch
+    swarm.require(not unmerged, f"{unmerged} steps were left unmerged")
+    merges = len(seen.merges)
+    await until(lambda: len(seen.merges) > merges, 6 * case.merge_s)
+    _expect_gaps_below(swarm, 1.5 * case.merge_s)
+    swarm.require(not seen.warnings, "a node logged a warning")
+
+
+async def finish(swarm: Swarm) -> None:
+    """All members ask to finish, and must end with one model."""
+    await _run_until_mid_merge(swarm)
+    seen = swarm.observe()
+    nodes = list(map(node_of, swarm.machines))
+    for node in nodes:
+        node.mode.request_finish(cancel=False)
+    has_ended = await until(lambda: all(node.phase == "finished" for node in nodes), 4 * swarm.case.merge_s)
+    swarm.figures["s to finish"] = seen.elapsed_s
+    swarm.require(has_ended, "the run did not finish in time")
+    models = {last.weights_hash if (last := node.mode.merges.last) else None for node in nodes}
+    swarm.require(len(models) == 1, f"the members ended with {len(models)} models")
+
+
+SCRIPTS = {
+    script.__name__: script
+    for script in (steady, join, killed, night, slow, relayed, reboot, outage, pause, stop, finish)
+}
+
+
+def _has_default_sizes(case: Case) -> bool:
+    return (case.size, case.up, case.joiners) == (MILLIONS, UP_MBIT, 1)
+
+
+async def _run_until_mid_merge(swarm: Swarm) -> None:
+    await swarm.found(swarm.case.members)
+    await swarm.mid_merge()
+
+
+async def _arrive(swarm: Swarm) -> None:
+    await swarm.found(swarm.case.holders)
+    await swarm.mid_merge()
+    for machine in swarm.machines[swarm.case.holders :]:
+        await swarm.start(machine)
+
+
+async def _interrupt_download(swarm: Swarm, interrupt: Callable[[], Awaitable[None]]) -> None:
+    due_bytes = INTERRUPTED_SHARE * swarm.case.state_bytes
+    await swarm.reach("the interruption", lambda: swarm.last.traffic[1] > due_bytes)
+    swarm.figures["min until interrupted"] = swarm.seen.elapsed_s / 60
+    await interrupt()
+
+
+async def _expect_catch_up(swarm: Swarm) -> None:
+    case = swarm.case
+    limit_s = 2 * case.download_s + 3 * case.merge_s
+    if _has_default_sizes(case):
+        limit_s = min(limit_s, JOIN_S_MAX.get(case.members, math.inf))
+    await _expect_in_merge(swarm, limit_s + case.away)
+    _expect_gaps_below(swarm, GAP_INTERVALS_MAX * swarm.usual_interval_s)
+    error = abs(swarm.seen.uplink_mbit / case.up - 1)
+    swarm.require(error <= UPLINK_ERROR_MAX, f"the founder's estimate of its uplink was off by {error:.0%}")
+
+
+async def _expect_in_merge(swarm: Swarm, limit_s: float) -> None:
+    """Each late member must be in a merge with the founder in time. The figures are those of the worst one."""
+    case = swarm.case
+    seen = swarm.observe()
+    waiting = swarm.machines[case.holders :]
+    received: dict[int, int] = {}
+
+    def are_all_in() -> bool:
+        received.update({machine.number: seen.received(machine) for machine in waiting})
+        waiting[:] = [machine for machine in waiting if not seen.have_merged(swarm.founder, machine)]
+        return not waiting
+
+    await until(are_all_in, 60 * case.wait or limit_s)
+    swarm.figures["min without a merge" if waiting else "min until in a merge"] = seen.elapsed_s / 60
+    swarm.figures["min allowed"] = limit_s / 60
+    swarm.figures["GB received"] = max(received.values()) / 1e9
+    swarm.figures["GB sent"] = seen.sent(swarm.last) / 1e9
+    swarm.require(not waiting and seen.elapsed_s <= limit_s, "a member was not in a merge in time")
+    bytes_max = RECEIVED_BYTES_PER_VALUE_MAX * case.values
+    swarm.require(max(received.values()) <= bytes_max, f"a member received over {bytes_max / 1e9:.1f} GB")
+
+
+async def _expect_problem(swarm: Swarm, word: str) -> None:
+    seen = swarm.observe()
+    limit_s = 60 * swarm.case.wait or 6 * swarm.case.merge_s
+    is_shown = await until(lambda: any(word in text for text in seen.problems.values()), limit_s)
+    swarm.figures["min until a problem" if is_shown else "min without a problem"] = seen.elapsed_s / 60
+    swarm.figures["GB received"] = seen.received(swarm.last) / 1e9
+    swarm.require(is_shown, f"the status shows no problem with the word {word!r}")
+    _expect_gaps_below(swarm, GAP_INTERVALS_MAX * swarm.usual_interval_s)
+
+
+def _expect_gaps_below(swarm: Swarm, limit_s: float) -> None:
+    swarm.require(swarm.seen.longest_gap_s < limit_s, f"the others had no merge for over {limit_s:.0f} s")

@@ -1,0 +1,242 @@
+"""The swarm of one case, with the simulator's checkers, and the steps that scripts are made of."""
+
+from __future__ import annotations
+
+import contextlib
+import random
+import sys
+from collections.abc import Callable, Iterator, Sequence
+from dataclasses import replace
+from typing import Any
+
+import structlog
+import trio
+
+from benchmarks.merge.real_size.cases import DOWN_MBIT, Case
+from benchmarks.merge.real_size.observations import Merge, Observations
+from benchmarks.merge.stand_in import MBIT, PROBLEM, VALUES, PooledQuadratic
+from gossamer.common.size_policy import Scale
+from gossamer.gossip.blobs.manifests import Blob
+from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.messages import BlobRef
+from gossamer.netsim import checkers
+from gossamer.netsim.learners.quadratic import MUON_BYTES, Quadratic
+from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.network import SimNetwork
+from gossamer.netsim.world.patching import replace_method
+from gossamer.netsim.world.world import SimMachine, World, current_machine_name
+from gossamer.node.costs import Costs
+from gossamer.node.weights.mode import WeightsNode
+from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import run_id
+
+SAMPLE_S = 2.0
+STATUS_EVERY_S = 30.0
+PATIENCE_S = 4 * 3600.0
+"""Bounds the waits that prepare a case. It exceeds two merges of the largest model on slow links."""
+MERGE_UPLOAD_BYTES_PER_VALUE = 0.4
+"""What one of four members uploads during a merge."""
+
+
+def node_of(machine: SimMachine) -> WeightsNode:
+    assert machine.weights_node is not None, f"machine {machine.number} is off"
+    return machine.weights_node
+
+
+async def until(condition: Callable[[], bool], timeout_s: float) -> bool:
+    with trio.move_on_after(timeout_s):
+        while not condition():  # noqa: ASYNC110 - the conditions span several nodes
+            await trio.sleep(SAMPLE_S)
+    return condition()
+
+
+class Swarm:
+    """The ``founder`` stays online, and scripts act on the ``last`` member."""
+
+    def __init__(
+        self, case: Case, network: SimNetwork, nursery: trio.Nursery, *, seed: int, verbose: bool
+    ) -> None:
+        self.case = case
+        self.nursery = nursery
+        self.figures: dict[str, float] = {}
+        self.faults: list[str] = []
+        self.usual_interval_s = 0.0
+        self._verbose = verbose
+        self._rng = random.Random(seed)
+        self._bypasses_links = False
+        scale = Scale(case.values, VALUES)
+        self.world = World(network, nursery, spec=case.spec, seed=seed, learners=self._learner, scale=scale)
+        self.machines = [self._add_machine() for _ in range(case.members)]
+        self.founder = self.machines[0]
+        self.last = self.machines[-1]
+        self.seen = Observations(self.machines)
+        self.checkers = checkers.build(self.world, self._checker_failed)
+        self.world.observers += self.checkers
+
+    def _learner(self, machine: SimMachine) -> Quadratic:
+        spec = self.case.spec
+        problem = replace(PROBLEM, optimizer_bytes=MUON_BYTES)
+        learner = PooledQuadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=None)
+        learner.read_data(machine.peer)
+        return learner
+
+    def _add_machine(self) -> SimMachine:
+        case = self.case
+        machine = self.world.add_machine(
+            disk=SimDisk(capacity_bytes=2 * case.quota * case.values) if case.quota else None,
+            costs=Costs.of_model(case.values, step_s=case.step_s * self._rng.uniform(0.97, 1.03)),
+        )
+        self.set_downlink(machine, DOWN_MBIT)
+        return machine
+
+    # --- steps of a script ------------------------------------------------------------------------------------
+
+    def set_downlink(self, machine: SimMachine, mbit: float) -> None:
+        self.world.network.set_bandwidth(
+            machine.peer, up_bytes_per_s=self.case.up * MBIT, down_bytes_per_s=mbit * MBIT
+        )
+
+    async def start(self, machine: SimMachine) -> None:
+        await self.world.switch_on(machine.number, bootstrap=[each.number for each in self.world.up()]).wait()
+
+    async def found(self, count: int) -> None:
+        """Start ``count`` members together, age the run, and measure the interval of its merges."""
+        nodes = []
+        for machine in self.machines[:count]:
+            await self.start(machine)
+            nodes.append(node := node_of(machine))
+            node.hold_training()
+            self._add_bypass(node)
+        self.nursery.start_soon(self._watch_swarm)
+        self.nursery.start_soon(self._watch_status)
+        await self.reach("the start", lambda: all(len(each.contact.swarm.alive()) == count for each in nodes))
+        for node in nodes:
+            node.release_training()
+        await trio.sleep(2 * self.case.step_s)
+        with self.bypassing_links():
+            await self.merge(self.case.age)
+        merges = self.observe().merges
+        await self.reach("two merges over the links", lambda: len(merges) >= 2)
+        self.usual_interval_s = merges[1].at_s - merges[0].at_s
+
+    async def merge(self, count: int) -> None:
+        for _ in range(count):
+            await node_of(self.founder).mode.merge_now(PATIENCE_S)
+        await trio.sleep(self.case.step_s)
+
+    async def mid_merge(self) -> None:
+        """Wait for a random moment of the next merge."""
+        await self.reach("a merge", lambda: node_of(self.founder).mode.merger.step.has_contributed)
+        await trio.sleep(self._rng.uniform(0, self.case.upload_s(MERGE_UPLOAD_BYTES_PER_VALUE)))
+
+    async def reach(self, what: str, condition: Callable[[], bool]) -> None:
+        self.require(await until(condition, PATIENCE_S), f"the case never reached {what}")
+
+    async def disconnect(self) -> None:
+        """Cut the last member's line for the case's ``away`` seconds."""
+        self.world.network.split(lambda peer: peer == self.last.peer)
+        await self._stay_away()
+        self.world.network.heal()
+
+    async def reboot(self) -> None:
+        self.world.kill(self.last.number)
+        await self._stay_away()
+        await self.start(self.last)
+
+    async def _stay_away(self) -> None:
+        self._print(f"m{self.last.number} is away for {self.case.away} s")
+        self.world.fault_free_since_s = None
+        await trio.sleep(self.case.away)
+        self.world.fault_free_since_s = trio.current_time()
+
+    @contextlib.contextmanager
+    def bypassing_links(self) -> Iterator[None]:
+        """Within the block, the first members take blobs straight from each other's stores, to age the run cheaply."""
+        self._bypasses_links = True
+        yield
+        self._bypasses_links = False
+
+    def _add_bypass(self, node: WeightsNode) -> None:
+        fetch_over_links = node.fetcher.fetch_blob
+
+        async def fetch(_: object, /, ref: BlobRef, holders: Sequence[PeerId], **options: Any) -> Blob:
+            for machine in self.world.up() if self._bypasses_links else ():
+                if (store := node_of(machine).store).holds(ref):
+                    return store.blob_of(await store.view(ref))
+            return await fetch_over_links(ref, holders, **options)
+
+        replace_method(fetch_over_links, fetch)
+
+    # --- observing --------------------------------------------------------------------------------------------
+
+    def observe(self) -> Observations:
+        """Start the observations, and the clock of the timeline, anew."""
+        self._print("--- the clock restarts")
+        self.seen = Observations(self.machines)
+        return self.seen
+
+    def require(self, holds: bool, fault: str) -> None:
+        if not holds:
+            self.faults.append(fault)
+            self._print(f"FAULT {fault}")
+
+    def _checker_failed(self, checker: str, what: str, machine: int | None) -> None:
+        self.require(False, f"checker {checker}{'' if machine is None else f' on m{machine}'}: {what}")
+
+    async def _watch_swarm(self) -> None:
+        founder = node_of(self.founder)
+        head = founder.mode.merger.head_record
+        while True:
+            await trio.sleep(SAMPLE_S)
+            for checker in self.checkers:
+                checker.sample(trio.current_time())
+            if (newest := founder.mode.merger.head_record) is not None and newest != head:
+                head = newest
+                self._note_merge(newest.record)
+            if uplink := founder.blob_server.uplink_bytes_per_s():
+                self.seen.uplinks.append(uplink)
+
+    def _note_merge(self, record: MergeRecord) -> None:
+        peers = {each.peer for each in record.contributors}
+        contributors = [machine for machine in self.machines if machine.peer in peers]
+        self.seen.merges.append(Merge(self.seen.elapsed_s, contributors))
+        founder = node_of(self.founder)
+        self._print(
+            f"merge {record.height} of {[machine.number for machine in contributors]},"
+            f" {sum(ref.size for ref in record.updates) / 1e6:.0f} MB;"
+            f" m0 pins {founder.store.statistics().bytes_pinned / 1e9:.1f} GB"
+            f" and estimates {(founder.blob_server.uplink_bytes_per_s() or 0) / MBIT:.1f} Mbit/s"
+        )
+
+    async def _watch_status(self) -> None:
+        while True:
+            await trio.sleep(STATUS_EVERY_S)
+            if (node := self.last.weights_node) is None:
+                continue
+            for problem in node.problems():
+                self.seen.note_problem(problem)
+            arrival = node.mode.merges.arrival
+            download = (
+                f", has {arrival.received / 1e6:.0f} of {arrival.total / 1e6:.0f} MB" if arrival else ""
+            )
+            self._print(
+                f"  m{self.last.number} {node.phase}, step {node.step}, head {node.mode.merger.head_height},"
+                f" received {self.seen.received(self.last) / 1e6:.0f} MB{download} {node.current_problem()}"
+            )
+
+    def read_log(self, _: object, level: str, entry: Any) -> Any:
+        """Process a node's log entry in place of structlog's renderer."""
+        if level != "info":
+            self.seen.warnings[entry["event"]] += 1
+        self.require(level in ("info", "warning"), f"a node logged an error: {entry['event']}")
+        if self._verbose and entry["event"] != "merged":
+            event = entry.pop("event")
+            details = " ".join(f"{key}={value}" for key, value in entry.items())
+            self._print(f"{current_machine_name()} {level}: {event} {details}")
+        raise structlog.DropEvent
+
+    def _print(self, line: str) -> None:
+        if self._verbose and not self._bypasses_links:
+            for machine in self.machines:
+                line = line.replace(machine.peer, f"m{machine.number}")
+            print(f"{self.seen.elapsed_s:6.0f} {line}", file=sys.stderr)
