@@ -73,7 +73,7 @@ class Mode(Protocol):
         """Finish, within a few seconds, any work that other members depend on. Called before the goodbye."""
 
     async def persist(self) -> None:
-        """Save state, within ``STOP_TIMEOUT_S`` plus the duration of one step."""
+        """Save state, within ``STOP_TIMEOUT_S`` plus the time for the running step and for a large write."""
 
     # --- called at any time -------------------------------------------------------------------------------------------
 

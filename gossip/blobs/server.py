@@ -62,7 +62,8 @@ class BlobServer:
         self.store = store
         self.reputation = reputation
         self._serving = False
-        self._readers = 0
+        self._readers: dict[FlowStream, int] = {}
+        """The open streams, and how many bytes of each the uplink estimate has counted."""
         self._reader_done = ChangeNotifier()
         self._limiter = limiter
         self._limits = limits
@@ -88,12 +89,20 @@ class BlobServer:
     async def _answer_stream(self, peer: PeerId, stream: FlowStream) -> None:
         if self.reputation.is_blocked(peer):
             return
-        self._readers += 1
+        if not self._readers:
+            self.uplink.begin_period(trio.current_time())
+        self._readers[stream] = 0
         try:
             await self._answer_requests(peer, stream)
         finally:
-            self._readers -= 1
+            self._count_confirmed()
+            del self._readers[stream]
             self._reader_done.notify()
+
+    def _count_confirmed(self) -> None:
+        counted = sum(self._readers.values())
+        self._readers = {stream: stream.bytes_delivered for stream in self._readers}
+        self.uplink.confirmed(sum(self._readers.values()) - counted, trio.current_time())
 
     async def _answer_requests(self, peer: PeerId, stream: FlowStream) -> None:
         host = self._transport.host_of(peer)
@@ -106,6 +115,7 @@ class BlobServer:
                         await send_message(stream, await self.store.manifest(request.blob))
                     else:
                         await self._send_chunk(slot, stream, request)
+                        self._count_confirmed()
                 except BlobMissing:
                     await send_message(stream, NotHeld())
         # A reader ends the stream as soon as it has its chunks.

@@ -339,6 +339,11 @@ class BlobStore:
         requested = (entry for entry in self._entries.values() if entry.requested_s > since_s)
         return any(not entry.owners.isdisjoint(owners) for entry in requested)
 
+    def is_being_read(self, ref: BlobRef) -> bool:
+        """Return whether a peer has recently requested a chunk of this blob."""
+        entry = self._entries.get(ref)
+        return entry is not None and entry.requested_s > trio.current_time() - IN_DEMAND_S
+
     def has_spare_capacity(self) -> bool:
         return 2 * self.statistics().bytes_pinned <= self._quota_bytes
 

@@ -45,6 +45,10 @@ class MergeHost(Protocol):
     def judge(self) -> MergeJudge:
         """Used only in a robust run."""
 
+    @property
+    def downloaded(self) -> PartitionStore:
+        """Used only in a run whose merges have updates."""
+
     async def contribute(
         self, parent: bytes, moved: Sequence[int], precision: Precision
     ) -> Contribution | None:
@@ -108,6 +112,9 @@ class MergeHost(Protocol):
     ) -> None:
         """Fetch and store a blob. A ``volatile`` one need not survive a restart. Raises GossamerError or OSError."""
 
+    def bytes_fetched(self) -> int:
+        """Return the size of all chunks that have arrived since the start."""
+
     def pin_results(self, record: MergeRecord) -> None:
         """Pin the stored results of ``record`` until its round is decided."""
 
@@ -121,6 +128,21 @@ class MergeHost(Protocol):
 
         ``contributed`` is true if this node's snapshot is in the average. ``due_s`` is the time at which the
         merge became due here, if it did.
+        """
+
+
+class PartitionStore(Protocol):
+    """Holds the partitions of a state that is being downloaded. They may be the results of different merges."""
+
+    def holds(self, ref: BlobRef) -> bool: ...
+
+    async def keep(self, partition: int, result: BlobRef) -> None:
+        """Pin a stored result in place of the partition's earlier ones."""
+
+    async def advance(self, partition: int, before: MergeRecord, update: BlobRef, result: BlobRef) -> None:
+        """Compute and keep ``result`` from a stored update and the stored result of ``before``.
+
+        Raises ResultRefused if they yield another result, and GossamerError for other failures.
         """
 
 

@@ -65,13 +65,15 @@ from gossamer.gossip.merge.transfer.all_reduce import AllReduce
 from gossamer.gossip.merge.transfer.push import MergePush
 from gossamer.gossip.merge.transfer.seeding import Seeding
 from gossamer.gossip.merge.transfer.sources import BlobSources
-from gossamer.gossip.messages import GossipMessage
+from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 DEPARTURES_SAVED_EVERY_S = 0.5
 DEPARTURE_TIMEOUT_S = 2.0
 """Timeout for writing a departure to disk. Without a departure, the others treat this node as crashed."""
+YOUNG_RUN_MERGES = 8
+"""Up to this height, a branch from the initial weights soon has as much training as the one that is unavailable."""
 
 log = structlog.get_logger()
 
@@ -220,9 +222,10 @@ class Merger:
         self._adopter = Adopter(
             context,
             step=self.step,
+            sources=sources,
             rotation=self._rotation,
             changed=self._changed,
-            failed=self.weights_unavailable,
+            failed=self._weights_unavailable,
         )
         self._turns = ProposerTurns(
             context,
@@ -239,7 +242,7 @@ class Merger:
             ask=self._request,
             changed=self._changed,
         )
-        self.watchdog = Watchdog(context, self._rotation, self._turns, self.step)
+        self.watchdog = Watchdog(context, self._rotation, self._turns, self.step, self._adopter)
 
     # --- interface to the node --------------------------------------------------------------------------------
 
@@ -276,7 +279,13 @@ class Merger:
     @property
     def is_catching_up(self) -> bool:
         """True if the live weights will be replaced, or this node has yet to adopt the first of several merges."""
+        if self.head_record is None:
+            return self.rivals.holds_back()  # It is still fetching the records.
         return self._adopter.is_catching_up
+
+    @property
+    def downloading(self) -> list[BlobRef]:
+        return self._adopter.downloading
 
     @property
     def problem(self) -> str:
@@ -298,6 +307,8 @@ class Merger:
             left_s = self.rejoiner.deadline_s - now_s
             awaited = self.departures.must_confirm(round_)
             return rejoin_wait_text(awaited, waited_s=self.rejoiner.timeout_s - left_s, left_s=left_s)
+        if self._adopter.lacks_weights:
+            return ""  # This node will not merge without the others, however long it waits.
         voters, alive = round_.voters(self.departures.departed(round_)), self.attendance.alive()
         silent_s = {peer: self.attendance.silent_s(peer) for peer in voters - alive}
         return quorum_wait_text(round_.height, len(voters & alive), silent_s, self.attendance.absent_after_s)
@@ -475,15 +486,17 @@ class Merger:
             self.non_voters.decided(record.absent)
             self._begin_round(branch)
 
-    async def weights_unavailable(self, head: bytes) -> None:
-        """Give up ``head`` once no member has served its weights for as long as a voter is waited for."""
+    def weights_missing(self, resumed: bytes) -> None:
+        """Download the results of the head that was loaded from disk, because they were not."""
+        self._adopter.weights_missing(resumed)
+
+    async def _weights_unavailable(self, head: bytes) -> None:
+        """Give up ``head`` once no member has served its weights for a long time."""
         if self._unavailable[0] != head:
             self._unavailable = head, trio.current_time()
         async with self._moving:
-            if (
-                self._is_lost(head)
-                and (branch := await self._host.last_usable(self.chain.records())) is not None
-            ):
+            branch = await self._host.last_usable(self.chain.records()) if self._is_lost(head) else None
+            if branch or (branch is not None and self._may_start_over()):
                 with contextlib.suppress(OSError):  # The next failure tries again.
                     await self.give_up_head(branch)
 
@@ -492,8 +505,24 @@ class Merger:
         if head != self.head or self.head_record is None or not self._shape.updates:
             return False
         signers = {PeerId(each.peer) for each in self.head_record.acknowledgements} - {self._local}
-        has_waited = trio.current_time() - self._unavailable[1] > self.attendance.absent_after_s
+        wait_s = self.attendance.absent_after_s
+        if signers and self.merges_behind > 1:
+            # This node may be the one that is offline. A branch would cost the others a download of the state.
+            wait_s = max(wait_s, sum(self._shape.states) / self._limits.merge_bytes_per_s_min)
+        has_waited = trio.current_time() - self._unavailable[1] > wait_s
         return has_waited and self.attendance.absent(signers) == signers
+
+    def _may_start_over(self) -> bool:
+        """Return whether this node may go back to the initial weights, as it has no later ones.
+
+        A newcomer that hears no one may be offline. With company, it follows those that have gone on without its
+        head, or begins a young run again.
+        """
+        if self._local in self.chain.current_round.members or not self._adopter.lacks_weights:
+            return True
+        heads = self._swarm.heads().values()
+        is_young = self.head_height <= YOUNG_RUN_MERGES
+        return any(is_young or not self.chain.holds(head) for head in heads)
 
     async def give_up_head(self, branch: list[CommittedRecord]) -> None:
         """Return to the end of ``branch``. If a holder comes back, the head is a branch like any other."""
@@ -512,6 +541,6 @@ class Merger:
         self._rotation.decided(
             self.chain.current_round, branch[-1].ballot.proposer if branch else "", trio.current_time()
         )
-        self.member.problem = self._adopter.problem = ""
+        self.member.problem = self._adopter.failure = ""
         self._turns.begin_round()
         self._changed.notify()

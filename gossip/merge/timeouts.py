@@ -38,6 +38,13 @@ TRANSFER_S_MAX = 3600.0
 """The longest timeout that a merge message may state."""
 LIMITS_MODEL_BYTES = 1 << 30
 """The size of the fp32 weights up to which the timeouts in ``Limits`` apply unchanged."""
+BYTES_PER_S_MIN = 1 << 16
+"""The slowest download rate that the timeout of a member that is catching up allows for."""
+
+
+def download_timeout_s(limits: Limits, size: int) -> float:
+    """Return a generous timeout: no peer waits for such a download, and the fetcher detects stalled holders."""
+    return limits.merge_transfer_timeout_s + size / BYTES_PER_S_MIN
 
 
 def limits_for_model(limits: Limits, weights_bytes: int) -> Limits:

@@ -18,7 +18,7 @@ from gossamer.node.weights.branches.means import PINNED_MAX
 from gossamer.node.weights.defense.rollback import KEPT_MAX
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.judge import EVIDENCE_KEPT
-from gossamer.node.weights.merging.retention import ACCEPTED_RETAINED, MERGES_RETAINED_MAX
+from gossamer.node.weights.merging.retention import ACCEPTED_RETAINED, FREQUENT_MERGES_RETAINED
 from gossamer.node.weights.mode import WeightsNode
 
 TASKS_BASE, TASKS_PER_PEER, TASKS_PER_MEMBER = 60, 20, 2
@@ -101,7 +101,8 @@ class Bounded(BaseChecker):
         yield "head hints", merges.pending_hints, limits.members_max
         pins = Counter(pin.partition("/")[0] for pin in node.store.owners())
         yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
-        yield "global weights pinned", pins["anchor"], MERGES_RETAINED_MAX + 1
+        yield "global weights pinned", pins["anchor"], FREQUENT_MERGES_RETAINED + 1
+        yield "downloaded partitions pinned", pins["download"], node.mode.shape.partitions
         yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
         yield "earlier merges pinned", pins["kept"], KEPT_MAX + 2
         yield "branches pinned", pins["branch"], PINNED_MAX + 1

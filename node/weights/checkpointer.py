@@ -24,6 +24,10 @@ from gossamer.training.outer.state import state_bytes
 
 SHARE_MAX = 0.02
 """The share of time that checkpoints may take. Larger models are therefore checkpointed less often."""
+DISK_BYTES_PER_S_MIN = 50e6
+"""The speed of a slow hard disk."""
+BYTES_PER_VALUE = 16
+"""The assumed size of a checkpoint until one has been written: the weights, their copy and AdamW's state."""
 
 log = structlog.get_logger()
 
@@ -95,6 +99,12 @@ class Checkpointer:
         return (
             self._budget.checkpoint_interval_s(size) if self._checkpoints.size and not self.problem else 0.0
         )
+
+    @property
+    def writing_s_max(self) -> float:
+        """How long a slow disk needs for a new checkpoint, and for one that is already being written."""
+        size = max(self._checkpoints.size, BYTES_PER_VALUE * self._trainer.size.values)
+        return (2 if self._taking.locked() else 1) * size / DISK_BYTES_PER_S_MIN
 
     def _is_within_budget(self) -> bool:
         return trio.current_time() >= self._begun_s + self._budget_interval_s

@@ -159,7 +159,8 @@ class BuiltinDriver:
     async def persist(self) -> None:
         # A step that is a single micro-batch cannot be suspended.
         step_s = 1 / self._node.steps_per_s if self._node.steps_per_s else 0.0
-        with trio.move_on_after(2 * step_s + STOP_TIMEOUT_S) as waiting:
+        timeout_s = 2 * step_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
+        with trio.move_on_after(timeout_s) as waiting:
             await self._trainer.pause()
             await self._mode.checkpointer.take()
         if waiting.cancelled_caught:
@@ -240,7 +241,8 @@ class ProgramDriver:
         self.programs.say_goodbye()
 
     async def persist(self) -> None:
-        with trio.move_on_after(self._program.stalled_after_s + STOP_TIMEOUT_S):
+        timeout_s = self._program.stalled_after_s + STOP_TIMEOUT_S + self._mode.checkpointer.writing_s_max
+        with trio.move_on_after(timeout_s):
             await self._mode.checkpointer.take()
 
     async def merge_now(self, timeout_s: float) -> MergeReport:

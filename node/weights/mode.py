@@ -66,6 +66,7 @@ from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
+from gossamer.node.weights.pacing.slow_link import SlowLink
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
@@ -228,6 +229,7 @@ class WeightsMode:
             standby=self.standby,
             pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.recipe.adaptive else None,
         )
+        self.slow_link = SlowLink(self._contact.swarm, self.merger, host, self.pace)
         self.defense = build_defense(self.node, self.merger, self.merge_host.backstop)
         self.merges = MergeTracker(
             self.trainer,
@@ -387,6 +389,7 @@ class WeightsMode:
         nursery.start_soon(self.checkpointer.run)
         nursery.start_soon(self.recorder.run)
         nursery.start_soon(self.standby.run)
+        nursery.start_soon(self.slow_link.run)
         nursery.start_soon(self.volunteering.run)
         nursery.start_soon(self.early_stopping.run, self.merger)
 
@@ -419,19 +422,23 @@ class WeightsMode:
         )
         if not (host.shape.closing and host.has_unmerged_progress and may_merge) or self.has_final_merge():
             return
+        if self.merger.is_catching_up:
+            return
         timeout_s, is_merged = self.closing.timeout_s(), False
         log.info("merging the last steps before leaving", at_most=duration(timeout_s), brief=True)
-        with trio.move_on_after(timeout_s):
+        with trio.move_on_after(timeout_s) as waiting:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._checkpoint_soon)
                 if pause:
                     await pause()
-                is_merged = await self.closing.merge_rest(self.merger, gives_up=True)
+                is_merged = await self.closing.merge_rest(self.merger, leave_by_s=waiting.deadline)
                 nursery.cancel_scope.cancel()
         if not is_merged:
             log.warning(
                 "the last steps are only in this node's checkpoint",
-                why=self.merger.waiting or self.merger.problem or "no merge was committed in time",
+                why=self.merger.waiting
+                or self.merger.problem
+                or f"a merge takes longer than {duration(timeout_s)}",
                 fix="to get these weights: gossamer export --which live --out PATH",
             )
 
@@ -451,6 +458,7 @@ class WeightsMode:
         then adopts the last global weights again and loses at most the steps since.
         """
         self.exchanges.problem = ""
+        self._age_uplink_estimate()
         if (head := self.merger.head_record) and head.record.contributors:
             self._scale_with(head.record)
         self.node.publish_heartbeat()
@@ -464,6 +472,12 @@ class WeightsMode:
             self._tasks.start_soon(self.checkpointer.take_unless_recent)  # Do not delay the next merge.
         else:
             await self.checkpointer.take()
+
+    def _age_uplink_estimate(self) -> None:
+        """Only a merge with other members has measured the uplink again."""
+        last = self.merges.last
+        if last is not None and last.contributed and len(last.contributors) > 1:
+            self.node.blob_server.uplink.merged(trio.current_time())
 
     def _report_daily_costs(self) -> None:
         """Tell every member of a long run what it costs, at the second merge, when the swarm's speed is known."""

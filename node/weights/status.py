@@ -82,6 +82,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         *mode.defense.problems(),
         learning_problem,
         mode.node.stall_problem(),
+        mode.slow_link.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),
         mode.merger.member.problem or mode.merges.waiting or mode.merger.warning,
         mode.merges.problem,

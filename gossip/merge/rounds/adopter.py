@@ -8,10 +8,16 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
+from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
+from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.gossip.merge.timeouts import download_timeout_s
+from gossamer.gossip.merge.transfer.sources import BlobSources
+from gossamer.gossip.merge.transfer.state_download import StateDownload
+from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
@@ -30,13 +36,14 @@ def updates_retained(shape: MergeShape) -> int:
 
 
 class Adopter:
-    """Keeps the host's global weights at the head of the chain. ``failed`` gets each record that is unavailable."""
+    """Keeps the host's global weights at the head of the chain. ``failed`` gets a head that is unavailable."""
 
     def __init__(
         self,
         context: MergeContext,
         *,
         step: OuterStep,
+        sources: BlobSources,
         rotation: ProposerRotation,
         changed: ChangeNotifier,
         failed: Callable[[bytes], Awaitable[None]],
@@ -51,11 +58,43 @@ class Adopter:
         self._replayed_max = updates_retained(context.shape)
         self._changed = changed
         self._failed = failed
+        self._sources = sources
+        self._weights_bytes = sum(context.shape.weights)
+        self._download = StateDownload(
+            context.swarm,
+            chain=context.chain,
+            shape=context.shape,
+            store=context.host.downloaded,
+            sources=sources,
+            updates_retained=self._replayed_max,
+        )
+        self._is_download_running = False
+        self._fetching: list[BlobRef] = []
+        """The blobs of the single merge that is being obtained."""
         self.height = 0
-        self.problem = ""
-        """User-facing reason why the head cannot be adopted."""
-        self._skip_to_head = False
-        """True after a failed adoption: skip the intermediate updates and adopt the head directly."""
+        self._is_newcomer = True
+        """True until this node has first come within one merge of the head."""
+        self.failure = ""
+        """Why the last attempt to adopt the head has failed."""
+        self._fetched_at_failure = 0
+
+    @property
+    def problem(self) -> str:
+        """User-facing reason why the head cannot be adopted. A retry may take an hour, so progress ends it."""
+        has_resumed = self._is_download_running and self._host.bytes_fetched() > self._fetched_at_failure
+        return "" if has_resumed else self.failure
+
+    @property
+    def downloading(self) -> list[BlobRef]:
+        """The blobs that the next adoption waits for, including those that have arrived."""
+        return self._download.blobs() if self._is_download_running else self._fetching
+
+    @property
+    def is_downloading_state(self) -> bool:
+        """True while whole results are downloaded, which takes far longer than a merge."""
+        if self._is_download_running:
+            return not self._replay_path()
+        return sum(ref.size for ref in self._fetching) >= self._weights_bytes
 
     @property
     def is_behind(self) -> bool:
@@ -65,18 +104,31 @@ class Adopter:
 
     @property
     def is_catching_up(self) -> bool:
-        """True while steps would be wasted: the head is being fetched whole, or this node has adopted no merge yet.
-
-        A node whose adoption keeps failing may as well train.
-        """
+        """True while steps would be wasted: this node must fetch the whole state, or has never caught up."""
         head = self._chain.head_record
-        if head is None or self._step.adopted in (self._chain.head, head.record.parent) or self.problem:
+        if head is None or self._step.adopted in (self._chain.head, head.record.parent):
             return False
-        return not self.height or not self._replay_path()
+        if self.failure and self.height and not self._uses_updates:
+            return False  # Such a run never gives up a head, so the wait might not end.
+        return self._is_newcomer or not self._replay_path()
+
+    @property
+    def lacks_weights(self) -> bool:
+        """True if no merge is possible here until other members have sent their weights."""
+        return self.is_behind and self.is_catching_up
 
     def resume(self) -> None:
         """Mark the head loaded from disk as adopted, since an earlier incarnation adopted it."""
-        self._step.adopted, self.height = self._chain.head, self._chain.current_round.height - 1
+        self._step.adopted = self._chain.head
+        self.height = self._chain.current_round.height - 1
+        self._is_newcomer = not self.height
+
+    def weights_missing(self, resumed: bytes) -> None:
+        """Undo ``resume``, because the results of that head are not on disk."""
+        if self._step.adopted == resumed and not self._host.holds_global_weights(resumed):
+            self._step.adopted = b""
+            self.height = 0
+            self._changed.notify()
 
     async def run(self) -> None:
         async with trio.open_nursery() as nursery:
@@ -86,32 +138,73 @@ class Adopter:
 
     async def _adopt_all(self) -> None:
         while True:
-            digest = next(iter(self._replay_path()), self._chain.head)
-            committed = self._chain.get(digest)
-            if committed is None or self._step.adopted == digest:
+            head = self._chain.head_record
+            if head is None or self._step.adopted == self._chain.head:
+                self._download.reset()
                 await self._changed.wait()
                 continue
             try:
-                await self._step.adopt(committed, digest, lambda: self._rotation.began_s)
-                self.height, self.problem, self._skip_to_head = committed.record.height, "", False
-                self._rotation.adopted()
-                self._changed.notify()
+                await self._adopt_next(head)
             except (GossamerError, OSError) as error:
-                self._skip_to_head = True
-                self.problem = f"merge {committed.record.height} is committed but cannot be applied: {error}"
+                self._note_failure(error)
                 if isinstance(error, GossamerError):
-                    await self._failed(digest)
+                    await self._failed(self._chain.head)
                 with trio.move_on_after(ADOPT_RETRY_S):
                     await self._changed.wait()
 
-    def _replay_path(self) -> list[bytes]:
-        """Return the records from the adopted one (exclusive) to the head, or none if retained updates do not suffice.
+    async def _adopt_next(self, head: CommittedRecord) -> None:
+        """Adopt the next merge if its updates are available, and otherwise the head."""
+        if not self._uses_updates:
+            return await self._obtain_and_adopt(head)
+        if (path := self._replay_path()) and (committed := self._chain.get(path[0])):
+            try:
+                return await self._obtain_and_adopt(committed)
+            except GossamerError as error:
+                if isinstance(error, ResultRefused) and committed is head:
+                    raise
+        self._is_download_running = True
+        try:
+            downloaded = await self._download.run()
+        finally:
+            self._is_download_running = False
+        self.failure = ""
+        return await self._adopt(downloaded)
 
-        Merges continue while a newcomer downloads the full state. Without replaying updates it would download
-        one full state after another.
-        """
-        path, adopted = [self._chain.head], self._step.adopted
-        if self._uses_updates and not self._skip_to_head and self._host.holds_global_weights(adopted):
+    async def _obtain_and_adopt(self, committed: CommittedRecord) -> None:
+        holders = self._sources.holders_of(committed, self._chain.head)
+        self._fetching = self._all_reduce.blobs_to_fetch(committed.record)
+        timeout_s = download_timeout_s(self._swarm.limits, sum(ref.size for ref in self._fetching))
+        try:
+            await self._all_reduce.obtain(committed.record, holders, timeout_s, needs_update=True)
+        finally:
+            self._fetching = []
+        await self._adopt(committed)
+
+    async def _adopt(self, committed: CommittedRecord) -> None:
+        await self._step.adopt(committed, record_hash(committed.record), lambda: self._rotation.began_s)
+        self.height = committed.record.height
+        if self.height + 1 >= self._chain.current_round.head.height:
+            self._is_newcomer = False
+        self.failure = ""
+        self._download.reset()
+        self._rotation.adopted()
+        self._changed.notify()
+
+    def _note_failure(self, error: GossamerError | OSError) -> None:
+        height = self._chain.current_round.height - 1
+        self._fetched_at_failure = self._host.bytes_fetched()
+        self.failure = f"merge {height} is committed but cannot be applied: {error}"
+        if self.is_catching_up:
+            self.failure += (
+                ". This node keeps what it has downloaded, and trains once a member has sent it the rest."
+                " List the members: gossamer peers"
+            )
+
+    def _replay_path(self) -> list[bytes]:
+        """Return the records from the adopted one (exclusive) to the head, or none if updates do not suffice."""
+        path = [self._chain.head]
+        adopted = self._step.adopted
+        if self._uses_updates and not self._download.has_fetched and self._host.holds_global_weights(adopted):
             while len(path) <= self._replayed_max and path[-1] != adopted:
                 if (committed := self._chain.get(path[-1])) is None:
                     break

@@ -39,14 +39,11 @@ from gossamer.gossip.merge.rules.record import (
     sign_sums,
 )
 from gossamer.gossip.merge.rules.validation import check_decided, has_majority
-from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 ADOPTED_WAIT_S = 1.0
 """How long a call waits for the previous merge to be adopted. Merges may follow each other closely."""
-BYTES_PER_S_MIN = 1 << 16
-"""The slowest download rate that the timeout allows for."""
 
 
 class OuterStep:
@@ -72,7 +69,6 @@ class OuterStep:
         self.adopted = context.chain.head
         """Hash of the record that the live weights are based on."""
         self._adoption = ChangeNotifier()
-        self.downloading: list[BlobRef] = []
 
     async def contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         """1. Encode this member's progress, and send it to the partitions' owners. Raises GossamerError or OSError."""
@@ -127,20 +123,8 @@ class OuterStep:
     async def adopt(
         self, committed: CommittedRecord, digest: bytes, due_s: Callable[[], float | None]
     ) -> None:
-        """4. Make the results the global weights, and rebase the live weights. ``adopter`` retries on failure."""
+        """4. Make the results the global weights, and rebase the live weights. ``adopter`` has stored them."""
         record = committed.record
-        holders = [PeerId(acknowledgement.peer) for acknowledgement in committed.acknowledgements]
-        # The timeout is generous: no peer waits for this download, which may be a whole model over a slow
-        # link, and the fetcher detects stalled holders by itself.
-        self.downloading = self._all_reduce.blobs_to_fetch(record)
-        timeout_s = self._swarm.limits.merge_transfer_timeout_s
-        timeout_s += sum(ref.size for ref in self.downloading) / BYTES_PER_S_MIN
-        try:
-            # Just after a start, no member counts as alive yet, and those that signed the record may all be offline.
-            followers = [peer for peer, head in self._swarm.heads().items() if head == self._chain.head]
-            await self._all_reduce.obtain(record, [*holders, *self._swarm.alive(), *followers], timeout_s)
-        finally:
-            self.downloading = []
         contributed = any(own in record.contributors for own in self.contributions(record.parent))
         contributed &= not restored_height(record)
         await self._host.adopt(committed, digest, contributed, due_s=due_s())
@@ -158,11 +142,6 @@ class OuterStep:
 
     def contributions(self, parent: bytes) -> list[SignedContribution]:
         return list(self._contributions.get(parent, {}).values())
-
-    @property
-    def is_catching_up(self) -> bool:
-        """True while whole results are downloaded, which takes far longer than a merge."""
-        return sum(ref.size for ref in self.downloading) >= sum(self._shape.weights)
 
     @property
     def rounds_offered(self) -> int:

@@ -159,7 +159,7 @@ class ProposerTurns:
     def _may_propose(self) -> bool:
         if not (self._attendance.is_established(self._local) and self._standby.may_decide()):
             return False
-        if self._would_hold_up_others():
+        if self._adopter.lacks_weights or self._would_hold_up_others():
             return False
         if self._combiner.is_ready and self._step.adopted != self._chain.head:
             return False  # The mean needs the last merge's weights.

@@ -12,6 +12,7 @@ from gossamer.gossip.merge.history.non_voters import refusal_text
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
 from gossamer.gossip.merge.paxos.waiting import NAMED_MAX
+from gossamer.gossip.merge.rounds.adopter import Adopter
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rounds.turns import ProposerTurns
 from gossamer.p2p.transport import PeerId
@@ -25,7 +26,12 @@ log = structlog.get_logger()
 
 class Watchdog:
     def __init__(
-        self, context: MergeContext, rotation: ProposerRotation, turns: ProposerTurns, step: OuterStep
+        self,
+        context: MergeContext,
+        rotation: ProposerRotation,
+        turns: ProposerTurns,
+        step: OuterStep,
+        adopter: Adopter,
     ) -> None:
         self._swarm = context.swarm
         self._rules = context.shape.rules
@@ -35,6 +41,7 @@ class Watchdog:
         self._rotation = rotation
         self._turns = turns
         self._step = step
+        self._adopter = adopter
         self._host = context.host
         self._probed_s = math.inf
         """Since when this node has been waiting for its own workers."""
@@ -58,7 +65,11 @@ class Watchdog:
 
     @property
     def is_overdue(self) -> bool:
-        if self._rotation.began_s is None or self._step.is_catching_up or self._turns.is_problem_routine:
+        if (
+            self._rotation.began_s is None
+            or self._adopter.is_downloading_state
+            or self._turns.is_problem_routine
+        ):
             return False
         waited_s = trio.current_time() - self._rotation.began_s
         return waited_s > OVERDUE_S and waited_s > OVERDUE_TURNS * self._timeouts.silence_s(

@@ -172,6 +172,13 @@ def has_sums(record: MergeRecord) -> bool:
     return not (record.combines or restored_height(record))
 
 
+def update_of(record: MergeRecord, partition: int) -> BlobRef | None:
+    """Return the update that leads to a partition's result, or None if it is unchanged or replaced."""
+    if record.updates and partition in record.moved:
+        return record.updates[record.moved.index(partition)]
+    return None
+
+
 def included_members(record: MergeRecord) -> list[str]:
     """Return the contributors or, for a combination, all members that have contributed to either branch."""
     if record.combines:

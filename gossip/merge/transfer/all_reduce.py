@@ -25,7 +25,14 @@ from gossamer.gossip.merge.messages import (
     Verdict,
 )
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused, has_sums, input_bytes, owners_in
+from gossamer.gossip.merge.rules.record import (
+    MergeRound,
+    RecordRefused,
+    has_sums,
+    input_bytes,
+    owners_in,
+    update_of,
+)
 from gossamer.gossip.merge.rules.standings import Trust
 from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.merge.transfer.push import MergePush
@@ -116,12 +123,18 @@ class AllReduce:
             await self._sources.fetch(ref, [*holders, *_input_sources(contribution)], timeout_s)
         return await self._host.judge.recompute(partition, inputs, trust)
 
-    async def obtain(self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float) -> None:
-        """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError."""
+    async def obtain(
+        self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float, *, needs_update: bool = False
+    ) -> None:
+        """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError.
+
+        With ``needs_update``, a result whose update is unavailable is not fetched whole.
+        """
         owners_of = self._owners(record.parent, record.contributors) if has_sums(record) else {}
 
         async def obtain_one(partition: int) -> None:
-            await self._obtain(record, partition, [*owners_of.get(partition, []), *holders], timeout_s)
+            sources = [*owners_of.get(partition, []), *holders]
+            await self._obtain(record, partition, sources, timeout_s, needs_update=needs_update)
 
         for error in (await run_transfers(range(len(record.results)), obtain_one)).values():
             raise error
@@ -130,7 +143,7 @@ class AllReduce:
         """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
         if not self._host.holds_global_weights(record.parent):
             return list(record.results)
-        return [_update(record, partition) or result for partition, result in enumerate(record.results)]
+        return [update_of(record, partition) or result for partition, result in enumerate(record.results)]
 
     async def prefetch(self, record: MergeRecord, timeout_s: float) -> None:
         """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""
@@ -169,7 +182,7 @@ class AllReduce:
             own = self._sums.get(_sum_key(partition, record.contributors))
             if partition in disputed and own is None:
                 raise GossamerError(f"the inputs of disputed partition {partition} are unavailable")
-            proposed = record.results[partition], _update(record, partition)
+            proposed = record.results[partition], update_of(record, partition)
             if own is not None and (own.blob, own.update) != proposed:
                 raise RecordRefused(
                     "equivocation", f"the record's partition {partition} is not the sum of its inputs"
@@ -250,12 +263,14 @@ class AllReduce:
         holders: Sequence[PeerId],
         timeout_s: float,
         fallback: Sequence[PeerId] = (),
+        *,
+        needs_update: bool = False,
     ) -> None:
         """Bring one result into the store, by applying its update if possible and otherwise by fetching it in full.
 
         Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
         """
-        result, update = record.results[partition], _update(record, partition)
+        result, update = record.results[partition], update_of(record, partition)
         pushed = has_sums(record) and self._push is not None and self._push.expects_sums(record.contributors)
         async with self._result_locks.setdefault(result, trio.Lock()):
             applied = None
@@ -270,7 +285,7 @@ class AllReduce:
                     applied = await self._apply(
                         record.parent, partition, update, holders, fallback, pushed=pushed
                     )
-            if deadline.cancelled_caught:
+            if deadline.cancelled_caught or (needs_update and update is not None and applied is None):
                 raise GossamerError(f"the update of partition {partition} did not arrive in time")
             if applied is None:
                 pushed &= update is None
@@ -360,12 +375,6 @@ class AllReduce:
 
 def _input_sources(contribution: SignedContribution) -> list[PeerId]:
     return [PeerId(peer) for peer in (contribution.holder, contribution.peer) if peer]
-
-
-def _update(record: MergeRecord, partition: int) -> BlobRef | None:
-    if record.updates and partition in record.moved:
-        return record.updates[record.moved.index(partition)]
-    return None
 
 
 def _sum_key(partition: int, contributors: Sequence[SignedContribution]) -> tuple[int, tuple[bytes, ...]]:

@@ -9,6 +9,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.host import MergeHost
+from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.timeouts import MergeTimeouts
 from gossamer.gossip.merge.transfer.push import MergePush
 from gossamer.gossip.messages import BlobRef
@@ -36,6 +37,13 @@ class BlobSources:
     def note_straggler(self, peer: PeerId) -> None:
         self._timeouts.note_straggler(peer)
         self._swarm.reroute(peer)
+
+    def holders_of(self, committed: CommittedRecord, head: bytes) -> list[PeerId]:
+        """Return the members that may hold the blobs of a record on the branch that ends in ``head``."""
+        signers = [PeerId(each.peer) for each in committed.acknowledgements]
+        # Just after a start, no member counts as alive yet, and the signers may all be offline.
+        followers = [peer for peer, theirs in self._swarm.heads().items() if theirs == head]
+        return [*signers, *self._swarm.alive(), *followers]
 
     def well_placed(self, peers: Collection[PeerId]) -> list[PeerId]:
         """Return those of ``peers`` that are not slow, were not late recently, and need no relay."""

@@ -15,7 +15,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Kept
-from gossamer.gossip.merge.rounds.outer_step import BYTES_PER_S_MIN
+from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused

@@ -28,7 +28,7 @@ from gossamer.node.node import Node
 from gossamer.node.status import KeptMerge, RollbackStatus
 
 KEPT_MAX, KEPT_BYTES_MAX = 6, 4 << 30
-"""Limits on the kept merges. They also use at most a quarter of the blob store's quota."""
+"""Limits on the kept merges. One may exceed that size, but they use at most a quarter of the blob store's quota."""
 POLL_S = 1.0
 
 log = structlog.get_logger()
@@ -99,8 +99,9 @@ class Rollbacks:
             self._offered_in.send_nowait(merge)
 
     def _capacity(self, results: Sequence[BlobRef]) -> int:
-        budget = min(KEPT_BYTES_MAX, self._store.statistics().quota_bytes // 4)
-        return min(KEPT_MAX, budget // sum(ref.size for ref in results))
+        size = sum(ref.size for ref in results)
+        budget = min(max(KEPT_BYTES_MAX, size), self._store.statistics().quota_bytes // 4)
+        return min(KEPT_MAX, budget // size)
 
     async def _keep(self, merge: RollbackVote) -> None:
         """Write ``merge``, and give up the oldest ones. It is skipped if the disk has no room."""

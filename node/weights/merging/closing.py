@@ -2,6 +2,7 @@
 
 Error feedback leaves a third of each 2-bit pseudo-gradient to later merges. When none will follow, a member sends fp32
 or, if that would take too long, 8 bits. The owners then send their sums as precisely, including their own residuals.
+All members wait for such a merge, so it keeps the usual codec if 8 bits would take too long as well.
 """
 
 from __future__ import annotations
@@ -27,6 +28,8 @@ EXACT_SHARE, EXACT_S_MIN, EXACT_S_MAX = 0.02, 1.0, 30.0
 """An exact merge may take this share of the time that the node has been running, within these bounds."""
 FINAL_S_MIN = 5.0
 """All members wait for the final merge, so it keeps the usual codec if 8 bits exceed both this time and that share."""
+LEAVING_FINE_S = 30.0
+"""The same limit for a member that leaves, however briefly it has been running."""
 EXACT_BYTES = 256 << 10
 """An exact merge this small is always quick. Its compressed blobs are too small to measure a connection with."""
 ASSUMED_UPLINK_BYTES_PER_S = 2.5e6
@@ -43,6 +46,7 @@ class ClosingMerges:
         self._host = host
         self._began_s = trio.current_time()
         self._leaving: Merger | None = None
+        self._head_at_request = b""
 
     def slow_members(self) -> frozenset[PeerId]:
         """Paused members count too, unless no other member could propose."""
@@ -63,7 +67,7 @@ class ClosingMerges:
         with trio.move_on_after(ADOPTED_WAIT_S):  # The last merge may have been the closing one.
             while merger.is_behind:  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
-        return not merger.is_behind and not self._host.progress.is_closed
+        return not merger.is_behind and not self._has_merged_rest()
 
     def _takes_part_while_paused(self, point: int) -> bool:
         """Contribute the last steps, but give up before so many merges have missed them that they are discarded."""
@@ -89,42 +93,64 @@ class ClosingMerges:
         is_last = self._leaving is not None or self._node.pause.is_active or shape.rules.is_last_point(point)
         if not (shape.closing and is_last):
             return Precision.USUAL
+        if self._leaving is not None:
+            return self._best_within(LEAVING_FINE_S)
+        return self._best_within(max(FINAL_S_MIN, self._limit_s()))
+
+    def _best_within(self, fine_s_max: float) -> Precision:
         precision = self._affordable()
-        is_slow = self._transfer_s(Precision.FINE) > max(FINAL_S_MIN, self._limit_s())
-        return (
-            Precision.USUAL
-            if is_slow and precision is Precision.FINE and self._leaving is None
-            else precision
-        )
+        if precision is Precision.FINE and self._transfer_s(precision) > fine_s_max:
+            return Precision.USUAL
+        return precision
 
     async def merge_rest(
         self,
         merger: Merger,
         *,
-        gives_up: bool = False,
+        leave_by_s: float | None = None,
         before_request: Callable[[Merger], None] = lambda _: None,
     ) -> bool:
         """Request merges until one has all of this node's progress. The caller must bound the wait.
 
-        With ``gives_up``, return False as soon as there is no quorum, or this node cannot contribute.
+        With ``leave_by_s``, return False as soon as no such merge can end by then.
         """
         self._leaving = merger
+        self._head_at_request = self._host.head
         self._host.progress.request_closing()
         try:
-            while not self._host.progress.is_closed:
-                if gives_up and (merger.waiting or merger.member.problem):
-                    break
+            while not self._has_merged_rest():
+                if leave_by_s is not None and self._is_hopeless(merger, leave_by_s):
+                    return False
                 if not merger.is_behind:
                     before_request(merger)
                     merger.merge_now()
                 await trio.sleep(POLL_S)
         finally:
             self._leaving = None
-        return self._host.progress.is_closed
+        self._host.progress.close()
+        return True
+
+    def _has_merged_rest(self) -> bool:
+        """With the usual codec, every merge leaves an error, so the one with the last step must suffice."""
+        progress = self._host.progress
+        if progress.is_closed:
+            return True
+        has_all_steps = self._host.head != self._head_at_request and not progress.has_unmerged_steps
+        return has_all_steps and self._best_within(LEAVING_FINE_S) is Precision.USUAL
+
+    def _is_hopeless(self, merger: Merger, leave_by_s: float) -> bool:
+        """A member that left in the middle of its merge would make the others repeat it."""
+        if merger.waiting or merger.member.problem:
+            return True
+        if merger.in_progress:
+            return False
+        voters = merger.chain.current_round.members.intersection(self._node.contact.swarm.alive())
+        traffic = MergeTraffic.of(self._host.shape, members=len(voters | {self._host.local}))
+        return trio.current_time() + traffic.payload / self._uplink() > leave_by_s
 
     def timeout_s(self) -> float:
         """Return how long a member that leaves should wait for its closing merge."""
-        merge_s = self._transfer_s(self._affordable()) + self._pace.slowest_step_s()
+        merge_s = self._transfer_s(self._best_within(LEAVING_FINE_S)) + self._pace.slowest_step_s()
         return min(LEAVING_S_MAX, LEAVING_S_MIN + LEAVING_SLACK * merge_s)
 
     def _affordable(self) -> Precision:
@@ -140,11 +166,13 @@ class ClosingMerges:
     def _transfer_s(self, precision: Precision) -> float:
         """Estimate a merge's duration from this node's uplink, and from the intervals that the others ask for."""
         node, payload = self._node, self._payload(precision)
-        measured = node.blob_server.uplink_bytes_per_s() or ASSUMED_UPLINK_BYTES_PER_S
-        uplink = min(measured, node.options.upload_bytes_per_s_max or measured)
         beats = node.contact.members.latest_heartbeats(trio.current_time())
         others_s = max((beat.pace.interval_s for _, beat, _ in beats if beat.pace is not UNSET), default=0.0)
-        return max(payload / uplink, others_s * payload / (self._payload(Precision.USUAL) or 1.0))
+        return max(payload / self._uplink(), others_s * payload / (self._payload(Precision.USUAL) or 1.0))
+
+    def _uplink(self) -> float:
+        measured = self._node.blob_server.uplink_bytes_per_s() or ASSUMED_UPLINK_BYTES_PER_S
+        return min(measured, self._node.options.upload_bytes_per_s_max or measured)
 
     def _payload(self, precision: Precision) -> float:
         members = len(self._node.contact.swarm.alive())

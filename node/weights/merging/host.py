@@ -26,6 +26,7 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.gossip.merge.rules.record import genesis_hash, restored_height
 from gossamer.gossip.merge.rules.record import record_hash as hash_of
 from gossamer.gossip.merge.rules.standings import Trust, rejected_by
+from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.status import DiscardReason, WeightsDownload
@@ -33,6 +34,7 @@ from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.adoption import AdoptionPlan, AdoptionPlanner
 from gossamer.node.weights.merging.backstop import Backstop
+from gossamer.node.weights.merging.downloaded import DownloadedPartitions
 from gossamer.node.weights.merging.judge import NodeMergeJudge
 from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.merging.resumption import Origin, Resumption
@@ -123,6 +125,7 @@ class NodeMergeHost:
                 for partition in range(len(values.partitions))
             )
         self._results = ResultRetention(store, values, self.state)
+        self.downloaded = DownloadedPartitions(store, values, self._results)
         self.resumption = Resumption(values, self.local)
         self.backstop = Backstop(evaluator, values, self.local)
         self.judge = NodeMergeJudge(
@@ -234,6 +237,9 @@ class NodeMergeHost:
             blob = await self._fetcher.fetch_blob(ref, holders, timeout_s=timeout_s)
             await self._store.put(blob, volatile=volatile)
 
+    def bytes_fetched(self) -> int:
+        return self._fetcher.bytes_fetched.total()
+
     def download_progress(self, refs: Sequence[BlobRef]) -> WeightsDownload | None:
         """Return the download progress of ``refs``, or None if none of them is missing."""
         if all(map(self._store.holds, refs)):
@@ -290,6 +296,7 @@ class NodeMergeHost:
         """Make the last merge durable after its adoption. Raises GossamerError or OSError."""
         if self._head_record is not None:
             await self._results.write(self._head_record, self._head)
+            await self.downloaded.written()
 
     async def sum_partition(
         self,
@@ -365,6 +372,7 @@ class NodeMergeHost:
             is_new = record_hash != self.progress.based_on
             await self.take(committed.record, record_hash, pending, rebase=is_new, due_s=due_s)
             self._committed = committed
+        self.downloaded.adopted()
         self._is_refused = False
         if contributed:
             await self.drop_set_aside()
@@ -402,21 +410,17 @@ class NodeMergeHost:
         rebase: bool,
         find: Callable[[bytes], CommittedRecord | None] = lambda _: None,
     ) -> None:
-        """Restore the global weights of the last commit after a restart, fetching results that the store has lost.
+        """Restore the global weights of the last commit after a restart.
 
         Set ``rebase`` if the checkpoint predates this merge. ``find`` looks up a committed record by hash. Does nothing
         if a later merge was adopted in the meantime. Raises GossamerError if a result is unavailable.
         """
         record, based_on = committed.record, self.progress.based_on
-        signers = [PeerId(each.peer) for each in record.contributors]
-        signers += [PeerId(each.peer) for each in committed.acknowledgements]
-        holders = [peer for peer in dict.fromkeys([*signers, *self._swarm.alive()]) if peer != self.local]
         if rebase:
             await self._load_origin(find)
         await self._results.restore(record, find)
         try:
-            for ref in record.results:
-                await self.fetch(ref, holders, RESULT_TIMEOUT_S, volatile=False)
+            await self._fetch_lost_results(committed)
         except GossamerError:
             self._recovery_failed = True
             raise
@@ -430,6 +434,17 @@ class NodeMergeHost:
                     self.progress.rounds_ended()  # They were not based on these global weights.
                 elif record.work and self.state is not None:
                     self.resumption.origin = Origin(record, self.state)
+
+    async def _fetch_lost_results(self, committed: CommittedRecord) -> None:
+        """Raise GossamerError unless all results are stored. If merges have updates, the adopter downloads them."""
+        record = committed.record
+        if self.shape.updates and not all(map(self._store.holds, record.results)):
+            raise GossamerError(f"the results of merge {record.height} are not stored")
+        signers = [PeerId(each.peer) for each in record.contributors]
+        signers += [PeerId(each.peer) for each in committed.acknowledgements]
+        holders = [peer for peer in dict.fromkeys([*signers, *self._swarm.alive()]) if peer != self.local]
+        for ref in record.results:
+            await self.fetch(ref, holders, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False)
 
     async def _load_origin(self, find: Callable[[bytes], CommittedRecord | None]) -> None:
         committed = find(self.progress.based_on)

@@ -113,6 +113,10 @@ class UnmergedProgress:
     def request_closing(self) -> None:
         self.is_closed = False
 
+    def close(self) -> None:
+        """Note that no further merge is worth waiting for, even if a compression error remains."""
+        self.is_closed = True
+
     # --- merges -----------------------------------------------------------------------------------------------
 
     def left_out(self, parent: bytes) -> bool:

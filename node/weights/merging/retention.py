@@ -31,10 +31,15 @@ MERGES_RETAINED = 3
 """Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
 FREQUENT_MERGES_RETAINED, FREQUENT_RESULTS_BYTES = 6, 64 << 20
 """The limits if merges are frequent. A newcomer needs a second or two to learn of a merge and ask for its results."""
-MERGES_RETAINED_MAX = 8
-"""The limit including older results that peers are fetching, while the store has space. A download spans merges."""
+READ_QUOTA_SHARE = 1 / 8
+"""The share of the quota for old results that peers are still fetching. By default, that exceeds a whole state."""
+READ_STATES_MAX = 8
+"""The same limit in states, because a small model's results stay in memory."""
+READERS = "readers"
 CATCH_UP_PAUSE_S = 5.0
 """A peer that is catching up requests a chunk at least this often."""
+RECENT_MERGES = 2
+"""Members that keep up fetch the updates of this many merges too."""
 ACCEPTED_RETAINED = 2
 """Accepted records whose results stay pinned: the current one, and one that is about to replace it."""
 ATTEMPT_BLOBS_MAX = 4096
@@ -49,9 +54,12 @@ class ResultRetention:
         self._values = values
         self._initial = initial
         self._recovery = RecoveryState(store, values.shape)
-        self._adoptions, self._adopted_s = 0, 0.0
-        self._pinned_results: list[tuple[int, str]] = []
-        """The number of the adoption and the pin owner of each retained merge, oldest first."""
+        self._adopted_s = 0.0
+        self._merges_since_catch_up = RECENT_MERGES
+        self._pinned_results: deque[tuple[str, Sequence[BlobRef]]] = deque()
+        """The pin owner and the results of each retained merge, oldest first."""
+        self._being_read: list[BlobRef] = []
+        """Older results that stay pinned for their readers, newest first."""
         self._pinned_updates: deque[str] = deque()
         self._accepted: deque[tuple[int, str]] = deque()
         """The height and pin owner of each accepted record that may still be decided."""
@@ -95,16 +103,15 @@ class ResultRetention:
         ``inputs`` stay as long as the updates, for members that check the sums.
         """
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
-        self._adoptions, self._adopted_s = self._adoptions + 1, trio.current_time()
+        self._adopted_s = trio.current_time()
+        self._merges_since_catch_up += 1
         self._pinned_results.append(
-            (self._adoptions, self._pin(f"anchor/{record_hash.hex()}", record.results))
+            (self._pin(f"anchor/{record_hash.hex()}", record.results), record.results)
         )
         self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", [*record.updates, *inputs]))
-        # Newest first, so that the results that no peer wants make space for a download in progress.
-        for entry in reversed(self._pinned_results[: -self._results_retained()]):
-            if not self._is_being_fetched(*entry):
-                self._pinned_results.remove(entry)
-                await self.release(entry[1])
+        retained = self._results_retained()
+        while len(self._pinned_results) > retained:
+            await self.release_results(*self._pinned_results.popleft())
         while len(self._pinned_updates) > UPDATES_RETAINED and (
             len(self._pinned_updates) > updates_retained(self._values.shape)
             or not self._store.has_spare_capacity()
@@ -123,21 +130,32 @@ class ResultRetention:
             return max(1, min(FREQUENT_RESULTS_BYTES // sum(shape.states), FREQUENT_MERGES_RETAINED))
         return MERGES_RETAINED if self._recovery.every == 1 else 1
 
-    def _is_being_fetched(self, adoption: int, owner: str) -> bool:
-        """Return whether to keep old results for a peer. They are of use only while the later updates are retained."""
-        is_useful = self._adoptions - adoption < max(
-            MERGES_RETAINED_MAX, updates_retained(self._values.shape)
-        )
-        has_space = len(self._pinned_results) <= MERGES_RETAINED_MAX and self._store.has_spare_capacity()
-        return is_useful and has_space and self._store.in_demand(owner)
+    async def release_results(self, owner: str, results: Sequence[BlobRef]) -> None:
+        """Release the pins of ``owner``, but keep each of its ``results`` for as long as a peer is fetching it."""
+        wanted = list(filter(self._store.is_being_read, dict.fromkeys([*results, *self._being_read])))
+        if wanted or self._being_read:
+            self._pin(owner, self._being_read)  # Those that have lost their readers are released below.
+            self._store.unpin(READERS)
+            self._being_read = wanted[: self._being_read_max()]
+            self._pin(READERS, self._being_read)
+        await self.release(owner)
+
+    def _being_read_max(self) -> int:
+        shape = self._values.shape
+        fitting = READ_QUOTA_SHARE * self._store.statistics().quota_bytes / max(shape.states or shape.weights)
+        return max(1, min(int(fitting), READ_STATES_MAX * shape.partitions))
 
     def serves_catch_up(self) -> bool:
-        """Return whether a peer is fetching whole results, or updates that are more than two merges old."""
+        """Return whether a peer is fetching whole results or old updates, or the last updates that follow those."""
+        results = [owner for owner, _ in self._pinned_results]
+        updates = list(self._pinned_updates)
         since_adoption_s = min(CATCH_UP_PAUSE_S, trio.current_time() - self._adopted_s)
-        results, updates = [owner for _, owner in self._pinned_results], list(self._pinned_updates)[:-2]
-        return self._store.in_demand(*results, within_s=CATCH_UP_PAUSE_S) or self._store.in_demand(
-            *updates, within_s=since_adoption_s
-        )
+        serves_results = self._store.in_demand(READERS, *results, within_s=CATCH_UP_PAUSE_S)
+        if serves_results or self._store.in_demand(*updates[:-RECENT_MERGES], within_s=since_adoption_s):
+            self._merges_since_catch_up = 0
+            return True
+        is_ending = self._merges_since_catch_up < RECENT_MERGES
+        return is_ending and self._store.in_demand(*updates, within_s=CATCH_UP_PAUSE_S)
 
     async def release(self, owner: str) -> None:
         # A failed deletion is no reason to repeat the whole adoption.

@@ -86,7 +86,7 @@ class MergeTracker:
     @property
     def arrival(self) -> WeightsDownload | None:
         """The download progress of the merge being adopted, or None if there is no download."""
-        return self._host.download_progress(self._merger.step.downloading)
+        return self._host.download_progress(self._merger.downloading)
 
     @property
     def waiting(self) -> str:
@@ -216,8 +216,10 @@ class MergeTracker:
                 await self._host.recover(committed, head, rebase=rebase, find=known)
                 return
             except GossamerError as error:
+                if self._host.shape.updates:
+                    self._merger.weights_missing(head)
+                    return
                 self._report_problem(f"the last merge's weights are unavailable ({error}); retrying")
-                await self._merger.weights_unavailable(head)
                 await trio.sleep(RECOVERY_RETRY_S)
 
     async def _report_adoptions(self) -> None:

@@ -456,6 +456,23 @@ class MergeValues:
 
         return await self._store_applied(base, partition, update, await self._trainer.in_background(compute))
 
+    async def next_result(self, before: MergeRecord, partition: int, update: BlobRef) -> Blob:
+        """Apply a stored update to one stored result of ``before``. Raises ResultRefused or BlobMissing."""
+        result = await self._store.view(before.results[partition])
+        data = await self._store.view(update)
+
+        def compute() -> Blob:
+            state = decode_state(result, self.partitions.size(partition))
+            if isinstance(state, RejectedValues):
+                raise ResultRefused(state.code, state.text)
+            # The step reads only this partition, so it stands in for all the others.
+            base = ModelOuterState((state,) * len(self.partitions), self.recipe.stage_after(before))
+            applied = self._outer_step(base, partition, data, self.measure_global(base, partition), True)
+            applied.step.state.materialize()  # A later read would do this on the event loop.
+            return applied.blob
+
+        return await self._trainer.in_background(compute)
+
     def _start_from(self, base: ModelOuterState) -> None:
         if base is not self._applied_to:
             self._applied.clear()

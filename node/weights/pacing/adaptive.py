@@ -55,7 +55,7 @@ SPARSE_POLL_S_MAX = 4.0
 """The interval can shrink at any time, for example when a slow member leaves."""
 SLACK_S, SLACK_POINTS = 2.0, 2
 """How far members' estimates of the run's progress may differ, as a time and in merge points."""
-CATCH_UP_FACTOR = 4.0
+CATCH_UP_FACTOR = 3.0
 """While a node serves a member that is catching up, it asks for merges this much less often. Each would add an update
 to that member's download, and leave it only a small part of the uplink.
 """
@@ -229,6 +229,11 @@ class AdaptivePace:
         if self._shape.rules.has_seeders and (uplink := self._uplink()):
             pace = replace(pace, uplink_bytes_per_s=math.ceil(uplink))
         return replace(beat, pace=pace)
+
+    def usual_interval_s(self) -> float:
+        swarm = self.swarm()
+        speed = swarm.progress.steps_per_s
+        return max(swarm.interval_s, self._every_steps / speed) if speed else 0.0
 
     def status(self) -> PaceStatus:
         swarm, own = self.swarm(), self._own_interval()

@@ -90,6 +90,9 @@ class FixedPace(FullParticipation):
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         return beat
 
+    def usual_interval_s(self) -> float:
+        return 0.0
+
     def status(self) -> None:
         return None
 

@@ -55,4 +55,7 @@ class Pace(Participation, Protocol):
     def heartbeat(self, beat: Heartbeat) -> Heartbeat:
         """Return ``beat`` with what the other members need to know about this node's pace."""
 
+    def usual_interval_s(self) -> float:
+        """Return the time between merges while no member is catching up, or 0 if it is unknown."""
+
     def status(self) -> PaceStatus | None: ...

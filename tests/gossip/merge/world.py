@@ -70,6 +70,7 @@ class IntegerHost:
     """A MergeHost whose weights are one integer per partition, and whose average is their weighted sum."""
 
     inputs_set_aside = None
+    downloaded = None
 
     def __init__(self, member: Member) -> None:
         self.member = member
@@ -117,6 +118,9 @@ class IntegerHost:
 
     async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         raise AssertionError
+
+    def bytes_fetched(self) -> int:
+        return 0
 
     def pin_results(self, record: MergeRecord) -> None:
         """Do nothing, since this host never releases blobs."""

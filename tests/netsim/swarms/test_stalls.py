@@ -89,17 +89,40 @@ def test_member_combines_the_branch_of_a_larger_side_that_cannot_merge():
     run(script, machines=3)
 
 
-def test_head_is_given_up_if_its_only_holder_leaves_during_the_download():
+async def lose_the_only_holder_during_the_download(world):
+    await world.start(0)
+    await until(lambda: height(world, 0) == 4, 90)
+    world.network.set_bandwidth(world.machines[0].peer, up_bytes_per_s=4e3, down_bytes_per_s=1e6)
+    friend = await world.start(1, bootstrap=0)
+    await until(lambda: friend.mode.merges.arrival, 60)
+    world.power_cut(0)
+    return friend
+
+
+def test_lone_newcomer_neither_trains_nor_merges_until_the_only_holder_returns():
     async def script(world):
+        friend = await lose_the_only_holder_during_the_download(world)
+        world.fault_free_since_s = None
+        await trio.sleep(10)
+        before = friend.step, friend.mode.merger.head
+        await trio.sleep(300)
+        assert (friend.step, friend.mode.merger.head) == before
+        assert any("keeps what it has downloaded" in problem for problem in friend.problems())
+        world.network.set_bandwidth(world.machines[0].peer, up_bytes_per_s=1e6, down_bytes_per_s=1e6)
         await world.start(0)
-        await until(lambda: height(world, 0) == 2, 60)
-        world.network.set_bandwidth(world.machines[0].peer, up_bytes_per_s=4e3, down_bytes_per_s=1e6)
-        friend = await world.start(1, bootstrap=0)
-        await until(lambda: friend.mode.merges.arrival, 60)
-        world.power_cut(0)
-        await until(lambda: friend.mode.merges.last and friend.mode.merges.last.contributed, 300)
+        await until(lambda: contributors(friend) == 2, 300)
+        assert not any(each.record.combines for each in friend.mode.merger.chain.records())
 
     run(script, problem=QuadraticProblem(dimension=8192))
+
+
+def test_newcomers_begin_a_young_run_again_if_its_only_holder_is_gone():
+    async def script(world):
+        friend = await lose_the_only_holder_during_the_download(world)
+        await world.start(2, bootstrap=1)
+        await until(lambda: friend.mode.merges.last and friend.mode.merges.last.contributed, 300)
+
+    run(script, machines=3, problem=QuadraticProblem(dimension=8192))
 
 
 def test_home_with_a_record_but_not_its_weights_merges_again():
