@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from functools import partial
 
 import pytest
 import trio
@@ -16,6 +17,7 @@ from gossamer.gossip.blobs.push import (
     ANNOUNCEMENT_WAIT_S,
     PUSHES_PER_PEER_MAX,
 )
+from gossamer.gossip.blobs.uplink import UplinkEstimator
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from tests.gossip.blobs.peers import LATENCY_S, LIMITS, Peer
@@ -127,3 +129,27 @@ async def test_downloads_measure_the_holders_uplink(autojump_clock):
         await reader.fetcher.fetch(await holder.store.put(300 * DATA), [holder.id], timeout_s=60)
         await trio.sleep(1)
         assert holder.server.uplink_bytes_per_s() == pytest.approx(2.5e6, rel=0.1)
+
+
+async def test_the_estimate_counts_streams_that_end_far_apart(autojump_clock):
+    async with peers(2) as (network, holder, reader):
+        network.set_bandwidth(holder.id, up_bytes_per_s=250e3)
+        long, short = [await holder.store.put(bytes(size << 20)) for size in (12, 5)]
+        async with trio.open_nursery() as nursery:
+            for ref in (long, short):
+                nursery.start_soon(partial(reader.fetcher.fetch, ref, [holder.id], timeout_s=600))
+        await trio.sleep(1)
+        assert holder.server.uplink_bytes_per_s() == pytest.approx(250e3, rel=0.1)
+
+
+def test_a_slow_reader_lowers_the_estimate_only_if_a_whole_merge_is_as_slow():
+    uplink = UplinkEstimator()
+    uplink.confirmed(25_000_000, 10)
+    uplink.merged(10)
+    for now_s in range(20, 300, 10):
+        uplink.confirmed(5_000_000, now_s)
+    assert uplink.bytes_per_s() == 2.5e6
+    uplink.merged(300)
+    uplink.confirmed(10_000_000, 310)
+    uplink.merged(310)
+    assert uplink.bytes_per_s() == 0.5e6

@@ -17,7 +17,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.blobs.manifests import Blob, path_of
-from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.blobs.store import IN_DEMAND_S, BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import (
@@ -38,6 +38,7 @@ from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
 from gossamer.node.model import stored_weights
 from gossamer.node.recipe import Recipe
+from gossamer.node.weights.merging.downloaded import UPDATES_MAX
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merging.values import CACHED_SUMS_MAX, MergeValues, SumInputs
 from gossamer.node.write_sizes import WRITTEN_EVERY
@@ -547,3 +548,48 @@ async def test_a_contribution_is_not_subtracted_from_weights_that_were_reset_sin
     await node.host.discard_progress()
     await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
     assert torch.equal(node.learner.live, node.host.global_weights)
+
+
+async def merge_once(node, height):
+    update = await node.store.put(FP32.encode(filled(-0.01 * height)))
+    result = await node.host.apply_update(node.host.head, 0, update)
+    theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
+    merge = committed(node.host.head, height, theirs, result, [update])
+    await adopt_left_out(node, merge)
+    await node.host.next_adoption()
+    return merge.record
+
+
+async def test_an_old_result_stays_only_while_it_is_read_even_in_a_crowded_store(autojump_clock):
+    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
+    node.store.has_spare_capacity = lambda: False
+    (wanted,) = (await merge_once(node, 1)).results
+    for height in range(2, 12):
+        await node.store.chunk(wanted, 0)
+        await merge_once(node, height)
+    assert node.host.serves_catch_up()
+    await trio.sleep(IN_DEMAND_S)
+    await merge_once(node, 12)
+    assert not node.store.holds(wanted)
+    assert not node.host.serves_catch_up()
+
+
+async def test_a_downloaded_partition_follows_the_updates_and_is_seldom_written(autojump_clock):
+    updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
+    holder, reader = Node(1.0, updates=updates), Node(1.0, updates=updates, disk=disk)
+    records = [await merge_once(holder, 1)]
+    downloaded = reader.host.downloaded
+    await downloaded.keep(0, await reader.store.put(await holder.store.get(records[0].results[0])))
+    for height in range(2, UPDATES_MAX + 3):
+        records.append(await merge_once(holder, height))
+        update = await reader.store.put(await holder.store.get(records[-1].updates[0]))
+        await downloaded.advance(0, records[-2], update, records[-1].results[0])
+    assert set(disk.files_in("shards")) == {path_of(records[-2].results[0]), path_of(update)}
+    assert downloaded.holds(records[-1].results[0])
+    with pytest.raises(ResultRefused):
+        await downloaded.advance(0, records[-1], update, records[0].results[0])
+    await downloaded.written()
+    assert reader.store.owners(), "an earlier merge was written, so the download goes on"
+    downloaded.adopted()
+    await downloaded.written()
+    assert reader.store.statistics().blobs == 0
