@@ -52,7 +52,7 @@ EXPOSE 4100
 # Healthy means that the node is running and responding. Check its status output for training progress.
 HEALTHCHECK --interval=60s --timeout=30s --start-period=300s --retries=3 CMD ["gossamer", "status", "--quiet"]
 
-# On SIGTERM the node checkpoints and says goodbye. Allow more than Docker's default 10 s: docker stop -t 330
+# On SIGTERM the node checkpoints and says goodbye. Allow more than Docker's default 10 s: docker stop -t 1800
 STOPSIGNAL SIGTERM
 ENTRYPOINT ["gossamer"]
 CMD ["run"]

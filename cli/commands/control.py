@@ -275,7 +275,7 @@ def stop(
 ) -> None:
     """Stop the node.
 
-    The node merges its last steps, notifies its peers, writes a checkpoint and exits, usually within ten seconds.
+    The node merges its last steps, notifies its peers, writes a checkpoint and exits. A large model takes minutes.
     """
     from gossamer.node.daemon.control.socket import Stop
 

@@ -58,6 +58,7 @@ from gossamer.node.weights.evaluation.held_out_curve import AdoptedMerge, CurveR
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.overshoot import OvershootWarning
+from gossamer.node.weights.merging.slow_link import SlowLink
 from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
@@ -66,7 +67,6 @@ from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
-from gossamer.node.weights.pacing.slow_link import SlowLink
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
