@@ -12,6 +12,9 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import Meta
 
+from gossamer.common.size_policy import UNSCALED, Scale
+from gossamer.netsim.world.disk import real_disk_bytes
+from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.recipe_rules import RecipeNumber
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import Init, MergeSpec, OuterSpec
@@ -367,6 +370,8 @@ class Scenario(_Section, frozen=True, kw_only=True):
     """The initial number of machines. ``join`` faults and churn add more."""
     keepers: Annotated[int, Meta(ge=0, lt=NODES_MAX)] = 0
     """The last ``keepers`` of the initial machines run with ``--no-train``, and stay on between shifts."""
+    model_values: Annotated[int, Meta(ge=0, le=PARAMETERS_MAX)] = 0
+    """If set, the learner stands in for a model with this many trained values, and blobs have their real size."""
     duration_s: Annotated[float, Meta(gt=0, le=1e7)] = 600.0
     merge_every_s: Seconds = 0.0
     """If set, the run's schedule is adjusted to merge at this interval on machines with slowness 1."""
@@ -403,8 +408,13 @@ class Scenario(_Section, frozen=True, kw_only=True):
         return self.learner.dimension if self.learner.kind == "quadratic" else self.run.model.parameters
 
     @property
+    def scale(self) -> Scale:
+        return Scale(self.model_values, self.parameters) if self.model_values else UNSCALED
+
+    @property
     def disk_bytes(self) -> int:
-        configured = self.machines.disk_bytes
-        return (
-            max(configured, 4 * WEIGHT_COPIES * self.parameters) if configured == DISK_BYTES else configured
-        )
+        if self.machines.disk_bytes != DISK_BYTES:
+            return self.machines.disk_bytes
+        if self.model_values:
+            return real_disk_bytes(self.scale)
+        return max(DISK_BYTES, 4 * WEIGHT_COPIES * self.parameters)

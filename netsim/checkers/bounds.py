@@ -76,8 +76,10 @@ class Bounded(BaseChecker):
         limits, transport = node.contact.limits, node.runtime.transport
         stored, merges = node.store.statistics(), node.mode.merger.statistics()
         peers = len(transport.peers())
-        # Blobs of real size take so long that both sides of a connection can use all of their fetches at once.
-        transfers = 2 * limits.fetches_max * peers if self.world.scale.enlarges else 0
+        # At real size, all partitions are in transfer at once, both ways: with each peer, and with the disk.
+        transfers = (
+            2 * node.mode.merge_host.shape.partitions * (peers + 1) if self.world.scale.enlarges else 0
+        )
         yield "connections", peers, limits.peers_max
         yield "streams", transport.traffic().streams_open, STREAMS_BASE + STREAMS_PER_PEER * peers + transfers
         if (root := self._roots.get(machine.number)) is not None:

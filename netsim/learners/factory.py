@@ -12,7 +12,7 @@ from collections.abc import Sequence
 import torch
 
 from gossamer.netsim.learners.labelled_data import digits, split_disjoint, with_class_weights
-from gossamer.netsim.learners.quadratic import MarkingQuadratic, Quadratic, QuadraticProblem
+from gossamer.netsim.learners.quadratic import MUON_BYTES, MarkingQuadratic, Quadratic, QuadraticProblem
 from gossamer.netsim.plan.draw import generator
 from gossamer.netsim.plan.registry import ScenarioError
 from gossamer.netsim.scenario import LearnerSpec, Scenario
@@ -45,6 +45,7 @@ def _quadratic_learners(scenario: Scenario, marks: MarkRegistry | None) -> Learn
         noise=learner.noise,
         heterogeneity=learner.heterogeneity,
         learning_rate=learner.learning_rate,
+        optimizer_bytes=MUON_BYTES if scenario.model_values else 0,
     )
     run = run_id(spec)
 

@@ -19,6 +19,7 @@ from gossamer.common.formatting import format_bytes
 from gossamer.common.schema_errors import nearest
 from gossamer.netsim.experiments import CRITERIA, VARIANTS
 from gossamer.netsim.plan.draw import RANDOM_FAULTS
+from gossamer.netsim.plan.jobs import with_job
 from gossamer.netsim.plan.registry import ScenarioError, small_form, variant_of
 from gossamer.netsim.results import METRICS
 from gossamer.netsim.scenario import (
@@ -51,6 +52,8 @@ MEMBER_BYTES = 2 << 10
 MODEL_COPIES = 12
 """Copies of the weights per node: live, global, two optimizer moments, snapshots, and blobs on the simulated disk."""
 MEMORY_SHARE = 0.9
+STAND_IN_VALUES_MIN = 1 << 14
+"""A smaller learner cannot give each partition of a large model a whole block of a codec."""
 
 NOT_ZERO = ("step_s", "slowness", "times", "per_hour")
 """Keys that must not be 0, because they are divisors or virtual time would stop advancing."""
@@ -122,6 +125,7 @@ def _problems(scenario: Scenario) -> Iterator[Problem]:
         return
     yield from _range_problems(scenario)
     yield from _size_problems(scenario)
+    yield from _scale_problems(scenario)
     yield from _time_problems(scenario)
     yield from _shift_problems(scenario)
     yield from _mark_problems(scenario)
@@ -163,6 +167,24 @@ def _range_problems(scenario: Scenario) -> Iterator[Problem]:
                         "events would repeat endlessly without virtual time passing",
                         "use a number above 0, for example 0.1",
                     )
+
+
+def _scale_problems(scenario: Scenario) -> Iterator[Problem]:
+    if not scenario.model_values:
+        return
+    for form in [with_job(scenario, job) for job in scenario.jobs] or [scenario]:
+        if not STAND_IN_VALUES_MIN <= form.parameters <= form.model_values:
+            yield (
+                f"a learner with {form.parameters:,} values cannot stand in for model_values = {form.model_values:,}",
+                f"it needs at least {STAND_IN_VALUES_MIN:,} values, and no more than the model",
+                f"--set learner.dimension={STAND_IN_VALUES_MIN}, or leave out model_values",
+            )
+        if form.run.schedule.preset != "adaptive":
+            yield (
+                "model_values requires the adaptive schedule",
+                "other schedules may exchange weights between merges, which is not simulated at real size",
+                "--set run.schedule.preset=adaptive, or leave out model_values",
+            )
 
 
 def _size_problems(scenario: Scenario) -> Iterator[Problem]:

@@ -222,6 +222,7 @@ class _Run:
             signer=stub_signer if scenario.machines.signatures == "stub" else ed25519_signer,
             eligible=self._eligible if scenario.topology != "full" else None,
             failed=self._node_failed,
+            scale=scenario.scale,
         )
         if scenario.jobs:
             self._world.measures = ("start", "merged", "curve")
@@ -242,7 +243,7 @@ class _Run:
         machine = self._world.add_machine(
             disk=disk,
             compute=SimCompute(slowness=own.slowness),
-            costs=Costs(step_s=scenario.machines.step_s),
+            costs=Costs.of_model(scenario.model_values, step_s=scenario.machines.step_s),
             trains=not scenario.nodes - scenario.keepers <= number < scenario.nodes,
         )
         machine.runs_ahead = own.runs_ahead

@@ -12,6 +12,7 @@ import torch
 import trio
 from msgspec import UNSET
 
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.netsim.scenario import WEIGHT_COPIES
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.disk import SimDisk
@@ -105,12 +106,17 @@ def train_swarm(
     start: StartCheckpoint | None = None,
     progress: Callable[[int], None] = lambda steps: None,
     script: Script | None = None,
+    model_values: int = 0,
 ) -> SwarmResult:
-    """Run one node per trainer to the end. ``step_s`` may be per machine, and ``progress`` gets the total steps."""
+    """Run one node per trainer to the end. ``step_s`` may be per machine, and ``progress`` gets the total steps.
+
+    With ``model_values``, the trainers stand in for a model of that size.
+    """
+    scale = Scale(model_values, trainers[0].layout.total) if model_values else UNSCALED
     steps_s = step_s if isinstance(step_s, Sequence) else [step_s] * len(trainers)
     with deterministic_scheduling(seed):
         hooks = _Hooks(progress, script)
-        return trio.run(_train, spec, trainers, link, seed, steps_s, start, hooks, clock=SimClock())
+        return trio.run(_train, spec, trainers, link, seed, steps_s, start, scale, hooks, clock=SimClock())
 
 
 async def _train(
@@ -120,6 +126,7 @@ async def _train(
     seed: int,
     steps_s: Sequence[float],
     start: StartCheckpoint | None,
+    scale: Scale,
     hooks: _Hooks,
 ) -> SwarmResult:
     def learner(machine: SimMachine) -> MeasuredTrainer:
@@ -133,14 +140,16 @@ async def _train(
         open_sim_network(random.Random(seed), link=LinkModel(latency_s=link.latency_s)) as network,
         trio.open_nursery() as nursery,
     ):
-        world = World(network, nursery, spec=spec, seed=seed, learners=learner)
+        world = World(network, nursery, spec=spec, seed=seed, learners=learner, scale=scale)
         # Only the final loss is reported, so nodes evaluate only if early stopping depends on it.
         world.measures = [] if spec.train.patience is UNSET else ["curve"]
-        weights_bytes = 4 * trainers[0].layout.total
+        weights_bytes = 4 * scale.up(trainers[0].layout.total)
         timeout_s = STUCK_S + STUCK_STEPS * max(steps_s) + STUCK_PASSES * weights_bytes / link.bytes_per_s
         for step_s in steps_s:
             disk = SimDisk(capacity_bytes=max(DISK_BYTES_MIN, WEIGHT_COPIES * weights_bytes))
-            machine = world.add_machine(disk=disk, costs=Costs(step_s=step_s, evaluate_s=0.0))
+            machine = world.add_machine(
+                disk=None if scale.enlarges else disk, costs=Costs(step_s=step_s, evaluate_s=0.0)
+            )
             network.set_bandwidth(
                 machine.peer, up_bytes_per_s=link.bytes_per_s, down_bytes_per_s=link.bytes_per_s
             )

@@ -25,18 +25,14 @@ from gossamer.p2p.libp2p.tcp.metered import Meter
 from gossamer.p2p.streams.protocols import ProtocolRouter
 from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName
 
-VALUES_PER_FRAME_BYTE = 650
-"""Frames grow with a large model, which saves events. A compressed pseudo-gradient still fills over 150 of them."""
 FRAME_BYTES_MAX = 512 << 10
 """Half of a stream's window, so that one frame is sent while the credit for the previous one returns."""
 FRAME_S_MAX = 0.21
 """The longest time that an enlarged frame occupies a link, and so delays small messages. It is 512 KiB at 20 Mbit/s."""
 QUEUED_BYTES = DATA_FRAMES_QUEUED * FRAME_PAYLOAD_BYTES
 """A connection queues as many bytes in enlarged frames as it would in ordinary ones."""
-
-
-def frame_bytes_for(model_values: int) -> int:
-    return min(model_values // VALUES_PER_FRAME_BYTE, FRAME_BYTES_MAX)
+SENDERS_WOKEN = 2
+"""An enlarged frame makes room for only one sender. A second is woken in case the first one's stream has ended."""
 
 
 class FrameType(IntEnum):
@@ -68,8 +64,8 @@ class NetworkState:
         self.clock: SimClock = sim_clock()
         self.rng = rng
         self.cuts = Cuts()
-        self.frame_bytes_max = 0
-        """Direct connections may enlarge their frames up to this size."""
+        self.enlarges_frames = False
+        """Whether direct connections send bulk data in larger frames, which saves events."""
         self.trace: DeliveryObserver | None = None
         self.deliveries = 0
         """The number of frames delivered. ``messages`` counts only data frames."""
@@ -170,7 +166,10 @@ class Endpoint:
     def _on_uplink_sent(self, stream_id: int, payload: Data, long: bool) -> None:
         self._unsent[long] -= 1
         self._unsent_long_bytes -= long * len(payload)
-        self._uplink_waiters.unpark_all()
+        if self._network.enlarges_frames:
+            self._uplink_waiters.unpark(count=SENDERS_WOKEN)
+        else:
+            self._uplink_waiters.unpark_all()
         self._propagate(FrameType.DATA, stream_id, payload)
 
     def resume(self) -> None:
@@ -356,7 +355,7 @@ class Endpoint:
         self.send_frame(
             FrameType.DATA, stream.stream_id, bytes(payload) if needs_copy else payload, stream.is_long
         )
-        if self._network.frame_bytes_max > FRAME_PAYLOAD_BYTES:
+        if self._network.enlarges_frames:
             stream.frame_bytes = self._frame_bytes()
 
     def _frame_bytes(self) -> int:
@@ -365,7 +364,7 @@ class Endpoint:
             return FRAME_PAYLOAD_BYTES
         links = (self.host.access_links.up, self.link, self.other.host.access_links.down)
         fitting = FRAME_S_MAX * min(link.bytes_per_s for link in links)
-        return max(FRAME_PAYLOAD_BYTES, int(min(fitting, self._network.frame_bytes_max)))
+        return max(FRAME_PAYLOAD_BYTES, int(min(fitting, FRAME_BYTES_MAX)))
 
     def send_credit(self, stream: FlowStream, count: int) -> None:
         self.send_frame(FrameType.CREDIT, stream.stream_id, count.to_bytes(8, "big"))

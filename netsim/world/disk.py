@@ -25,10 +25,11 @@ import numpy as np
 import trio
 
 from gossamer.common.buffers import Data
-from gossamer.common.size_policy import UNSCALED
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.common.system.files import FileInUse
 from gossamer.common.system.names import are_distinct, is_portable_path
 from gossamer.gossip.disk import PartReader
+from gossamer.node.storage_needs import AUTOMATIC_QUOTA_PER_VALUE, QUOTA_BYTES_MIN
 
 _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]
@@ -300,6 +301,11 @@ class SimDisk:
         # A process should not outlive a power cut. If a scenario lets it, its operations must have no effect.
         if power_cuts != self._power_cuts:
             raise OSError(errno.EIO, "the power was cut", path)
+
+
+def real_disk_bytes(scale: Scale) -> int:
+    """Return the capacity with which a node gets its production quota, which is half of a simulated disk."""
+    return 2 * max(QUOTA_BYTES_MIN, AUTOMATIC_QUOTA_PER_VALUE * scale.model_values)
 
 
 def _torn(data: bytes, rng: random.Random) -> bytes:

@@ -19,9 +19,8 @@ from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.common.size_policy import UNSCALED, Scale, SizePolicy
 from gossamer.gossip.disk import Disk
 from gossamer.netsim.world.compute import SimCompute
-from gossamer.netsim.world.connection import frame_bytes_for
 from gossamer.netsim.world.determinism import frozen
-from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
 from gossamer.netsim.world.network import HOME_LINK, LinkModel, SimNetwork, address_of, open_sim_network
 from gossamer.netsim.world.scaled_blobs import ScaledDownload, ScaledStore
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
@@ -36,7 +35,6 @@ from gossamer.node.node import Node, open_blobs
 from gossamer.node.pause import starts_paused
 from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.storage_needs import AUTOMATIC_QUOTA_PER_VALUE, QUOTA_BYTES_MIN
 from gossamer.node.trainer.link import TrainerGone
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.node.weights.supervisor import supervise
@@ -50,6 +48,8 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 BOOTSTRAP_ADDRESSES = 3
 """The number of addresses in an invite."""
+ENLARGED_FRAMES_VALUES_MIN = 1 << 26
+"""From this size, a merge lasts so long that coarse frames hardly delay it."""
 RESTART_S = 5.0
 """The delay before restarting a process that exited by itself, as a service manager would."""
 
@@ -163,7 +163,7 @@ class World:
         ``scale`` states the size of the model that the learners stand in for.
         """
         self.scale = scale
-        network.frame_bytes_max = frame_bytes_for(scale.model_values)
+        network.enlarges_frames = scale.model_values >= ENLARGED_FRAMES_VALUES_MIN
         self.network = network
         self.spec = spec
         self.seed = seed
@@ -421,11 +421,6 @@ class World:
         if self.scale.enlarges:
             node.fetcher.new_download = partial(ScaledDownload, self.scale)
         return node
-
-
-def real_disk_bytes(scale: Scale) -> int:
-    """Return the capacity with which a node gets its production quota, which is half of a simulated disk."""
-    return 2 * max(QUOTA_BYTES_MIN, AUTOMATIC_QUOTA_PER_VALUE * scale.model_values)
 
 
 def without_snapshots(trained: int, scale: Scale) -> SizePolicy:

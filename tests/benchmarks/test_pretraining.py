@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.pretraining import workload
+from benchmarks.quality.pretraining import swarms, workload
 from benchmarks.quality.pretraining.__main__ import SWARMS, tables
 from benchmarks.quality.pretraining.baselines import Baseline
 from benchmarks.quality.pretraining.swarms import ALONE_S, Swarm
@@ -34,7 +34,9 @@ def test_the_fast_forward_pass_equals_that_of_transformers():
     torch.testing.assert_close(fast, model(two_documents), atol=1e-3, rtol=1e-3)
 
 
-def test_a_swarm_learns_with_the_written_spec():
+def test_a_swarm_learns_with_the_written_spec(monkeypatch):
+    monkeypatch.setattr(swarms, "REAL_PARAMETERS", 1_000_000)
+    monkeypatch.setattr(swarms, "ALONE_S", ALONE_S / 40)
     swarm = Swarm("two", (1, 1))
     spec = swarm.spec(1)
     assert spec.train.steps * spec.train.batch * workload.CONTEXT == pytest.approx(workload.TOKENS, rel=0.01)

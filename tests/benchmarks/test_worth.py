@@ -14,12 +14,10 @@ from benchmarks.quality.worth import __main__ as command
 from benchmarks.quality.worth import baselines, gpu_spec, rows, swarms, workloads
 from benchmarks.quality.worth.baselines import Rival
 from benchmarks.quality.worth.fast_decoder import use_fast_decoder
-from benchmarks.quality.worth.padding import PaddedCodec
 from benchmarks.quality.worth.rows import ROWS, Row
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.quality.worth.workloads import CODE_14M, FULL, LONG, SCRATCH, miniature
 from gossamer.training.codecs.registry import UPDATE_CODECS
-from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, block_slices, encode_difference
 from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.adapters.lora import add_adapters
@@ -122,28 +120,18 @@ def test_command_writes_the_page_and_reuses_its_trials(trained, tmp_path, monkey
     assert trained == []
 
 
-@pytest.mark.parametrize("wire", ["nf2", "e3m0", "int8", "fp32"])
-def test_padding_changes_the_size_but_not_the_values(wire):
-    plain, count = UPDATE_CODECS[wire], STREAM_BLOCK + 1001
-    padded, values = PaddedCodec(plain, 6.3), torch.randn(count, generator=torch.Generator().manual_seed(1))
-    data = encode_difference(padded, values, torch.zeros(count))
-    assert len(data) == pytest.approx(6.3 * plain.size_bytes(count), rel=1e-3)
-    assert torch.equal(padded.decode(data, count), plain.decode(plain.encode(values), count))
-    assert len([EncodedValues(padded, data, count).part(at) for at in block_slices(count)]) == 2
-
-
-def test_padded_merges_cross_the_simulated_network(monkeypatch):
+def test_scaled_merges_cross_the_simulated_network(monkeypatch):
     corpus = small_corpus()
     monkeypatch.setattr(workloads, "_standard_library", lambda: corpus)
     tiny = replace(miniature(SCRATCH), steps=8)
     row = Row(workload=tiny, variant="", title="", speeds=(1.0, 1.0))
     one_merge = workloads.sized(base_spec(steps=8, seed=1, changes=muon_recipe()), tiny, steps=8, seed=1)
-    plain, padded = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
-    assert padded.loss == plain.loss
+    plain, scaled = (swarms.train(replace(row, merged_values=values), one_merge) for values in (0, 10**7))
+    assert scaled.loss == plain.loss
     # Each of two members sends half of its pseudo-gradient and half of the update.
     size = UPDATE_CODECS["nf2"].size_bytes(10**7)
-    assert padded.bytes_per_member == pytest.approx(size, rel=0.1)
-    assert padded.time_s > plain.time_s + 0.9 * size / 2.5e6
+    assert scaled.bytes_per_member == pytest.approx(size, rel=0.1)
+    assert scaled.time_s > plain.time_s + 0.9 * size / 2.5e6
     assert plain.time_s > 8 * row.step_s
 
 

@@ -8,11 +8,12 @@ import msgspec
 import trio
 
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.netsim.checkers import Checker, ReportFailure, build, task_census
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.results import Failure
 from gossamer.netsim.world.determinism import SimClock, fast_sleep
-from gossamer.netsim.world.disk import SimDisk
+from gossamer.netsim.world.disk import SimDisk, real_disk_bytes
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
 from gossamer.training.spec.recipe_rules import LATEST
@@ -72,6 +73,7 @@ def simulate(
     problem: QuadraticProblem = PROBLEM,
     step_s: float = STEP_S,
     limits: Limits = DEFAULT_LIMITS,
+    scale: Scale = UNSCALED,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -81,7 +83,7 @@ def simulate(
 
     with deterministic_run(seed), fast_sleep():
         trio.run(
-            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s, limits),
+            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s, limits, scale),
             clock=SimClock(),
         )
     return failures
@@ -102,6 +104,7 @@ async def _simulate(
     problem: QuadraticProblem,
     step_s: float,
     limits: Limits,
+    scale: Scale,
 ) -> None:
     def learner(machine: SimMachine) -> Quadratic:
         part = machine.number % machines + 1, machines
@@ -118,10 +121,13 @@ async def _simulate(
                 spec=spec,
                 seed=seed,
                 learners=learner,
+                scale=scale,
                 failed=lambda machine, error: report("crash", repr(error), machine.number),
             )
             for number in range(machines):
                 machine = world.add_machine(disk=SimDisk(rng=random.Random(f"{seed}/{number}")))
+                if scale.enlarges:
+                    machine.disk.capacity_bytes = real_disk_bytes(scale)
                 machine.costs = type(machine.costs)(step_s=step_s)
             checkers = build(world, report) if checked else []
             world.observers.extend(checkers)

@@ -60,7 +60,6 @@ class Partitions:
         """
         is_fine = finer and SizePolicy.of(layout.total, scale).has_fine_partitions
         total_max = LARGE_PARTITIONS_MAX if is_fine else PARTITIONS_MAX
-        alignment = _SCALED_ALIGNMENT if scale.enlarges else _ALIGNMENT
         count_max = total_max // layout.fragments
         if streaming:
             count_max = min(PARTITIONS_MAX, PARTITIONS_STREAMED_MAX // layout.fragments)
@@ -73,6 +72,7 @@ class Partitions:
             count = max(1, min(scale.up(size) // PARTITION_VALUES_MIN, count_max))
             if states and scale.up(size) > STATE_VALUES_MAX:
                 count = max(count, -(-scale.up(size) // (STATE_VALUES_MAX - _ALIGNMENT)))
+            alignment = min(_SCALED_ALIGNMENT, size // count) if scale.enlarges else _ALIGNMENT
             bounds += [
                 start + size * partition // count // alignment * alignment for partition in range(1, count)
             ]

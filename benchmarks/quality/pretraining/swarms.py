@@ -1,7 +1,6 @@
 """Production nodes in the simulator, with the spec that ``gossamer train new`` writes for the tiny model.
 
-The run lasts as long as a 360M model's, and its merges are as large. To save work, the
-clock runs faster and the links are slower, and the merges shrink by both factors.
+The run lasts as long as a 360M model's, and its merges are as large.
 """
 
 from __future__ import annotations
@@ -9,7 +8,6 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 from functools import cache, partial
-from unittest import mock
 
 import msgspec
 from blake3 import blake3
@@ -20,13 +18,11 @@ from benchmarks.quality.pretraining.workload import (
     CONTEXT,
     HELD_OUT_BYTES,
     NETWORKX,
-    PARAMETERS,
     SYMPY,
     TOKENS,
     model_folder,
 )
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.padding import padded_updates, scaled_limits
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.stored_results import probe_digest
 from gossamer.netsim.run.runner import simulating
@@ -35,14 +31,12 @@ from gossamer.netsim.world.signer import machine_peer
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import RunRequest
-from gossamer.training.outer import partitions
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
-REAL_PARAMETERS, REAL_TOKENS_PER_S = 362e6, 60_000
+REAL_PARAMETERS, REAL_TOKENS_PER_S = 362_000_000, 60_000
 """SmolLM2-360M, at an assumed speed of an RTX 4090."""
 ALONE_S = 20 * REAL_PARAMETERS / REAL_TOKENS_PER_S
-CLOCK_FACTOR, LINK_FACTOR = 20, 5
 
 
 @dataclass(frozen=True, slots=True)
@@ -68,33 +62,30 @@ class Swarm:
 
     def outcome(self, trials: Trials, seed: int, changes: Sequence[str] = ()) -> Outcome:
         spec = self.spec(seed, changes)
-        scale = (self.slowdowns, ALONE_S, CLOCK_FACTOR, LINK_FACTOR)
+        scale = (self.slowdowns, ALONE_S, REAL_PARAMETERS)
         key = blake3(msgspec.msgpack.encode((canonical_bytes(spec), scale, probe_digest(_probe)))).hexdigest()
         return trials.outcome(
             key, ", ".join([self.name, *changes, f"seed {seed}"]), partial(self.train, spec)
         )
 
     def train(self, spec: RunSpec) -> Outcome:
-        """Return the outcome, with the time at real size. Raises RuntimeError unless it ends with one model."""
+        """Raises RuntimeError unless it ends with one model."""
         peers = [machine_peer(spec.seed, number) for number in range(self.members)]
         trainers = [trainer_of(spec, is_continued=self.is_continued, peer=peer) for peer in peers]
-        link = LinkSpec(LINK_BITS_PER_S / 8 / LINK_FACTOR, LATENCY_S / CLOCK_FACTOR)
-        step_s = ALONE_S / CLOCK_FACTOR * spec.train.batch * CONTEXT / TOKENS
-        with (
-            simulating(spec.seed),
-            padded_updates(REAL_PARAMETERS / PARAMETERS / CLOCK_FACTOR / LINK_FACTOR),
-            scaled_limits(size_divisor=CLOCK_FACTOR * LINK_FACTOR, rate_divisor=LINK_FACTOR),
-            # All members sum a part of a large model. This one would have two partitions, and so two busy links.
-            mock.patch.multiple(
-                partitions, PARTITIONS_MAX=self.members, PARTITION_VALUES_MIN=1, _ALIGNMENT=256
-            ),
-        ):
+        link = LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S)
+        step_s = ALONE_S * spec.train.batch * CONTEXT / TOKENS
+        with simulating(spec.seed):
             result = train_swarm(
-                spec, trainers, link, seed=spec.seed, step_s=[step_s * each for each in self.slowdowns]
+                spec,
+                trainers,
+                link,
+                seed=spec.seed,
+                step_s=[step_s * each for each in self.slowdowns],
+                model_values=REAL_PARAMETERS,
             )
         if not result.together:
             raise RuntimeError(f"{self.name} did not end with one model that all members contributed to")
-        return Outcome(loss=result.loss, time_s=result.time_s * CLOCK_FACTOR, merges=result.merges)
+        return Outcome(loss=result.loss, time_s=result.time_s, merges=result.merges)
 
 
 @cache

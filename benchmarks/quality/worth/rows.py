@@ -35,9 +35,7 @@ class Row:
     step_s: float = 0.1
     """The duration of a step at speed 1."""
     merged_values: int = 0
-    """Merges are padded to the size that they have with this many trained parameters."""
-    link_divisor: int = 1
-    """The padded merges and the links' bandwidth are both divided by this, which saves CPU time."""
+    """If set, merges cost the bytes of a model with this many trained values."""
     is_public: bool = False
     seeds: tuple[int, ...] = (1, 2)
 
@@ -82,7 +80,6 @@ def _on_gpus(workload: Workload, *slowdowns: int, step_tokens: int = 2048) -> Ro
         speeds=tuple(1 / each for each in slowdowns),
         step_s=step_tokens / TOKENS_PER_S_8B,
         merged_values=ADAPTER_VALUES_8B,
-        link_divisor=16,
         seeds=(1, 2) if workload is LONG else (1,),
     )
 

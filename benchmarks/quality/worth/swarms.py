@@ -9,7 +9,6 @@ import msgspec
 
 from benchmarks.quality.lockstep import with_overrides
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.padding import padded_updates, scaled_limits
 from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials, trial_key
 from benchmarks.quality.worth.workloads import miniature, miniature_spec, task_of, trainer_of
@@ -21,9 +20,7 @@ from gossamer.training.spec.run_spec import RunSpec
 
 def stored_outcome(row: Row, seed: int, trials: Trials, changes: Sequence[str] = ()) -> Outcome:
     spec = with_overrides(row.spec(seed), changes)
-    key = trial_key(
-        row.workload, spec, row.speeds, row.step_s, row.merged_values, row.link_divisor, _probe_digest(row)
-    )
+    key = trial_key(row.workload, spec, row.speeds, row.step_s, row.merged_values, _probe_digest(row))
     return trials.outcome(key, f"{row.name}, seed {seed}", partial(train, row, spec))
 
 
@@ -34,17 +31,14 @@ def train(row: Row, spec: RunSpec) -> Outcome:
     trainers = [
         trainer_of(row.workload, spec, task, peer=peer) for task, peer in zip(tasks, peers, strict=True)
     ]
-    with (
-        padded_updates(row.merged_values / row.link_divisor / trainers[0].layout.total),
-        scaled_limits(size_divisor=row.link_divisor, rate_divisor=row.link_divisor),
-    ):
-        result = train_swarm(
-            spec,
-            trainers,
-            LinkSpec(LINK_BITS_PER_S / 8 / row.link_divisor, LATENCY_S),
-            seed=spec.seed,
-            step_s=[row.step_s * spec.train.batch / row.workload.batch / speed for speed in row.speeds],
-        )
+    result = train_swarm(
+        spec,
+        trainers,
+        LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S),
+        seed=spec.seed,
+        step_s=[row.step_s * spec.train.batch / row.workload.batch / speed for speed in row.speeds],
+        model_values=row.merged_values,
+    )
     if not result.together:
         raise RuntimeError(f"{row.name} did not end with one model that all members contributed to")
     return Outcome(
