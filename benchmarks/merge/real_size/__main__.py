@@ -37,7 +37,7 @@ DEFAULT_CASES = (
 )
 
 
-def main() -> int:
+def main(argv: list[str] | None = None) -> int:
     meanings = {name: script.__doc__ for name, script in SCRIPTS.items()} | WORDS
     parser = argparse.ArgumentParser(
         description=__doc__,
@@ -47,7 +47,7 @@ def main() -> int:
     parser.add_argument("cases", nargs="*", default=DEFAULT_CASES, help=f"default: {' '.join(DEFAULT_CASES)}")
     parser.add_argument("--seed", type=int, default=0)
     parser.add_argument("--verbose", action="store_true", help="print a timeline of merges, logs and status")
-    arguments = parser.parse_args()
+    arguments = parser.parse_args(argv)
     try:
         cases = {name: _parse(name) for name in arguments.cases}
     except ValueError as error:

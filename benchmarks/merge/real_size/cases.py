@@ -67,7 +67,7 @@ class Case:
         script, *words = name.split("-")
         numbers = {}
         for word in words:
-            if re.sub(r"[1-9]\d*$", "N", word.lower()) not in WORDS or not word.islower():
+            if re.sub(r"[1-9]\d*$", "N", word) not in WORDS or not word.islower():
                 raise ValueError(f"unknown word {word!r}; the words are {', '.join(WORDS)}")
             if word != "public":
                 key = word.rstrip("0123456789")

@@ -122,11 +122,13 @@ class Swarm:
     async def merge(self, count: int) -> None:
         for _ in range(count):
             await node_of(self.founder).mode.merge_now(PATIENCE_S)
-        await trio.sleep(self.case.step_s)
+        await trio.sleep(max(self.case.step_s, SAMPLE_S))
 
     async def mid_merge(self) -> None:
-        """Wait for a random moment of the next merge."""
-        await self.reach("a merge", lambda: node_of(self.founder).mode.merger.step.has_contributed)
+        """Wait for a random moment of the next merge. A lone member's merge may begin and end between two samples."""
+        merger = node_of(self.founder).mode.merger
+        head = merger.head
+        await self.reach("a merge", lambda: merger.step.has_contributed or merger.head != head)
         await trio.sleep(self._rng.uniform(0, self.case.upload_s(MERGE_UPLOAD_BYTES_PER_VALUE)))
 
     async def reach(self, what: str, condition: Callable[[], bool]) -> None:
