@@ -57,10 +57,7 @@ class Recipe(MergeRules):
 
     @property
     def stores_momentum(self) -> bool:
-        """False if a state holds only the weights, because the outer optimizer would multiply its momentum by 0."""
-        return not self.spec.rules.omits_unused_momentum or bool(
-            self.updates and self.updates.momentum_factor
-        )
+        return self.spec.stores_momentum
 
     @property
     def spares_light(self) -> bool:

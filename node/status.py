@@ -7,7 +7,7 @@ from typing import Literal
 import msgspec
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import pluralize, rough_duration
+from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.version import VERSION
 
 PHASES = (
@@ -258,6 +258,13 @@ class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):
     """Verified bytes so far, out of ``total``."""
     total: int
     holders: list[str]
+    remaining_s: float | None = None
+    """None until the rate is known."""
+
+    @property
+    def text(self) -> str:
+        left = f", about {rough_duration(self.remaining_s)} left" if self.remaining_s else ""
+        return f"{format_bytes(self.received)} of {format_bytes(self.total)}{left}"
 
 
 class ProbeStatus(msgspec.Struct, frozen=True, kw_only=True):

@@ -5,12 +5,15 @@ from __future__ import annotations
 import contextlib
 import shutil
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import structlog
 
 from gossamer.common.formatting import format_bytes
 from gossamer.common.system.files import unlimited_path
-from gossamer.gossip.blobs.store import BlobStore
+
+if TYPE_CHECKING:
+    from gossamer.gossip.blobs.store import BlobStore
 
 QUOTA_BYTES_MIN = 20 << 30
 """The automatic quota of a run with a small model."""
@@ -31,6 +34,11 @@ def initial_quota(setting: int) -> int:
     return setting or QUOTA_BYTES_MIN
 
 
+def disk_needed(trained: int, extra_state: int) -> int:
+    """Return the peak size of the checkpoints and merges."""
+    return DISK_BYTES_PER_VALUE * trained + DISK_BYTES_PER_STATE * extra_state
+
+
 def size_storage(store: BlobStore, folder: Path, *, setting: int, trained: int, extra_state: int = 0) -> None:
     """Prepare for merges of ``trained`` parameters in the run's ``folder``. ``setting`` is ``disk_bytes_max``."""
     if not setting:
@@ -43,7 +51,7 @@ def size_storage(store: BlobStore, folder: Path, *, setting: int, trained: int, 
         )
     with contextlib.suppress(OSError):  # The first write reports an unusable folder.
         available = shutil.disk_usage(folder).free + _bytes_in(folder)
-        if available < (needed := DISK_BYTES_PER_VALUE * trained + DISK_BYTES_PER_STATE * extra_state):
+        if available < (needed := disk_needed(trained, extra_state)):
             log.warning(
                 "the disk may fill up during this run",
                 why=f"checkpoints and merges need up to {format_bytes(needed)} in {folder}, which has room for"

@@ -19,6 +19,7 @@ from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.common.formatting import format_bytes
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.member_needs import Footprint, MemberNeeds
 from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -50,9 +51,10 @@ def preview_swarm(common: CommandContext, config: NodeConfig, swarm: FoundSwarm)
     spec = spec_from_bytes(visit.spec)
     with common.activity("checking whether the run fits this machine"):
         fit = check_fit(spec, visit.overview.model_config if visit.overview else "", config)
-    preview = _preview(swarm.run, spec, visit, swarm.about)
+    preview = _preview(swarm.run, spec, visit, swarm.about, fit.footprint)
     preview = replace(preview, fits=fit.fits, fit_detail=fit.detail, fit_fix=fit.fix)
-    return preview if fit.fits is False or config.base_path else _with_disk_check(preview, common.home)
+    linked = visit.overview.model_bytes if config.base_path and visit.overview else 0
+    return preview if fit.fits is False else _with_disk_check(preview, common.home, linked)
 
 
 def preview_all(adverts: Sequence[Advert]) -> dict[str, SwarmPreview]:
@@ -98,7 +100,9 @@ def _visit(addresses: Mapping[bytes, Sequence[str]], swarm_key: SwarmKey | None 
     return trio.run(visit)
 
 
-def _preview(run: bytes, spec: RunSpec, visit: Visit, about: str) -> SwarmPreview:
+def _preview(
+    run: bytes, spec: RunSpec, visit: Visit, about: str, footprint: Footprint | None = None
+) -> SwarmPreview:
     from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
     from gossamer.node.data_text import data_text
     from gossamer.training.spec.defaults import is_for_strangers
@@ -119,8 +123,7 @@ def _preview(run: bytes, spec: RunSpec, visit: Visit, about: str) -> SwarmPrevie
     )
     if (overview := visit.overview) is None:
         return preview
-    # The merged weights arrive in fp32, and so do those that a continued run starts from.
-    weights_bytes = 4 * overview.trained * (2 if spec.start else 1)
+    needs = MemberNeeds.of(spec, footprint or Footprint(trained=overview.trained), overview.model_bytes)
     return replace(
         preview,
         parameters_trained=overview.trained,
@@ -129,22 +132,24 @@ def _preview(run: bytes, spec: RunSpec, visit: Visit, about: str) -> SwarmPrevie
         is_full=visit.is_full,
         step=overview.step,
         remaining_s=overview.remaining_s,
-        download_bytes=overview.model_bytes
-        + weights_bytes
-        + sum(source.size_bytes for source, _ in spec.shared_sources if not source.streamed),
+        download_bytes=needs.download,
+        disk_bytes=needs.disk,
+        ram_bytes=needs.ram or None,
+        gpu_memory_bytes=needs.gpu_memory or None,
         merge_bytes=overview.merge_bytes,
         bytes_per_day=overview.bytes_per_day,
     )
 
 
-def _with_disk_check(preview: SwarmPreview, home: Home) -> SwarmPreview:
+def _with_disk_check(preview: SwarmPreview, home: Home, linked: int) -> SwarmPreview:
+    """``linked`` bytes are already on this machine, and need no copy."""
     folder = next(each for each in (home.data_folder, *home.data_folder.parents) if each.exists())
     free = shutil.disk_usage(folder).free
-    if (preview.download_bytes or 0) <= free:
+    if (preview.disk_bytes or 0) - linked <= free:
         return preview
     return replace(
         preview,
         fits=False,
-        fit_detail=f"the download is larger than the {format_bytes(free)} that are free in {folder}",
+        fit_detail=f"the run needs more disk space than the {format_bytes(free)} that are free in {folder}",
         fit_fix="free some space, or use a home on another disk: --home PATH",
     )

@@ -14,12 +14,10 @@ from gossamer.node.data_text import share_text, shared_text
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
-from gossamer.node.planning.model_sizes import MemberNeeds
 from gossamer.node.planning.plan import ModelFacts, Plan
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
-from gossamer.node.planning.traffic import Traffic
 from gossamer.node.time_remaining import sequences_per_step
 from gossamer.training.data.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
@@ -66,7 +64,7 @@ def plan_lines(plan: Plan, request: RunRequest) -> list[str]:
     lines += _length_lines(plan.length)
     lines += [f"{label:<8} {text}" for label, text in _mix_rows(plan.length) + _size_rows(plan)]
     if plan.traffic:
-        lines.append(f"traffic  {_traffic_text(plan.traffic)}")
+        lines.append(f"traffic  {plan.traffic.total_text()}")
         if daily := plan.traffic.daily:
             lines.append(f"per day  {daily}")
     if plan.spec.shared_data:
@@ -91,8 +89,7 @@ def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
         *_size_rows(plan),
     ]
     if plan.traffic:
-        daily = plan.traffic.daily
-        rows.append(("per day", str(daily)) if daily else ("traffic", _traffic_text(plan.traffic)))
+        rows.append(plan.traffic.row())
     if plan.sizing and plan.sizing.is_for_other_machines:
         rows.append(
             ("note", "sized for GPUs, unlike this machine; for CPUs, add --device cpu and a new --name")
@@ -145,20 +142,12 @@ def _size_rows(plan: Plan) -> list[tuple[str, str]]:
             ("note", "a fine-tune absorbs little of this much text; to continue pretraining, use --full")
         )
     if model.needs:
-        rows.append(("needs", _needs_text(model.needs)))
+        rows.append(("needs", f"per member, {model.needs}"))
     if faster := plan.faster:
         rows.append(
             ("smaller", f"--model {faster.name} would take roughly {rough_duration(faster.duration_s)} here")
         )
     return rows
-
-
-def _needs_text(needs: MemberNeeds) -> str:
-    gpu = f"{format_bytes(needs.gpu_memory)} of GPU memory, " if needs.gpu_memory else ""
-    return (
-        f"per member, about {gpu}{format_bytes(needs.ram)} of RAM and {format_bytes(needs.disk)} of disk;"
-        f" joining downloads {format_bytes(needs.download)}"
-    )
 
 
 def unused_gpu_warning(plan: Plan) -> str | None:
@@ -225,10 +214,6 @@ def _model_lines(model: ModelFacts, spec: RunSpec, request: RunRequest) -> list[
             "         for llama.cpp or Ollama, you will need llama.cpp's convert_hf_to_gguf.py",
         ]
     return lines
-
-
-def _traffic_text(traffic: Traffic) -> str:
-    return f"up to {format_bytes(traffic.total)} each way per member; less on slow links"
 
 
 def _sizing_line(sizing: Sizing) -> str:

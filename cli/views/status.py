@@ -427,10 +427,9 @@ def _exchange_lines(status: NodeStatus) -> list[tuple[str, str]]:
 
 def arrival_text(arrival: WeightsDownload) -> str:
     filled = ARRIVAL_CELLS * arrival.received // arrival.total
-    return (
-        f"{'█' * filled}{'░' * (ARRIVAL_CELLS - filled)}  {format_bytes(arrival.received)} of "
-        f"{format_bytes(arrival.total)}, from {pluralize(len(arrival.holders), 'member')}"
-    )
+    bar = "█" * filled + "░" * (ARRIVAL_CELLS - filled)
+    holders = f", from {pluralize(len(arrival.holders), 'member')}" if arrival.holders else ""
+    return f"{bar}  {arrival.text}{holders}"
 
 
 def pace_text(pace: PaceStatus) -> str:

@@ -12,6 +12,7 @@ from rich.text import Text
 from gossamer.cli.views.status import one_line, plain_table, short
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.member_needs import resources_text, traffic_limit_text
 from gossamer.node.status import steps_text
 
 if TYPE_CHECKING:
@@ -49,6 +50,9 @@ class SwarmPreview(msgspec.Struct, frozen=True, kw_only=True):
     remaining_s: int | None = None
     download_bytes: int | None = None
     """What a new home fetches before it trains."""
+    disk_bytes: int | None = None
+    ram_bytes: int | None = None
+    gpu_memory_bytes: int | None = None
     merge_bytes: int | None = None
     """This and ``bytes_per_day`` are sent, and as much is received."""
     bytes_per_day: int | None = None
@@ -107,6 +111,7 @@ def _progress_cell(preview: SwarmPreview) -> str:
 def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Callable[[str], str]) -> str:
     """Return plain text, not markup."""
     download = preview.download_bytes
+    disk = preview.disk_bytes
     rows = [
         ("swarm", f"{preview.name} ({preview.run_id[:16]})"),
         ("about", preview.about),
@@ -115,7 +120,9 @@ def preview_text(preview: SwarmPreview, config: NodeConfig, adapt_commands: Call
         ("members", _members_text(preview)),
         ("progress", _progress_text(preview)),
         ("download", "unknown" if download is None else f"about {format_bytes(download)} before training"),
-        ("traffic", _traffic_text(preview, config)),
+        ("needs", resources_text(preview.gpu_memory_bytes, preview.ram_bytes, disk) if disk else ""),
+        ("traffic", _traffic_text(preview)),
+        ("limit", traffic_limit_text(config)),
         ("rules", _rules_text(preview)),
         ("fits", f"{_FITS[preview.fits]}: {preview.fit_detail[:DETAIL_CHARS_MAX]}"),
         ("fix", adapt_commands(preview.fit_fix[:DETAIL_CHARS_MAX])),
@@ -161,7 +168,7 @@ def _progress_text(preview: SwarmPreview) -> str:
     return steps_text(min(preview.step, preview.steps_total or preview.step), preview.steps_total) + left
 
 
-def _traffic_text(preview: SwarmPreview, config: NodeConfig) -> str:
+def _traffic_text(preview: SwarmPreview) -> str:
     if preview.state == "finished" and not preview.is_one_byte:
         return "only what other newcomers fetch from you"
     daily, left_s = preview.bytes_per_day, preview.remaining_s
@@ -172,9 +179,7 @@ def _traffic_text(preview: SwarmPreview, config: NodeConfig) -> str:
             if size is None
             else f"{format_bytes(size)} each way per merge; the pace is not known yet"
         )
-    text = f"up to {format_bytes(daily)} a day each way, if your connection allows"
+    text = f"up to {format_bytes(daily)} a day each way at the present pace, if your connection allows"
     if left_s and left_s < DAY_S:
         text += f"; {format_bytes(daily * left_s / DAY_S)} until the run ends"
-    if limit := config.upload_bytes_per_day_max:
-        return f"{text}; your daily upload limit is {format_bytes(limit)}"
-    return f"{text}; the setting upload_bytes_per_day_max limits it"
+    return text

@@ -1,7 +1,8 @@
 """Obtains a run's base model and stores it, so that later members can fetch it from this node.
 
 Sources are tried in this order: the blob store, the user's own file or directory, the local Hugging Face
-cache, and then the hub and other members. Whatever the source, the bytes must match the hashes in the spec.
+cache, a new draw of random weights, and then the hub and other members. Whatever the source, the bytes
+must match the hashes in the spec.
 """
 
 from __future__ import annotations
@@ -20,6 +21,8 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
+from gossamer.common.formatting import format_bytes
+from gossamer.common.system.files import delete_tree
 from gossamer.gossip.blobs.manifests import BlobMissing, manifest_of
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.messages import BlobRef
@@ -45,6 +48,11 @@ from gossamer.training.models.loading.pretrained_weights import write_index
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
+
+DRAWN_FOLDER = "drawn"
+
+Draw = Callable[[Path], Awaitable[None]]
+"""Writes the random weights of a run from scratch into a folder."""
 
 log = structlog.get_logger()
 
@@ -105,7 +113,9 @@ class BaseSource:
             ) from error
         return values
 
-    async def folder(self, run_folder: Path, pretrained: Pretrained, spec: RunSpec) -> Path:
+    async def folder(
+        self, run_folder: Path, pretrained: Pretrained, spec: RunSpec, draw: Draw | None = None
+    ) -> Path:
         folder = ModelFolder(run_folder, self.store)
         downloaded = await _cached_folder(spec)
         elsewhere = [] if downloaded is None else [downloaded]
@@ -113,6 +123,8 @@ class BaseSource:
         await folder.fill_from_local(
             pretrained, own=self.path and model_folder(self.path), elsewhere=elsewhere
         )
+        if draw and spec.is_from_scratch:
+            await _fill_by_drawing(folder, draw, run_folder / DRAWN_FOLDER)
         with self.downloading():
             await SegmentFetch(folder, self.providers, _hub_source(spec)).run()
         with contextlib.suppress(PretrainedError):  # Loading the model reports damaged files.
@@ -146,6 +158,22 @@ class BaseSource:
                 data = await self.providers.fetch(ref, subject)
         await self.store.put(data, owner="base", sync=True)
         return data
+
+
+async def _fill_by_drawing(folder: ModelFolder, draw: Draw, drawn: Path) -> None:
+    try:
+        if folder.missing:
+            await draw(drawn)
+            await folder.copy_matching(drawn)
+    finally:
+        with contextlib.suppress(OSError):  # This also removes what a killed node has left.
+            delete_tree(drawn)
+    if size := sum(segment.ref.size for segment in folder.missing):
+        log.info(
+            "downloading the initial weights, because this machine draws other values than the founder's",
+            size=format_bytes(size),
+            brief=True,
+        )
 
 
 def _hub_source(spec: RunSpec) -> HubSource | None:

@@ -13,6 +13,7 @@ import msgspec
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import ModuleQuery, NoAnswer
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.member_needs import Footprint
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, spec_from_bytes
 
@@ -26,6 +27,8 @@ class Fit(msgspec.Struct, frozen=True):
     """None if it cannot be determined."""
     detail: str
     fix: str = ""
+    footprint: Footprint | None = None
+    """Set if the run fits."""
 
 
 class _Question(msgspec.Struct, frozen=True):
@@ -64,6 +67,7 @@ def _ask_process(question: bytes) -> Fit:
 def answer(data: bytes) -> Fit:
     """Answer an encoded question in this process."""
     from gossamer.node.base.execution_plan import plan_within_settings
+    from gossamer.node.base.footprints import training_footprint
     from gossamer.training.devices.capabilities import detect_capabilities
     from gossamer.training.devices.selection import resolve_device
     from gossamer.training.inner.workload import workload_of
@@ -73,10 +77,11 @@ def answer(data: bytes) -> Fit:
     try:
         machine = detect_capabilities(resolve_device(config.device))
         if (work := workload_of(spec, question.model_config)) is None:
-            return Fit(True, "the model is small")
+            return Fit(True, "the model is small", footprint=training_footprint(spec, None, machine.device))
         if work.pretrained and work.parameters != spec.model.parameters:
             return Fit(None, "the member has described another model than the one in the run spec")
-        return Fit(True, plan_within_settings(config, spec, work, machine).summary)
+        plan = plan_within_settings(config, spec, work, machine)
+        return Fit(True, plan.summary, footprint=training_footprint(spec, work, machine.device, plan))
     except GossamerError as error:
         return Fit(False, "; ".join(filter(None, (error.what, error.why))), error.fix)
 

@@ -1,6 +1,6 @@
 """Draws the initial weights of a run from scratch, which are an ordinary local base model from then on.
 
-Only the founder draws them, and members download them, because normal samples differ between CPUs.
+The founder pins their hashes in the spec. Other members draw them again, and download only segments that differ.
 """
 
 from __future__ import annotations
@@ -17,7 +17,8 @@ from gossamer.common.disk_space import require_space
 from gossamer.common.errors import GossamerError
 from gossamer.common.system.files import delete_tree, sync_file
 from gossamer.node.base.base import inspect_for_run, no_model_named, spec_based_on
-from gossamer.node.base.inspection import ModelInfo, inspect_model
+from gossamer.node.base.inspection import inspect_model
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.untrained import save_with_random_weights
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -41,20 +42,27 @@ async def spec_with_random_base(
     info = await inspect_model(origin, model.revision or None, from_scratch=True)
     await trio.to_thread.run_sync(inspect_for_run, spec, model, info.pretrained.config)
     await trio.to_thread.run_sync(check_fits, info.pretrained.config)
-    log.info("drawing the initial weights", activity=True)
-    await trio.to_thread.run_sync(_write, info, folder, spec.seed)
+    await trio.to_thread.run_sync(_write, spec, info.pretrained, info.config_info.parameters, folder)
     local = replace(model, name=UNSET, revision=UNSET, config_from=model.name)
     return await spec_based_on(replace(spec, model=local), folder)
 
 
-def _write(info: ModelInfo, folder: Path, seed: int) -> None:
+def redraw_base(spec: RunSpec, pretrained: Pretrained, folder: Path) -> None:
+    """Repeat the founder's draw in ``folder``. The caller must verify the result. Raises GossamerError."""
+    assert isinstance(spec.model, HuggingFaceSpec)
+    pretrained.check(parameters=spec.model.parameters, context=spec.model.context)
+    _write(spec, pretrained, spec.model.parameters, folder)
+
+
+def _write(spec: RunSpec, pretrained: Pretrained, parameters: int, folder: Path) -> None:
+    log.info("drawing the initial weights", activity=True)
     why = f"they are stored in {folder}"
     try:
         if folder.exists():
             delete_tree(folder)
-        require_space(folder, 2 * info.config_info.parameters, "the initial weights", why=why, fix=_FIX)
+        require_space(folder, 2 * parameters, "the initial weights", why=why, fix=_FIX)
         folder.mkdir(mode=0o700, parents=True)
-        save_with_random_weights(info.pretrained, folder, seed=seed)
+        save_with_random_weights(pretrained, folder, seed=spec.seed, portably=spec.rules.draws_portably)
         for file in folder.iterdir():
             sync_file(file)
     except OSError as error:

@@ -6,6 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 import trio
+from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.base_location import base_files
@@ -30,6 +31,7 @@ from gossamer.node.daemon.lobby import Lobby
 from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.daemon.monitoring.recorder import HistoryRecorder
 from gossamer.node.daemon.result_recorder import ResultRecorder
+from gossamer.node.downloads.progress import TimeLeft
 from gossamer.node.history.training_record import training_record
 from gossamer.node.mode import Mode
 from gossamer.node.model.export_request import Export
@@ -74,6 +76,7 @@ class NodeHandlers(ContactHandlers):
         self._recorder = recorder
         self._results = results
         self._generator = TextGenerator(node, model)
+        self._time_left = TimeLeft()
 
     def with_stop_now(self, stop_now: Callable[[], None]) -> NodeHandlers:
         self._stop_now = stop_now
@@ -99,8 +102,15 @@ class NodeHandlers(ContactHandlers):
         }
 
     def snapshot(self) -> NodeStatus:
-        status = describe(self._node, self._model.facts, self._name)
+        status = self._with_time_left(describe(self._node, self._model.facts, self._name))
         return self._results.annotate(self._recorder.annotate(self._lobby.annotate(status)))
+
+    def _with_time_left(self, status: NodeStatus) -> NodeStatus:
+        if (arrival := status.arrival) is None:
+            self._time_left = TimeLeft()
+            return status
+        remaining_s = self._time_left.update(arrival.total - arrival.received, trio.current_time())
+        return replace(status, arrival=replace(arrival, remaining_s=remaining_s))
 
     async def hand_over(self, request: HandOver) -> dict[str, Any]:
         """Wait until stopping loses no work, then stop so that another process can take over."""

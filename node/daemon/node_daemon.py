@@ -16,7 +16,6 @@ from msgspec import UNSET
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
-from gossamer.common.formatting import format_bytes
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
 from gossamer.node.contact import parse_bootstrap
@@ -38,6 +37,7 @@ from gossamer.node.daemon.program_gateway import ProgramGateway
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
+from gossamer.node.downloads.progress import log_download
 from gossamer.node.factory import build_node
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.history.run_history import read_history
@@ -349,10 +349,11 @@ async def _log_arrivals(commands: NodeHandlers) -> None:
         await trio.sleep(ARRIVAL_EVERY_S)
         arrival = commands.snapshot().arrival
         if arrival is not None and waited:
-            log.info(
+            log_download(
                 "fetching the merged weights",
-                received=format_bytes(arrival.received),
-                of=format_bytes(arrival.total),
+                arrival.received,
+                arrival.total,
+                arrival.remaining_s,
                 holders=len(arrival.holders),
             )
         waited = arrival is not None

@@ -27,12 +27,14 @@ from gossamer.gossip.merge.history.chain import RECORDS
 from gossamer.node.base.base import files_ref, start_ref, weights_ref
 from gossamer.node.base.base_location import remember_base
 from gossamer.node.base.base_source import BaseSource
+from gossamer.node.base.footprints import keeping_footprint
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.compute import Compute
 from gossamer.node.contact import parse_bootstrap
 from gossamer.node.curve.history import Curve
 from gossamer.node.curve.storage import write_curve
 from gossamer.node.daemon.context import AGENT, DaemonContext
+from gossamer.node.daemon.join_costs import is_first_join, tell_costs, tell_costs_without_trainer
 from gossamer.node.daemon.model_access import (
     ModelAccess,
     OwnModel,
@@ -43,6 +45,7 @@ from gossamer.node.daemon.model_access import (
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.member_needs import Footprint
 from gossamer.node.model.layouts import facts_without_model, fetch_layout, read_layout, store_layout
 from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.one_byte_result import subspace_ref
@@ -57,7 +60,18 @@ from gossamer.node.trainer.building import check_data, data_location, warn_of_un
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
 from gossamer.node.trainer.link import Link, TrainerPaused
 from gossamer.node.trainer.program_handle import ProgramHandle
-from gossamer.node.trainer.protocol import Build, Built, Peek, Plan, Prepare, Progress, Restore, Skip
+from gossamer.node.trainer.protocol import (
+    Build,
+    Built,
+    Estimate,
+    Peek,
+    Plan,
+    Prepare,
+    Progress,
+    Redraw,
+    Restore,
+    Skip,
+)
 from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.training.devices.allocator import limit_allocator
 from gossamer.training.devices.selection import resolve_device
@@ -106,6 +120,7 @@ async def open_training(
         )
     providers = await _holders(context)
     if spec.is_custom:
+        await tell_costs(context, providers, keeping_footprint(spec.model.parameters))
         program = ProgramHandle(spec, compute, folder := context.home.run_folder(run_id(spec)))
         yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
@@ -157,6 +172,8 @@ class TrainerLauncher:
         await store_layout(context.disk, layout)
         if context.config.train:
             await _initial_weights(context, source, layout)
+        else:
+            await tell_costs(context, source.providers, keeping_footprint(layout.total))
         training = self._open(layout, compute)
         self._trainer.is_released = True
         return training
@@ -231,6 +248,7 @@ class TrainerLauncher:
 
 async def _obtain_files(context: DaemonContext, source: BaseSource, pretrained: Pretrained | None) -> None:
     await in_thread(check_data, context.home.data_folder, context.config, context.spec)
+    await tell_costs_without_trainer(context, source.providers, pretrained)
     if pretrained is not None:
         await _model_folder(context, source, pretrained)
     for download_data in await _find_shared_data(context, source):
@@ -238,25 +256,34 @@ async def _obtain_files(context: DaemonContext, source: BaseSource, pretrained: 
 
 
 async def _load_model(context: DaemonContext, source: BaseSource, process: TrainerProcess) -> Built:
-    spec, folder = context.spec, None
+    spec = context.spec
     home, peer = context.home, context.identity.peer
     setup = Prepare(
         canonical_bytes(spec), context.config, home.data_folder, home.run_folder(run_id(spec)), peer
     )
     downloads = await _find_shared_data(context, source)
     await process.ask(setup, NoneType)
-    if (files := files_ref(spec)) is None:
-        await process.ask(Plan(), NoneType)
-    else:
-        pretrained = await source.pretrained(files, spec)
-        # Importing the model's libraries is slow, so overlap it with the download.
-        _, folder = await _gather(
-            partial(process.ask, Plan(), NoneType, [pretrained.to_bytes()]),
-            partial(_model_folder, context, source, pretrained),
-        )
+    folder = await _plan_and_obtain_model(context, source, process)
     for download_data in downloads:
         await download_data()
     return await process.ask(Build(folder), Built)
+
+
+async def _plan_and_obtain_model(
+    context: DaemonContext, source: BaseSource, process: TrainerProcess
+) -> Path | None:
+    """Return the folder of the base model, if the run has one."""
+    spec = context.spec
+    pretrained = None if (files := files_ref(spec)) is None else await source.pretrained(files, spec)
+    ACTIVITY.set("loading the model")
+    plan = partial(process.ask, Plan(), NoneType, [pretrained.to_bytes()] if pretrained else [])
+    if pretrained and not (is_first_join(context) or spec.is_from_scratch):
+        # Importing the model's libraries is slow, so overlap it with checking or downloading its files.
+        return (await _gather(plan, partial(_model_folder, context, source, pretrained)))[1]
+    await plan()
+    if is_first_join(context):
+        await tell_costs(context, source.providers, await process.ask(Estimate(), Footprint), pretrained)
+    return await _model_folder(context, source, pretrained, process) if pretrained else None
 
 
 async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Callable[[], Awaitable[None]]]:
@@ -296,8 +323,24 @@ async def _initial_weights(
         return None
 
 
-async def _model_folder(context: DaemonContext, source: BaseSource, pretrained: Pretrained) -> Path:
-    folder = await source.folder(context.home.run_folder(run_id(context.spec)), pretrained, context.spec)
+async def _model_folder(
+    context: DaemonContext, source: BaseSource, pretrained: Pretrained, process: TrainerProcess | None = None
+) -> Path:
+    """Random weights are drawn in the trainer's ``process``, or else in a temporary one, which frees their memory."""
+
+    async def draw(folder: Path) -> None:
+        drawing = process or TrainerProcess(context.home.adapt_commands)
+        try:
+            await drawing.ask(
+                Redraw(canonical_bytes(context.spec), folder), NoneType, [pretrained.to_bytes()]
+            )
+        finally:
+            if process is None:
+                drawing.kill()
+
+    folder = await source.folder(
+        context.home.run_folder(run_id(context.spec)), pretrained, context.spec, draw
+    )
     ACTIVITY.set("loading the model")
     return folder
 
@@ -350,6 +393,7 @@ async def _load_adapter_learner(context: DaemonContext, source: BaseSource) -> A
         with suppress(OSError):  # The node reports a full disk by itself.
             await write_curve(context.disk, Curve())
     remember_precision(run_folder, device_type, plan.base_dtype)
+    await tell_costs_without_trainer(context, source.providers, pretrained, plan)
     folder = await _model_folder(context, source, pretrained)
     log.info("loading the model and the data", activity=True)
     model = await in_thread(
@@ -376,6 +420,7 @@ async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteL
     spec = context.spec
     files, ref = files_ref(spec), weights_ref(spec)
     pretrained = None if files is None else await source.pretrained(files, spec)
+    await tell_costs_without_trainer(context, source.providers, pretrained)
     log.info("loading the model and the data", activity=True)
     task = await in_thread(_one_byte_task_of, context, pretrained)
     if ref is None:

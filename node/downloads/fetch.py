@@ -16,10 +16,11 @@ import structlog
 import trio
 
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import format_bytes, percent
+from gossamer.common.formatting import format_bytes
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.downloads import hub
 from gossamer.node.downloads.files import Segment, SegmentFolder
+from gossamer.node.downloads.progress import LOG_EVERY_S, TimeLeft, log_download
 from gossamer.node.downloads.providers import ATTEMPTS, RETRY_S, BaseProviders
 
 HUB_REQUESTS_MAX, MEMBER_REQUESTS_MAX = 2, 3
@@ -30,7 +31,6 @@ HUB_STALL_S = 20.0
 HUB_RETRY_S = 30.0
 GIVE_UP_S = ATTEMPTS * RETRY_S
 """The download fails after this long without data from any source."""
-LOG_EVERY_S = 3.0
 
 log = structlog.get_logger()
 
@@ -86,16 +86,12 @@ class SegmentFetch:
 
     async def _log_progress_until_stalled(self, scope: trio.CancelScope) -> None:
         received_max, progressed_s = 0, trio.current_time()
+        time_left = TimeLeft()
         while trio.current_time() - progressed_s < GIVE_UP_S:
             await trio.sleep(LOG_EVERY_S)
             received = self.received
-            log.info(
-                self._doing,
-                activity=True,
-                received=format_bytes(received),
-                of=format_bytes(self._size),
-                percent=percent(received, self._size),
-            )
+            remaining_s = time_left.update(self._size - received, trio.current_time())
+            log_download(self._doing, received, self._size, remaining_s)
             if received > received_max:
                 received_max, progressed_s = received, trio.current_time()
         scope.cancel()

@@ -10,6 +10,7 @@ Reading, hashing and writing run in threads, one segment at a time.
 
 from __future__ import annotations
 
+import contextlib
 import os
 import shutil
 from collections.abc import Iterable, Mapping, Sequence
@@ -192,6 +193,14 @@ class SegmentFolder:
             self._finish(file)
         return True
 
+    async def copy_matching(self, source: Path) -> None:
+        """Take the missing segments that the files in the folder ``source`` have. Raises OSError."""
+        for segment in self.missing:
+            with contextlib.suppress(FileNotFoundError):
+                await self.write_segment(
+                    segment, await trio.to_thread.run_sync(_read_segment, source, segment)
+                )
+
     def _finish(self, file: HashedFile) -> None:
         del self._missing[file.name]
         replace(self._part(file), self.path / file.name)
@@ -283,6 +292,12 @@ def _read_manifest(path: Path, start: int, size: int) -> Manifest:
             hashes.append(blake3(chunk).digest())
             left -= len(chunk)
     return Manifest(size=size - left, chunks=hashes)
+
+
+def _read_segment(folder: Path, segment: Segment) -> bytes:
+    with (folder / segment.file).open("rb") as file:
+        file.seek(segment.start)
+        return file.read(segment.ref.size)
 
 
 def _write_texts(folder: Path, texts: Mapping[str, bytes]) -> None:

@@ -20,16 +20,16 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.disk_space import require_space
 from gossamer.common.errors import GossamerError
-from gossamer.common.formatting import format_bytes, percent
+from gossamer.common.formatting import format_bytes
 from gossamer.common.system import shell
 from gossamer.node.downloads.disk_space import warn_if_export_would_not_fit
 from gossamer.node.downloads.partial_downloads import without_partial_files
+from gossamer.node.downloads.progress import LOG_EVERY_S, logging_growth
 from gossamer.training.models.definition.extras import INSTALL
 
 CONFIG = "config.json"
 CONNECT_S = 5.0
 """The connection timeout. HF_HUB_ETAG_TIMEOUT sets the response timeout."""
-LOG_EVERY_S = 3.0
 READ_BYTES = 1 << 20
 
 T = TypeVar("T")
@@ -83,8 +83,7 @@ async def download_large(model: HubModel, files: Sequence[str]) -> None:
         files=len(missing),
         size=format_bytes(size),
     )
-    async with open_service_nursery() as services:
-        services.start_soon(_log_download_progress, folder.parents[1] / "blobs", size)
+    with logging_growth("downloading", folder.parents[1] / "blobs", size):
         await download(model, missing)
 
 
@@ -210,29 +209,6 @@ async def _log_waiting(name: str) -> None:
         await trio.sleep_forever()
     finally:
         log.info("checking the model", activity=True, model=name)  # The wait is over.
-
-
-async def _log_download_progress(blobs: Path, size: int) -> None:
-    before = await trio.to_thread.run_sync(_folder_bytes, blobs)
-    while True:
-        await trio.sleep(LOG_EVERY_S)
-        received = await trio.to_thread.run_sync(_folder_bytes, blobs) - before
-        log.info(
-            "downloading",
-            activity=True,
-            received=format_bytes(max(received, 0)),
-            of=format_bytes(size),
-            percent=percent(received, size),
-        )
-
-
-def _folder_bytes(folder: Path) -> int:
-    total = 0
-    with contextlib.suppress(OSError):
-        for file in folder.iterdir():
-            with contextlib.suppress(OSError):  # It may have just been renamed.
-                total += file.stat().st_size
-    return total
 
 
 async def _call_hub(name: str, call: Callable[[], T]) -> T:

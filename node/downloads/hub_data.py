@@ -30,6 +30,7 @@ from gossamer.common.system import shell
 from gossamer.common.system.files import link_or_copy, replace
 from gossamer.node.downloads.hub_slices import SplitSlice, write_rows
 from gossamer.node.downloads.partial_downloads import without_partial_files
+from gossamer.node.downloads.progress import logging_growth
 from gossamer.training.models.definition.extras import INSTALL
 
 TIMEOUT_S = 10.0
@@ -156,7 +157,7 @@ def download_files(name: HubName, paths: Sequence[str], size: int) -> list[Path]
         ):
             _check_disk_space(name, _cache_of(name), size, 0)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
-        with without_partial_files(_cache_of(name)):
+        with without_partial_files(_cache_of(name)), _logging_download(name, size):
             return [Path(huggingface_hub.hf_hub_download(name.repository, path, **options)) for path in paths]
 
 
@@ -177,6 +178,10 @@ def explaining(name: HubName) -> Iterator[None]:
         raise
     except Exception as error:  # From either library, their HTTP client or the OS.
         raise explained(name, error) from error
+
+
+def _logging_download(name: HubName, size: int) -> contextlib.AbstractContextManager[None]:
+    return logging_growth("downloading the data set", _cache_of(name) / "blobs", size)
 
 
 def _cache_of(name: HubName) -> Path:
@@ -260,11 +265,13 @@ def _download(name: HubName) -> dict[str, Path]:
         files = {split: files[split] for split in chosen.values()}
         builder = builder_of(data_files=files, features=builder.info.features)
     with without_partial_files(_cache_of(name)):
+        size = 0
         if not Path(builder.cache_dir).exists():
             size = sum(_sizes(name, commit, [url for urls in files.values() for url in urls]).values())
             _check_disk_space(name, Path(builder.cache_dir), size, converted or size)
             log.info("downloading the data set", activity=True, name=name.repository, size=format_bytes(size))
-        builder.download_and_prepare()
+        with _logging_download(name, size):
+            builder.download_and_prepare()
     return {
         f"{folder}/{number:05}.arrow": Path(file["filename"])
         for folder, split in chosen.items()

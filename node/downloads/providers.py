@@ -9,6 +9,7 @@ import contextlib
 import math
 import random
 from collections.abc import Collection, Iterable, Sequence
+from typing import TypeVar
 
 import structlog
 import trio
@@ -16,24 +17,34 @@ import trio
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError, MalformedMessage, ProtocolUnsupported, TransportError
-from gossamer.common.formatting import format_bytes, percent
 from gossamer.common.limits import Limits
 from gossamer.common.rate_limiter import RateLimiter
 from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.discovery.join_queries import members_known_to, send_hello
-from gossamer.gossip.discovery.messages import LAYOUT_PROTOCOL, Layout, WantLayout
-from gossamer.gossip.messages import BlobRef
+from gossamer.gossip.discovery.messages import (
+    LAYOUT_PROTOCOL,
+    OVERVIEW_PROTOCOL,
+    Layout,
+    Overview,
+    WantLayout,
+    WantOverview,
+)
+from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.gossip.reputation import PeerReputation
+from gossamer.node.downloads.progress import LOG_EVERY_S, TimeLeft, log_download
 from gossamer.node.downloads.subjects import MODEL, Subject
 from gossamer.p2p.streams.rpc import call
-from gossamer.p2p.transport import PeerId, PeerInfo, Transport
+from gossamer.p2p.transport import PeerId, PeerInfo, ProtocolName, Transport
 
 FETCH_TIMEOUT_S = 3600.0
 ATTEMPTS, RETRY_S = 40, 3.0
 """Give up after two minutes without progress. That leaves time for the first member to start."""
 OTHERS_S = 2.0
-LOG_EVERY_S = 3.0
+OVERVIEW_S = 5.0
+"""An overview only refines an estimate, so a start does not wait long for it."""
+
+M = TypeVar("M", bound=GossipMessage)
 
 log = structlog.get_logger()
 
@@ -121,14 +132,23 @@ class BaseProviders:
 
     async def layouts(self) -> list[Layout]:
         """Return the layouts that the reachable members report, those of the seeds first. They are not verified."""
-        answers: dict[PeerId, Layout] = {}
+        return await self._ask_all(
+            LAYOUT_PROTOCOL, WantLayout(run=self._run), Layout, self._limits.call_timeout_s
+        )
+
+    async def overview(self) -> Overview | None:
+        """Return a member's unverified report on the swarm, if one arrives soon."""
+        answers = await self._ask_all(OVERVIEW_PROTOCOL, WantOverview(run=self._run), Overview, OVERVIEW_S)
+        return max(answers, key=lambda answer: answer.remaining_s is not None, default=None)
+
+    async def _ask_all(
+        self, protocol: ProtocolName, want: GossipMessage, kind: type[M], timeout_s: float
+    ) -> list[M]:
+        answers: dict[PeerId, M] = {}
 
         async def ask(peer: PeerId) -> None:
-            want, timeout_s = WantLayout(run=self._run), self._limits.call_timeout_s
             with contextlib.suppress(GossamerError):
-                answers[peer] = await call(
-                    self._transport, peer, LAYOUT_PROTOCOL, want, Layout, timeout_s=timeout_s
-                )
+                answers[peer] = await call(self._transport, peer, protocol, want, kind, timeout_s=timeout_s)
 
         await self.refresh()
         async with trio.open_nursery() as nursery:
@@ -167,17 +187,12 @@ class BaseProviders:
         raise subject.unavailable(why)
 
     async def _log_progress(self, ref: BlobRef) -> None:
+        time_left = TimeLeft()
         while True:
             await trio.sleep(LOG_EVERY_S)
             received, senders = self._fetcher.progress_of(ref)
-            log.info(
-                "fetching",
-                activity=True,
-                received=format_bytes(received),
-                of=format_bytes(ref.size),
-                percent=percent(received, ref.size),
-                holders=len(senders),
-            )
+            remaining_s = time_left.update(ref.size - received, trio.current_time())
+            log_download("fetching", received, ref.size, remaining_s, holders=len(senders))
 
 
 async def _no_dial(peer: PeerId) -> None:

@@ -21,7 +21,7 @@ from gossamer.node.planning.data_files import (
     DataSummary,
 )
 from gossamer.node.planning.length import Doing, find_local_model
-from gossamer.node.planning.model_sizes import MemberNeeds, check_not_too_large, smaller_model_fixes
+from gossamer.node.planning.model_sizes import check_not_too_large, member_needs, smaller_model_fixes
 from gossamer.node.planning.plan import ModelFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
@@ -226,7 +226,7 @@ def model_facts(
         memory=_memory(tune, request, msgspec.structs.replace(config, base_path=folder)),
         gguf_obstacle=_gguf_obstacle(model.pretrained),
         unused_gpu=unused_gpu(config.device) if fell_back_to_cpu else None,
-        needs=MemberNeeds.of(tune.spec, work, for_gpus=tune.sizing.for_gpus)
+        needs=member_needs(tune.spec, work, for_gpus=tune.sizing.for_gpus)
         if request.asks_for_all_weights
         else None,
         has_large_text=_is_large_text(data, model),

@@ -8,18 +8,15 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from gossamer.node.base.execution_plan import plan_within_settings
+from gossamer.node.base.footprints import training_footprint
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.storage_needs import DISK_BYTES_PER_VALUE
-from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
+from gossamer.node.member_needs import MemberNeeds
+from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
-from gossamer.training.inner.planner import MEMORY_SHARE
+from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.workload import Workload, workload_of
-from gossamer.training.outer.state import state_bytes
 from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import NesterovSpec
 
 BASE_BYTES_PER_VALUE = 2
 LONG_S = 30 * 86_400
@@ -49,30 +46,9 @@ _MODELS = {
 """Largest first."""
 
 
-@dataclass(frozen=True, slots=True, kw_only=True)
-class MemberNeeds:
-    """Estimates in bytes, without the data and the libraries."""
-
-    gpu_memory: int
-    """0 for a run on CPUs."""
-    ram: int
-    disk: int
-    download: int
-    """The base model and the latest merge, which a member fetches when it joins."""
-
-    @classmethod
-    def of(cls, spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeeds:
-        machine = DeviceCapabilities("cuda" if for_gpus else "cpu", memory=0, fast_bf16=for_gpus)
-        smallest = MemoryPlan("fp32", "bf16" if for_gpus else None, rows=1, checkpoint_activations=True)
-        memory = round(memory_needed(machine, work, smallest) / MEMORY_SHARE)
-        base = BASE_BYTES_PER_VALUE * work.parameters
-        has_momentum = isinstance(spec.outer, NesterovSpec) and spec.outer.momentum > 0
-        return cls(
-            gpu_memory=memory if for_gpus else 0,
-            ram=host_memory_needed(work, smallest) if for_gpus else memory,
-            disk=base + DISK_BYTES_PER_VALUE * work.trained,
-            download=base + state_bytes(work.trained, momentum=has_momentum),
-        )
+def member_needs(spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeeds:
+    footprint = training_footprint(spec, work, "cuda" if for_gpus else "cpu")
+    return MemberNeeds.of(spec, footprint, BASE_BYTES_PER_VALUE * work.parameters)
 
 
 @dataclass(frozen=True, slots=True)

@@ -32,7 +32,7 @@ from gossamer.node.planning.pretraining import fit_pretraining
 from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.step_time import LocalModel
-from gossamer.node.planning.traffic import Traffic
+from gossamer.node.traffic import Traffic
 from gossamer.training.data.location import DataLocation
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import MlpSpec
@@ -72,7 +72,12 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     return replace(
         plan,
         data=DataFacts(data.source, data.description) if data else None,
-        traffic=Traffic.of(plan.length, trained, config, public=request.public),
+        traffic=Traffic.of(
+            defaults.for_strangers(plan.spec) if request.public else plan.spec,
+            trained,
+            plan.length.duration_s,
+            config,
+        ),
     )
 
 

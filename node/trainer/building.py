@@ -14,9 +14,11 @@ from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
+from gossamer.node.base.footprints import training_footprint
 from gossamer.node.downloads.hub_streams import locate
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
+from gossamer.node.member_needs import Footprint
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes
 from gossamer.node.shared_data.location import shared_location
@@ -43,6 +45,7 @@ from gossamer.training.inner.tasks import (
     member_task,
 )
 from gossamer.training.inner.trainer import Trainer, unused_gpu
+from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
@@ -97,6 +100,10 @@ class TrainerBuilder:
         if self._plan is not None and self._plan.has_frozen_base:
             device = resolve_device(self._config.device)
             remember_precision(self._setup.run_folder, device.type, self._plan.base_dtype)
+
+    def footprint(self) -> Footprint:
+        work = workload_of(self.spec, self._pretrained.config if self._pretrained else None)
+        return training_footprint(self.spec, work, resolve_device(self._config.device).type, self._plan)
 
     def build(self, folder: Path | None) -> Trainer:
         log.info("loading the model and the data", activity=True)

@@ -12,6 +12,7 @@ import trio
 
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
+from gossamer.node.base.random_base import redraw_base
 from gossamer.node.base.resolving import resolve_spec
 from gossamer.node.heap import keep_freed_memory
 from gossamer.node.model.service import ModelService
@@ -212,6 +213,10 @@ class TrainerServer:
                 self._builder.check()
             case protocol.Plan():
                 self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
+            case protocol.Estimate():
+                return self._builder.footprint()
+            case protocol.Redraw(spec=spec, folder=folder):
+                redraw_base(spec_from_bytes(spec), Pretrained.from_bytes(bytes(payload)), folder)
             case protocol.Build(folder=folder):
                 return self._start(self._builder.build(folder))
             case protocol.Pause():

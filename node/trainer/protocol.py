@@ -126,6 +126,17 @@ class Plan(BetweenSteps, frozen=True):
     """Decide how the model fits into memory. The payload is a Hugging Face model's ``Pretrained``, or empty."""
 
 
+class Estimate(BetweenSteps, frozen=True):
+    """-> Footprint: the memory that the planned training needs."""
+
+
+class Redraw(BetweenSteps, frozen=True):
+    """Write the random weights of a run from scratch into ``folder``. The payload is the model's ``Pretrained``."""
+
+    spec: bytes
+    folder: Path
+
+
 class Build(BetweenSteps, frozen=True):
     """-> Built: load the model, whose weights are in ``folder`` if it has any, and the data."""
 
@@ -267,7 +278,7 @@ class Goodbye(Message, frozen=True):
 
 Command = (
     MapBuffer | Read | Write | Add | Withdraw | Train | Pause
-    | Resolve | Prepare | Plan | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePieces
+    | Resolve | Prepare | Plan | Estimate | Redraw | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePieces
     | BeginCheckpoint | NextPart | Restore | UseModel
     | News | Resume | Goodbye
 )  # fmt: skip

@@ -72,13 +72,17 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
     """Return the system memory for the swarm's state, frozen lookup tables, and layers streamed from there."""
-    swarm = max(SWARM_BYTES * workload.trained, min(SMALL_SWARM_BYTES * workload.trained, SMALL_SWARM_MAX))
-    swarm = 0 if plan.forward_only else swarm + SHARED_BUFFER_BYTES * workload.trained
+    swarm = 0 if plan.forward_only else swarm_bytes(workload.trained)
     return (
         swarm
         + _table_bytes(workload, plan)
         + (streamed_bytes(workload, plan) if plan.stream_from == "ram" else 0)
     )
+
+
+def swarm_bytes(trained: int) -> int:
+    merges = max(SWARM_BYTES * trained, min(SMALL_SWARM_BYTES * trained, SMALL_SWARM_MAX))
+    return merges + SHARED_BUFFER_BYTES * trained
 
 
 def _table_bytes(workload: Workload, plan: MemoryPlan) -> int:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+from contextlib import nullcontext
 from dataclasses import replace
 from pathlib import Path
 
@@ -17,6 +18,7 @@ from gossamer.training.models.definition.pretrained_config import (
     without_quantization,
 )
 from gossamer.training.models.definition.towers import is_multimodal
+from gossamer.training.models.portable_normal import PortableNormal
 from gossamer.training.models.pretrained import Pretrained
 
 SENTENCEPIECE = "tokenizer.model"
@@ -51,9 +53,9 @@ def untrained(model: Pretrained) -> Pretrained:
     return replace(model, config=untrained_config(model.config), attachments=attachments)
 
 
-def save_with_random_weights(model: Pretrained, folder: Path, *, seed: int) -> None:
+def save_with_random_weights(model: Pretrained, folder: Path, *, seed: int, portably: bool) -> None:
     """Write ``model`` in bf16, as transformers initializes it. Raises OSError."""
-    with torch.random.fork_rng(devices=[]):
+    with torch.random.fork_rng(devices=[]), PortableNormal(seed) if portably else nullcontext():
         torch.default_generator.manual_seed(seed)
         built = huggingface.build(model.config, torch.device("cpu"))
     try:

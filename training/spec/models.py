@@ -153,8 +153,8 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     members. `train new` sets it if the model has such files. Off if omitted.
     """
     from_scratch: Literal[True] | UnsetType = UNSET
-    """Take only the model's config and tokenizer. The founder draws random weights from `seed`, and the other members
-    download them. It needs recipe 4 or later, and selects the defaults for training from scratch.
+    """Take only the model's config and tokenizer. Each member draws the same random weights from `seed`.
+    It needs recipe 4 or later, and selects the defaults for training from scratch.
     """
     config_from: HubModelName | UnsetType = UNSET
     """Replaces `name` when a run from scratch starts, because the Hub does not have its weights. Do not set it."""

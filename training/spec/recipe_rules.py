@@ -26,6 +26,8 @@ class RecipeRules:
     has_one_byte_adapters: bool = True
     has_pretraining: bool = True
     """A Hugging Face model may be trained from scratch."""
+    draws_portably: bool = True
+    """The random weights of such a model are the same on all CPUs."""
     scales_rate_with_depth: bool = True
     """The learning rate of adapters depends on the number of layers."""
     scales_rate_from_small_steps: bool = True
@@ -89,7 +91,7 @@ class RecipeRules:
 
 
 _FIFTH = RecipeRules()
-_FOURTH = replace(_FIFTH)
+_FOURTH = replace(_FIFTH, draws_portably=False)
 _THIRD = replace(
     _FOURTH,
     has_deadlines=False,

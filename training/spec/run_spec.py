@@ -239,6 +239,13 @@ class RunSpec(Section, frozen=True):
         return (self.model.lora or None) if isinstance(self.model, HuggingFaceSpec) else None
 
     @property
+    def stores_momentum(self) -> bool:
+        """False if a merged state holds only the weights, because no outer optimizer would use its momentum."""
+        if self.one_byte or not isinstance(self.outer, NesterovSpec):
+            return False
+        return self.outer.momentum > 0 or not self.rules.omits_unused_momentum
+
+    @property
     def is_from_scratch(self) -> bool:
         """True if a Hugging Face model starts from random weights."""
         return isinstance(self.model, HuggingFaceSpec) and self.model.from_scratch is True

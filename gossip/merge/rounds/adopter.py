@@ -86,8 +86,13 @@ class Adopter:
 
     @property
     def downloading(self) -> list[BlobRef]:
-        """The blobs that the next adoption waits for, including those that have arrived."""
-        return self._download.blobs() if self._is_download_running else self._fetching
+        """The blobs that lead to the head, including those that have arrived. Empty while none is being obtained."""
+        if self._is_download_running:
+            return self._download.blobs()
+        if not self._fetching:
+            return []
+        later = filter(None, map(self._chain.get, self._replay_path()[1:]))
+        return [*self._fetching, *(update for each in later for update in each.record.updates)]
 
     @property
     def is_downloading_state(self) -> bool:

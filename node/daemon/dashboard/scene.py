@@ -181,6 +181,8 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
 
 
 def _doing(status: NodeStatus) -> str:
+    if status.arrival is not None and status.arrival.remaining_s:  # A quick download would only flicker.
+        return f"fetching the merged weights, {status.arrival.text}"
     if status.pause is not None:
         return pause_text(status.pause)
     return "no program is training here" if status.phase == "idle" else status.doing

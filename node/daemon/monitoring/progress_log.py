@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterator, Sequence
 import structlog
 
 from gossamer.common.coverage import WHOLE_RUN, apart_text, coverage_text
-from gossamer.common.formatting import format_bytes, percent, pluralize
+from gossamer.common.formatting import percent, pluralize
 from gossamer.common.system import shell, terminal
 from gossamer.gossip.presence.names import member_label
 from gossamer.node.daemon.monitoring.logs import announce
@@ -34,8 +34,7 @@ log = structlog.get_logger()
 def progress_text(status: NodeStatus) -> str:
     """Return a one-line status of a running node, for the terminal's status line and ``systemctl status``."""
     if status.arrival is not None:
-        sizes = f"{format_bytes(status.arrival.received)} of {format_bytes(status.arrival.total)}"
-        return f"fetching the merged weights: {sizes}"
+        return f"fetching the merged weights: {status.arrival.text}"
     if status.phase == "waiting" and status.waiting is not None:
         joining = f", {len(status.newcomers)} on the way" if status.newcomers else ""
         return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
@@ -64,7 +63,8 @@ def progress_text(status: NodeStatus) -> str:
         case "merging" if status.measuring:
             return phase_text(status)
         case "merging":
-            return f"merging: {status.problem or 'waiting for the final merge'}"
+            awaited = "the merged weights" if status.step < status.steps_total else "the final merge"
+            return f"merging: {status.problem or f'waiting for {awaited}'}"
         case "stopping":
             return "stopping: saying goodbye and writing a checkpoint"
     return f"{status.phase}, {steps}"

@@ -25,6 +25,7 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.views.swarms import preview_text
 from gossamer.common import cbor
 from gossamer.common.errors import CallRefused, MalformedMessage
+from gossamer.common.formatting import format_bytes
 from gossamer.common.limits import Limits
 from gossamer.gossip.discovery.messages import (
     ADVERTS_PROTOCOL,
@@ -59,12 +60,14 @@ OVERVIEW = Overview(
     members=7,
     step=100,
     remaining_s=43200,
-    trained=1 << 20,
+    trained=SPEC.model.parameters,
     model_bytes=96 << 20,
     model_config="",
     merge_bytes=1 << 20,
     bytes_per_day=2 << 30,
 )
+DOWNLOAD = OVERVIEW.model_bytes + 8 * OVERVIEW.trained
+"""The merged state has weights and outer momentum."""
 HOSTILE = "[bold red]free[/] \x1b[2J\x9b\u202eGPUs\nfits      yes"
 
 
@@ -149,7 +152,9 @@ def test_a_swarm_is_described_and_nothing_is_stored(gossamer: Gossamer, home: Ho
     assert "--data PATH" in rows["data"]
     assert rows["members"].startswith("7 ")
     assert "100 of 400" in rows["progress"]
-    assert "100.0 MiB" in rows["download"]
+    assert format_bytes(DOWNLOAD) in rows["download"]
+    assert "of RAM and " in rows["needs"]
+    assert "upload_bytes_per_day_max" in rows["limit"]
     assert "2.0 GiB a day" in rows["traffic"]
     assert "1.0 GiB until" in rows["traffic"]
     assert rows["fits"].startswith("yes: ")
@@ -161,7 +166,7 @@ def test_a_swarm_is_described_and_nothing_is_stored(gossamer: Gossamer, home: Ho
 @pytest.mark.parametrize("name", [RUN[:16], RUN])
 def test_ids_are_accepted_and_json_has_the_figures(gossamer: Gossamer, member: Member, name: str) -> None:
     preview = json.loads(gossamer("swarms", "show", name, "--json").out)
-    assert (preview["run_id"], preview["members"], preview["download_bytes"]) == (RUN, 7, 100 << 20)
+    assert (preview["run_id"], preview["members"], preview["download_bytes"]) == (RUN, 7, DOWNLOAD)
     assert (preview["needs_own_data"], preview["for_strangers"], preview["fits"]) == (True, True, True)
 
 
@@ -199,9 +204,9 @@ def test_a_member_without_an_overview_still_gives_the_spec(gossamer: Gossamer, m
 def test_too_little_memory_or_disk_is_reported(
     gossamer: Gossamer, member: Member, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=50 << 20))
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(free=DOWNLOAD + 1))
     shown = gossamer("swarms", "show", "helpers")
-    assert rows_of(shown.out)["fits"].startswith("no: the download")
+    assert rows_of(shown.out)["fits"].startswith("no: the run needs more disk")
     assert "gossamer join" not in shown.err
     monkeypatch.setenv("GOSSAMER_MEMORY_BYTES_MAX", "1 MiB")
     assert "memory_bytes_max" in rows_of(gossamer("swarms", "show", "helpers").out)["fits"]
@@ -287,7 +292,7 @@ def test_any_overview_is_refused_or_printed_safely(
     lines = preview_text(
         _preview(run_id(SPEC), SPEC, Visit(overview=received), about), NodeConfig(), str
     ).split("\n")
-    assert len(lines) <= 9
+    assert len(lines) <= 11
     assert all(line.isprintable() and len(line) < 500 for line in lines)
 
 
