@@ -6,6 +6,7 @@ bytes of its chunk one at a time as keep-alives.
 
 from __future__ import annotations
 
+from collections.abc import Callable
 from typing import Any
 
 import trio
@@ -67,6 +68,7 @@ class BlobServer:
         self._reader_done = ChangeNotifier()
         self._limiter = limiter
         self._limits = limits
+        self.is_catching_up: Callable[[PeerId], bool] = lambda peer: False
         self.uplink = UplinkEstimator()
         self._lan_slots, self._internet_slots = UploadScheduler(), UploadScheduler()
         """Local and remote readers have separate slots: the speed of the LAN says nothing about that of the uplink."""
@@ -114,6 +116,7 @@ class BlobServer:
                     if isinstance(request, WantManifest):
                         await send_message(stream, await self.store.manifest(request.blob))
                     else:
+                        slot.is_background = self.is_catching_up(peer)
                         await self._send_chunk(slot, stream, request)
                         self._count_confirmed()
                 except BlobMissing:

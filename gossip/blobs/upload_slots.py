@@ -6,6 +6,9 @@ bottleneck.
 
 A free slot goes to the waiting peer with the fewest active slots, and among those to the one that has used
 the least upload time. A peer that reads slowly or requests many blobs at once thus waits behind the others.
+
+Members that are catching up read in the background. While any other upload runs, they share a single slot, so that a
+crowd of them slows a merge no more than one does.
 """
 
 from __future__ import annotations
@@ -51,13 +54,18 @@ class UploadScheduler:
         now_s = trio.current_time()
         for slot in [slot for slot in self._active if now_s - slot.granted_s >= SLOT_S_MAX]:
             self._release(slot)
-        while self._waiting and len(self._active) < self._slot_count:
+        while len(self._active) < self._slot_count and (eligible := self._eligible()):
             served = Counter(slot.peer for slot in self._active)
-            slot = min(self._waiting, key=lambda slot: (served[slot.peer], self._time_used_s(slot.peer)))
+            slot = min(eligible, key=lambda slot: (served[slot.peer], self._time_used_s(slot.peer)))
             self._virtual_time_s = max(self._virtual_time_s, self._time_used_s(slot.peer))
             self._waiting.remove(slot)
             self._active.append(slot)
             slot.grant(now_s)
+
+    def _eligible(self) -> list[UploadSlot]:
+        if 0 < sum(slot.is_background for slot in self._active) < len(self._active):
+            return [slot for slot in self._waiting if not slot.is_background]
+        return self._waiting
 
     def end(self, slot: UploadSlot) -> None:
         """Release a slot, or withdraw the request for it."""
@@ -72,7 +80,7 @@ class UploadScheduler:
         taken_s = now_s - slot.granted_s
         if slot.chunks_sent and taken_s < FAST_S * slot.chunks_sent:
             self._last_fast_s = now_s
-            if self._waiting:
+            if self._eligible():
                 self._slot_count = min(self._slot_count + 1, SLOTS_MAX)
         elif taken_s >= SLOW_S and self._last_fast_s < slot.granted_s:
             self._slot_count = max(self._slot_count - 1, 1)
@@ -90,6 +98,7 @@ class UploadSlot:
 
     def __init__(self, scheduler: UploadScheduler, peer: PeerId) -> None:
         self.peer = peer
+        self.is_background = False
         self.granted_s = 0.0
         self.chunks_sent = 0
         self.scheduler = scheduler

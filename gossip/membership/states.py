@@ -8,6 +8,8 @@ PAUSED, STALE, STUCK = b"paused", b"stale", b"stuck"
 """The ``state`` of a member that is paused, may lack the latest merges, or cannot merge. Only one-byte mode has a hash
 there, so releases ignore the states that they do not know.
 """
+BEHIND = b"behind"
+"""The ``state`` of a member that takes no part in merges until it has downloaded the swarm's weights."""
 
 
 def is_paused(beat: Heartbeat) -> bool:

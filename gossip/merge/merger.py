@@ -284,6 +284,10 @@ class Merger:
         return self._adopter.is_catching_up
 
     @property
+    def lacks_weights(self) -> bool:
+        return self._adopter.lacks_weights
+
+    @property
     def downloading(self) -> list[BlobRef]:
         return self._adopter.downloading
 

@@ -151,6 +151,8 @@ class BuiltinDriver:
         """Take no steps on weights that are about to be replaced. The data in them would be read, but never learned."""
         self._node.phase = "merging"
         await self._trainer.pause()
+        if self._node.steps_per_s and self._mode.merger.lacks_weights:
+            self._node.forget_speed()
         await trio.sleep(CATCH_UP_POLL_S)
 
     async def withdraw(self) -> None:

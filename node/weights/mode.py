@@ -20,7 +20,7 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.blobs.push import BlobPusher
 from gossamer.gossip.membership.members import HEARTBEAT_S_MIN, Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.gossip.membership.states import STALE, STUCK
+from gossamer.gossip.membership.states import BEHIND, STALE, STUCK
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.merger import Merger
@@ -66,6 +66,7 @@ from gossamer.node.weights.pacing.data_sharing import DataSharing
 from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
+from gossamer.node.weights.pacing.pauses import is_behind
 from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedule, Train
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
@@ -163,6 +164,7 @@ class WeightsMode:
             on_saved=self._checkpoint_saved,
             free_space=self._free_space,
         )
+        node.blob_server.is_catching_up = partial(is_behind, node)
         self.driver = build_driver(self)
 
     def share_data(self) -> None:
@@ -576,7 +578,10 @@ class WeightsMode:
     def _state(self) -> bytes:
         if self.volunteering.is_stale:
             return STALE
-        return STUCK if self.merger.watchdog.is_stuck else b""
+        if self.merger.watchdog.is_stuck:
+            return STUCK
+        # Earlier releases would not recognize a pause in a state that they do not know.
+        return BEHIND if self.merger.lacks_weights and not self.node.pause.is_active else b""
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         departure, votes_to_stop = self.merger.departures.announced, self.early_stopping.votes_to_stop

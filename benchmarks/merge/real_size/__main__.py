@@ -29,7 +29,7 @@ DEFAULT_CASES = (
     "stop-age2-up10",
     "pause-age2-away200",
     "finish-age2",
-    "slow-members2",
+    "slow-members3",
     "relayed-members2",
     "join-up5",
     "join-size1700",

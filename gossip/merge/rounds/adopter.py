@@ -180,7 +180,7 @@ class Adopter:
         self._fetching = self._all_reduce.blobs_to_fetch(committed.record)
         timeout_s = download_timeout_s(self._swarm.limits, sum(ref.size for ref in self._fetching))
         try:
-            await self._all_reduce.obtain(committed.record, holders, timeout_s, needs_update=True)
+            await self._all_reduce.obtain(committed.record, holders, timeout_s)
         finally:
             self._fetching = []
         await self._adopt(committed)

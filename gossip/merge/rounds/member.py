@@ -17,6 +17,7 @@ from contextlib import AbstractAsyncContextManager, nullcontext
 import trio
 
 from gossamer.common.errors import CallRefused, GossamerError
+from gossamer.common.size_policy import LARGE_STATE_BYTES
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard
@@ -417,9 +418,17 @@ class MergeMember:
         return max(called if parent == round_.parent else 0, accepted.record.point if accepted else 0)
 
     def _check_keeping_up(self) -> None:
-        """Raise CallRefused if this node is slow and behind, or catching up. It would need the full results."""
-        is_behind = self._step.adopted != self._chain.head
-        if (is_behind and self._local in self._merger.participation.slow_members()) or self._is_catching_up():
+        """Raise CallRefused if this node would need the full results, and they would take too long."""
+        is_slow = (
+            self._step.adopted != self._chain.head
+            and self._local in self._merger.participation.slow_members()
+        )
+        lacks_large_state = (
+            sum(self._shape.states) >= LARGE_STATE_BYTES
+            and self._chain.head_record is not None
+            and not self._host.holds_global_weights(self._chain.head)
+        )
+        if is_slow or lacks_large_state or self._is_catching_up():
             raise CallRefused("behind", "this member has not adopted the previous merge yet")
 
     def _check_absent(self, absent: list[str]) -> None:

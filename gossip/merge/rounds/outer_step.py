@@ -109,7 +109,13 @@ class OuterStep:
             if record.combines:
                 await self._combiner.verify(round_, request, holders)
             else:
-                await self._all_reduce.verify_and_obtain(record, request.disputed, holders, request.timeout_s)
+                await self._all_reduce.verify_and_obtain(
+                    record,
+                    request.disputed,
+                    holders,
+                    request.timeout_s,
+                    is_repeated=record.ballot != request.ballot,
+                )
         # An acceptor may be the last holder of the results when the record has to be proposed again.
         await self._host.persist_results(record)
 

@@ -44,7 +44,7 @@ from gossamer.p2p.transport import PeerId
 
 READERS_DIVIDED_MIN = 8
 UPDATE_RETRIES_S = (0.5, 1.5)
-"""The pauses before an update is requested again. The alternative is a result that is many times larger."""
+"""The pauses before an update is requested again."""
 
 
 class AllReduce:
@@ -124,17 +124,22 @@ class AllReduce:
         return await self._host.judge.recompute(partition, inputs, trust)
 
     async def obtain(
-        self, record: MergeRecord, holders: Sequence[PeerId], timeout_s: float, *, needs_update: bool = False
+        self,
+        record: MergeRecord,
+        holders: Sequence[PeerId],
+        timeout_s: float,
+        *,
+        may_lack_updates: bool = False,
     ) -> None:
         """Bring every result of ``record`` into the store, from its owners or ``holders``. Raises GossamerError.
 
-        With ``needs_update``, a result whose update is unavailable is not fetched whole.
+        A result is many times larger than its update, so it replaces that only if the holders ``may_lack_updates``.
         """
         owners_of = self._owners(record.parent, record.contributors) if has_sums(record) else {}
 
         async def obtain_one(partition: int) -> None:
             sources = [*owners_of.get(partition, []), *holders]
-            await self._obtain(record, partition, sources, timeout_s, needs_update=needs_update)
+            await self._obtain(record, partition, sources, timeout_s, may_lack_updates=may_lack_updates)
 
         for error in (await run_transfers(range(len(record.results)), obtain_one)).values():
             raise error
@@ -167,10 +172,17 @@ class AllReduce:
                 nursery.start_soon(fetch_one, partition, update)
 
     async def verify_and_obtain(
-        self, record: MergeRecord, disputed: Collection[int], holders: Sequence[PeerId], timeout_s: float
+        self,
+        record: MergeRecord,
+        disputed: Collection[int],
+        holders: Sequence[PeerId],
+        timeout_s: float,
+        *,
+        is_repeated: bool,
     ) -> None:
         """Bring every result into the store, and check the record against the sums computed here.
 
+        If the proposal ``is_repeated``, its owners may be gone, and its acceptors may have only the results.
         Raises RecordRefused for a wrong result and GossamerError for an unavailable one.
         """
         if not has_sums(record):
@@ -187,7 +199,7 @@ class AllReduce:
                 raise RecordRefused(
                     "equivocation", f"the record's partition {partition} is not the sum of its inputs"
                 )
-        await self.obtain(record, holders, timeout_s)
+        await self.obtain(record, holders, timeout_s, may_lack_updates=is_repeated)
         for partition in record.moved:
             await self._host.check_result(record.parent, partition, record.results[partition])
 
@@ -264,11 +276,11 @@ class AllReduce:
         timeout_s: float,
         fallback: Sequence[PeerId] = (),
         *,
-        needs_update: bool = False,
+        may_lack_updates: bool = False,
     ) -> None:
         """Bring one result into the store, by applying its update if possible and otherwise by fetching it in full.
 
-        Raises ResultRefused if the update yields a different result, and GossamerError if both ways fail.
+        Raises ResultRefused if the update yields a different result, and GossamerError if it is unavailable.
         """
         result, update = record.results[partition], update_of(record, partition)
         pushed = has_sums(record) and self._push is not None and self._push.expects_sums(record.contributors)
@@ -285,7 +297,8 @@ class AllReduce:
                     applied = await self._apply(
                         record.parent, partition, update, holders, fallback, pushed=pushed
                     )
-            if deadline.cancelled_caught or (needs_update and update is not None and applied is None):
+            is_applicable = update is not None and self._host.holds_global_weights(record.parent)
+            if deadline.cancelled_caught or (applied is None and is_applicable and not may_lack_updates):
                 raise GossamerError(f"the update of partition {partition} did not arrive in time")
             if applied is None:
                 pushed &= update is None

@@ -11,6 +11,7 @@ import structlog
 import trio
 
 from gossamer.common.formatting import format_bytes
+from gossamer.gossip.membership.states import BEHIND
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.merger import Merger
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -62,12 +63,13 @@ class SlowLink:
         """Return whether this node is downloading more than the last merge of a run that goes on."""
         merger = self._merger
         is_over = self._host.shape.rules.is_last_point(merger.chain.current_round.point)
-        return merger.merges_behind > 1 and bool(merger.downloading) and not is_over
+        is_online = len(self._swarm.alive()) > 1
+        return merger.merges_behind > 1 and bool(merger.downloading) and is_online and not is_over
 
     def _describe(self) -> str:
         rate = best_rate(self._samples)
         needed = self._needed_bytes_per_s()
-        if not 0 < rate * self._readers_per_holder() < needed:
+        if not 0 < rate * self._readers() < needed:
             return ""
         figures = f"it receives {format_bytes(round(rate))}/s, and they need {format_bytes(round(needed))}/s"
         if any(map(self._swarm.transport.relay_of, self._swarm.alive())):
@@ -89,8 +91,9 @@ class SlowLink:
         first, *_, last = self._samples
         return size * (last.height - first.height - 1) / (last.at_s - first.at_s)
 
-    def _readers_per_holder(self) -> float:
+    def _readers(self) -> int:
         """Members that join together share the holders' uplinks, which is no fault of their own links."""
-        head = self._merger.head_record
-        holders = max(1, len(head.record.contributors) if head else 0)
-        return max(1.0, (len(self._swarm.alive()) - holders) / holders)
+        members = self._swarm.members.members(trio.current_time())
+        return 1 + sum(
+            each.state in ("alive", "suspect") and each.heartbeat.state == BEHIND for each in members
+        )

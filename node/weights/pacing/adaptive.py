@@ -20,6 +20,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat, MergePace
+from gossamer.gossip.membership.states import BEHIND
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.node.contact import Allowance
@@ -42,7 +43,12 @@ from gossamer.node.weights.pacing.intervals import (
 )
 from gossamer.node.weights.pacing.newcomers import Uplinks
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
-from gossamer.node.weights.pacing.pauses import are_all_voters_paused, counted_heartbeats, paused_members
+from gossamer.node.weights.pacing.pauses import (
+    are_all_voters_paused,
+    count_merging,
+    counted_heartbeats,
+    paused_members,
+)
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.node.weights.pacing.stored_shares import StoredShares
@@ -164,7 +170,8 @@ class AdaptivePace:
         )
 
     def _own_interval(self) -> Interval:
-        members, uplinks = len(self._contact.swarm.alive()), self._uplinks()
+        members = count_merging(self._node)
+        uplinks = self._uplinks()
         own = own_interval(
             self._traffic(members, uplinks),
             upload_bytes_per_s=self._uplink(),
@@ -199,7 +206,7 @@ class AdaptivePace:
     def _advertised_paces(self) -> Iterator[tuple[PeerId, MergePace]]:
         """Yield the paces of the other live members, including those whose progress does not count."""
         for member in self._contact.members.members(trio.current_time()):
-            if member.state == "alive" and member.heartbeat.pace:
+            if member.state == "alive" and member.heartbeat.pace and member.heartbeat.state != BEHIND:
                 yield member.peer, member.heartbeat.pace
 
     def _traffic(self, members: int, uplinks: Uplinks | None = None) -> MergeTraffic:

@@ -1,10 +1,10 @@
-"""How paused members affect the pace: they vote and adopt, but no member waits for their steps."""
+"""How members that take no steps affect the pace. No member waits for them, although paused ones vote and adopt."""
 
 from __future__ import annotations
 
 import trio
 
-from gossamer.gossip.membership.states import STUCK, is_paused
+from gossamer.gossip.membership.states import BEHIND, STUCK, is_paused
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.time_remaining import Heartbeats
@@ -16,6 +16,20 @@ def paused_members(node: Node[Mode]) -> frozenset[PeerId]:
     members = node.contact.members.members(trio.current_time())
     paused = {member.peer for member in members if member.state == "alive" and is_paused(member.heartbeat)}
     return frozenset(paused | {node.contact.local} if node.pause.is_active else paused)
+
+
+def is_behind(node: Node[Mode], peer: PeerId) -> bool:
+    beat = node.heartbeat_of(peer)
+    return beat is not None and beat.state == BEHIND
+
+
+def count_merging(node: Node[Mode]) -> int:
+    """Return the number of live members, without those that are catching up.
+
+    A member that serves them alone counts as one of two, because it must send them every update.
+    """
+    alive = node.contact.swarm.alive()
+    return max(min(2, len(alive)), sum(not is_behind(node, peer) for peer in alive))
 
 
 def are_all_voters_paused(node: Node[Mode]) -> bool:
@@ -32,9 +46,9 @@ def counted_heartbeats(node: Node[Mode]) -> Heartbeats:
     """Return the other live members whose progress counts, with their latest heartbeats and the ages of those."""
     members, now_s = node.contact.members, trio.current_time()
     if not are_all_voters_paused(node):
-        return [each for each in members.latest_heartbeats(now_s) if each[1].state != STUCK]
+        return [each for each in members.latest_heartbeats(now_s) if each[1].state not in (STUCK, BEHIND)]
     return [
         (each.peer, each.heartbeat, each.unheard_s)
         for each in members.members(now_s)
-        if each.state == "alive" and each.heartbeat.state != STUCK
+        if each.state == "alive" and each.heartbeat.state not in (STUCK, BEHIND)
     ]
