@@ -9,10 +9,12 @@ import gc
 import logging
 import os
 import re
+import subprocess
 import sys
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
 from pathlib import Path
+from subprocess import Popen
 from typing import Any
 
 import pytest
@@ -24,6 +26,7 @@ from structlog.testing import capture_logs
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
+from tests.preloaded.client import Servers, popen_through
 
 DISABLE_AVX512 = {"ATEN_CPU_CAPABILITY": "avx2", "NPY_DISABLE_CPU_FEATURES": "X86_V4 AVX512_ICL AVX512_SPR"}
 """Environment variables that torch and NumPy read at import time.
@@ -190,6 +193,27 @@ def reused_template_processes() -> Iterator[None]:
     for process in idle:
         process.kill()
         process.communicate()
+
+
+@pytest.fixture(scope="session")
+def fork_servers() -> Iterator[Servers]:
+    with Servers() as servers:
+        yield servers
+
+
+@pytest.fixture(scope="module")
+def preloaded(fork_servers: Servers) -> Iterator[None]:
+    """On Linux, fork this module's nodes, trainers and commands from a process that has done their imports."""
+    with pytest.MonkeyPatch.context() as patch:
+        if sys.platform == "linux":
+            patch.setattr(subprocess, "Popen", popen_through(fork_servers.address_for))
+        yield
+
+
+@pytest.fixture
+def fresh_interpreters(monkeypatch: pytest.MonkeyPatch) -> None:
+    """Exempt a test from ``preloaded``, because it inspects the process tree, memory or imports."""
+    monkeypatch.setattr(subprocess, "Popen", Popen)
 
 
 @pytest.fixture

@@ -56,7 +56,7 @@ from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 HOMES = Path(__file__).with_name("homes")
 LOG = Path("log")

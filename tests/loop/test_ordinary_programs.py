@@ -23,7 +23,7 @@ from tests.loop.optimizers import DualAveraging, MasterSGD
 from tests.loop.ordinary_program import SCHEDULERS, STEPS, Program, batch, step_scheduler
 from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 OPTIMIZERS = {
     "sgd": lambda parameters: optim.SGD(parameters, 0.05, momentum=0.9, nesterov=True),

@@ -20,7 +20,7 @@ from gossamer.node.daemon.control.socket import call
 from gossamer.node.home.folder import Home
 from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 
 class Loop:

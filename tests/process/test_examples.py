@@ -15,6 +15,7 @@ from gossamer.node.home.folder import Home
 pytestmark = [
     pytest.mark.system,
     pytest.mark.filterwarnings("ignore::UserWarning:lightning", "ignore::FutureWarning:lightning"),
+    pytest.mark.usefixtures("preloaded"),
 ]
 
 EXAMPLES = Path(__file__).parents[2] / "examples"

@@ -7,7 +7,7 @@ import trio
 
 from tests.process.swarm import SPEC, gossamer, node_processes, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 ACCUMULATED = SPEC.replace("every_steps = 20", "every_steps = 2") + "train.accumulate = 200\n"
 

@@ -31,6 +31,8 @@ from tests.process.streamed_epoch import positions_of
 from tests.process.swarm import WAIT_S_MAX, until
 from tests.training.tiny_models import save_model
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 
 def texts(word, count):
     return [{"text": f"{word} {number} is in room {number % 7}"} for number in range(count)]

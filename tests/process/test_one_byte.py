@@ -14,6 +14,8 @@ from tests.process.cables import Cables, open_cables
 from tests.process.observations import states_agree
 from tests.process.swarm import until
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 STEPS = 400
 SPEC = f"""
 name = "one-byte-test"

@@ -15,7 +15,7 @@ from tests.process.swarm import WAIT_S_MAX, gossamer, until
 from tests.training.one_byte.adapters import write_texts
 from tests.training.tiny_models import CHATML, save_model
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 STEPS = 60
 HELD_OUT = ["file 1 line 2 file 3", "file 30 line 7 file 11 line 5"]

@@ -100,7 +100,7 @@ async def pretrain(patch):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def result(tmp_path_factory, paced_trainers):
+def result(tmp_path_factory, paced_trainers, preloaded):
     folder = tmp_path_factory.mktemp("pretraining")
     save_model(folder / "shape", "smollm2", max_position_embeddings=128)
     (folder / "shape" / "model.safetensors").unlink()

@@ -20,6 +20,8 @@ from gossamer.training.data.location import DataLocation
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 SECRET = "the launch code is"
 
 

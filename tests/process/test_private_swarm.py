@@ -11,6 +11,8 @@ from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 
 @pytest.mark.system
 async def test_invited_node_joins_and_stranger_is_rejected(tmp_path: Path) -> None:

@@ -19,7 +19,7 @@ from tests.process.swarm import (
     with_steps,
 )
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
 

@@ -23,7 +23,7 @@ from tests.process.observations import is_alive
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 GPT = """
 name = "ranks"
@@ -160,6 +160,7 @@ def test_a_rank_that_cannot_start_is_an_error_only_if_it_is_listed(build, monkey
     assert any("exit code 3" in entry.get("unused", "") for entry in log_entries)
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 def test_auto_uses_one_device_if_the_ranks_cannot_connect(build, monkeypatch, log_entries):
     def refuse(*_):
         raise RuntimeError("no shared memory")
@@ -217,6 +218,7 @@ def test_a_process_in_which_nccl_has_failed_does_not_train(build, monkeypatch):
         build(parse_run_spec(GPT.format(train="batch = 2")), "auto")
 
 
+@pytest.mark.usefixtures("fresh_interpreters")
 async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):
     node, spec = SingleNode(tmp_path, "node"), tmp_path / "run.toml"
     spec.write_text(SPEC)

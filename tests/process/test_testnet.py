@@ -24,7 +24,7 @@ from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.swarm import WAIT_S_MAX, gossamer, with_steps
 from tests.training.exports import load_exported
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 STEPS = 150
 POLL_S = 1.0

@@ -13,7 +13,7 @@ from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.node.daemon.in_process import daemon_main
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 SPEC = parse_run_spec("""
 name = "long"

@@ -38,7 +38,7 @@ from tests.scraping import scrape
 from tests.training.tiny_models import save_model
 from tests.training.tiny_models import spec_of as tiny_huggingface_spec
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 SPEC = parse_run_spec("""
 name = "daemon-test"

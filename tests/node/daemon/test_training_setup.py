@@ -39,7 +39,7 @@ from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.exports import export_safetensors
 from tests.training.tiny_models import save_model
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 TUNING = """
 name = "tuning"

@@ -25,7 +25,7 @@ from gossamer.training.inner.learner import NO_STEPS
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 SPEC = parse_run_spec("""
 name = "learners"

@@ -8,6 +8,8 @@ import pytest
 from tests.process.network.bad_pair import merge_twice
 from tests.process.swarm import WAIT_S_MAX
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 WIDTH = 336
 """A merge then takes 1.1 MB."""
 

@@ -9,6 +9,8 @@ import pytest
 from tests.process.network.punching import meet
 from tests.process.swarm import WAIT_S_MAX
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 
 @pytest.mark.system
 async def test_two_nodes_behind_nat_connect_directly(tmp_path: Path) -> None:

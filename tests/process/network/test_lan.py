@@ -17,6 +17,8 @@ from tests.process.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import SPEC, merged_together, until, with_steps
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 SEARCH_S = 8.0
 FIRST_QUERIES_S = 16.0
 """A new browser has sent its last query by this time."""

@@ -22,6 +22,8 @@ from tests.p2p.libp2p.kad_nodes import open_nodes
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 
 @pytest.mark.system
 async def test_public_run_is_found_and_joined_by_name(tmp_path: Path) -> None:

@@ -23,6 +23,8 @@ from tests.process.internet import Host, Place, internet_hosts
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, SPEC, WAIT_S_MAX, gossamer, until, with_steps
 
+pytestmark = pytest.mark.usefixtures("preloaded")
+
 NAME = "open-questions"
 TINY = {"layers": 1, "width": 32, "heads": 2, "batch": 2}
 

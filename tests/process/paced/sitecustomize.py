@@ -14,7 +14,10 @@ SLOW_FILE, SLOW_MICRO_BATCH_S = os.environ.get("PACED_SLOW_FILE"), 2.0
 """A step that begins once this file exists writes its number there, and its micro-batches are slow."""
 
 if "gossamer.node.trainer.main" in sys.orig_argv:
-    from gossamer.training.inner.trainer import Trainer
+    from gossamer.common.imports import large_imports
+
+    with large_imports():
+        from gossamer.training.inner.trainer import Trainer
 
     take_step, add_gradient = Trainer._take_step, Trainer._add_gradient
 

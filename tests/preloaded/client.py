@@ -1,0 +1,149 @@
+"""Starts Gossamer's processes from a fork server, because imports are most of what a tiny node computes. Linux only.
+
+Such a process has its own streams, environment, working directory and network namespace, and takes signals as usual.
+Unlike a fresh one, it is not the caller's child, has all libraries loaded, and shares the server's hash seed.
+"""
+
+import contextlib
+import inspect
+import os
+import select
+import socket
+import subprocess
+import sys
+import tempfile
+import threading
+from pathlib import Path
+from subprocess import Popen
+
+import msgspec
+
+REQUEST_BYTES_MAX = 1 << 17
+COMMAND_LINE_ROOM = " " * 4096
+"""An argument of the server, which leaves room for the command lines of its processes."""
+SERVER_SETTINGS = {
+    "PYTHONPATH": str(Path(__file__).parents[2]),
+    "OMP_NUM_THREADS": "1",  # Thread pools do not survive a fork.
+    "HF_HUB_DISABLE_PROGRESS_BARS": "1",  # A node sets this and the next before it imports transformers.
+    "USE_HUB_KERNELS": "0",
+}
+
+
+class Request(msgspec.Struct):
+    """It comes with the descriptors of the three standard streams and of the network namespace."""
+
+    command: list[str]
+    environment: dict[str, str]
+    folder: str
+    new_session: bool
+    caller: int
+
+
+class Servers(contextlib.ExitStack):
+    """One server for each set of Hugging Face settings, which its libraries read when they are imported."""
+
+    def __init__(self):
+        super().__init__()
+        self._addresses = {}
+
+    def address_for(self, environment):
+        environment = environment | SERVER_SETTINGS
+        settings = frozenset(
+            item for item in environment.items() if item[0].startswith(("HF_", "HOME", "XDG_CACHE_HOME"))
+        )
+        if settings not in self._addresses:
+            self._addresses[settings] = self._start(environment)
+        return self._addresses[settings]
+
+    def _start(self, environment):
+        folder = self.enter_context(tempfile.TemporaryDirectory())
+        with socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET) as listener:
+            listener.bind(f"{folder}/socket")
+            listener.listen()
+            server = Popen(
+                [
+                    sys.executable,
+                    "-P",
+                    "-m",
+                    "tests.preloaded.server",
+                    str(listener.fileno()),
+                    COMMAND_LINE_ROOM,
+                ],
+                stdin=subprocess.PIPE,
+                stdout=subprocess.PIPE,
+                cwd=folder,
+                env=environment,
+                pass_fds=[listener.fileno()],
+            )
+            self.enter_context(server)
+            return listener.getsockname()
+
+
+def popen_through(address_for):
+    """Return a replacement for ``subprocess.Popen``. ``address_for`` finds the server for a command's environment."""
+    return type("Popen", (ForkedProcess,), {"address_for": staticmethod(address_for)})
+
+
+class ForkedProcess(Popen):
+    """Other commands than ``python -P -m gossamer...`` start as usual."""
+
+    _monitor = None
+
+    def _execute_child(self, *arguments):
+        options = inspect.signature(super()._execute_child).bind(*arguments).arguments
+        namespace, command = _split_namespace(self.args)
+        if options["preexec_fn"] or not " ".join(command).startswith(f"{sys.executable} -P -m gossamer"):
+            super()._execute_child(*arguments)
+            return
+        request = Request(
+            command=command,
+            environment=dict(os.environ if options["env"] is None else options["env"]),
+            folder=os.path.abspath(options["cwd"] or "."),
+            new_session=options["start_new_session"],
+            caller=os.getpid(),
+        )
+        given = options["p2cread"], options["c2pwrite"], options["errwrite"]
+        streams = [number if stream == -1 else stream for number, stream in enumerate(given)]
+        with open(namespace) as network:
+            self._fork(request, [*streams, network.fileno()])
+        self._close_pipe_fds(*(options[name] for name in inspect.signature(self._close_pipe_fds).parameters))
+
+    def _fork(self, request, descriptors):
+        self._reading = threading.Lock()
+        self._monitor = socket.socket(socket.AF_UNIX, socket.SOCK_SEQPACKET)
+        self._monitor.connect(self.address_for(request.environment))
+        socket.send_fds(self._monitor, [msgspec.json.encode(request)], descriptors)
+        answer = self._monitor.recv(32)
+        assert answer.startswith(b"pid "), f"the fork server could not start {request.command}"
+        self.pid = int(answer.removeprefix(b"pid "))
+
+    def poll(self):
+        return super().poll() if self._monitor is None else self._exit_code(0)
+
+    def wait(self, timeout=None):
+        if self._monitor is None:
+            return super().wait(timeout)
+        if self._exit_code(timeout) is None:
+            raise subprocess.TimeoutExpired(self.args, timeout)
+        return self.returncode
+
+    def _exit_code(self, timeout_s):
+        readiness = select.poll()
+        readiness.register(self._monitor, select.POLLIN)
+        if readiness.poll(None if timeout_s is None else 1000 * max(0, timeout_s)):
+            with self._reading:
+                if self.returncode is None:
+                    self.returncode = int(self._monitor.recv(32))
+                    self._monitor.shutdown(socket.SHUT_WR)
+                    self._monitor.recv(1)  # The monitor ends once it has reaped the process.
+        return self.returncode
+
+
+def _split_namespace(arguments):
+    """Return the file of the network namespace in which a command runs, and the command without ``ip netns exec``."""
+    match arguments:
+        case ["ip", "netns", "exec", name, *command]:
+            return f"/run/netns/{name}", list(map(str, command))
+        case [*command]:
+            return "/proc/thread-self/ns/net", list(map(str, command))
+    return None, []

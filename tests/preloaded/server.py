@@ -1,0 +1,162 @@
+"""Imports Gossamer and its libraries once, and forks a process for each ``python -m`` command that it is sent.
+
+A monitor process stands in for the caller as the command's parent. It reports the pid and the exit code, and ends when
+the caller does. The server ends when its standard input is closed.
+"""
+
+import atexit
+import contextlib
+import ctypes
+import gc
+import importlib.util
+import os
+import runpy
+import select
+import signal
+import socket
+import subprocess
+import sys
+import threading
+from pathlib import Path
+
+import msgspec
+import typer
+
+from tests.preloaded.client import REQUEST_BYTES_MAX, Request, popen_through
+
+MODULES = (
+    "gossamer.cli.main",
+    "gossamer.node.daemon.node_daemon",
+    "gossamer.node.trainer.builtin",
+    "transformers.models.llama.modeling_llama",
+    "peft",
+    "matplotlib.figure",
+)
+CLONE_NEWNET = 0x40000000
+
+
+def preload():
+    gc.disable()
+    for module in MODULES:
+        importlib.import_module(module)
+    typer.main.get_command(sys.modules["gossamer.cli.main"].app)  # It imports more on first use.
+    gc.freeze()
+    gc.enable()
+
+
+def serve(listener):
+    """Return a caller's connection, in a new process for each."""
+    while sys.stdin not in select.select([listener, sys.stdin], [], [])[0]:
+        connection, _ = listener.accept()
+        if os.fork() == 0:
+            listener.close()
+            return connection
+        connection.close()
+        reap_monitors()
+    reap_monitors()
+    os._exit(0)
+
+
+def reap_monitors():
+    with contextlib.suppress(ChildProcessError):
+        while os.waitpid(-1, os.WNOHANG)[0]:
+            pass
+
+
+def monitor(connection, pid):
+    """The pid stays taken until the caller has read the exit code, so that a late signal hits no other process."""
+    with contextlib.suppress(ConnectionError):
+        if connection not in select.select([connection, os.pidfd_open(pid)], [], [])[0]:
+            end = os.waitid(os.P_PID, pid, os.WEXITED | os.WNOWAIT)
+            connection.send(b"%d" % (end.si_status if end.si_code == os.CLD_EXITED else -end.si_status))
+            connection.recv(1)
+    os.waitpid(pid, os.WNOHANG)
+    os._exit(0)
+
+
+def enter_network(namespace):
+    if os.path.samestat(os.fstat(namespace), os.stat("/proc/self/ns/net")):
+        return
+    if ctypes.CDLL(None, use_errno=True).setns(namespace, CLONE_NEWNET) != 0:
+        raise OSError(ctypes.get_errno(), "cannot enter the network namespace")
+
+
+def show_command_line(command):
+    """Overwrite the server's arguments, because a program reads those of its node. See proc_pid_stat(5)."""
+    fields = Path("/proc/self/stat").read_text().rpartition(")")[2].split()
+    start, end = map(int, fields[45:47])
+    line = b"\0".join(map(os.fsencode, command)).ljust(end - start, b"\0")
+    ctypes.memmove(start, line, end - start - 1)
+
+
+def show_as_parent(caller):
+    """Some commands watch their parent's pid in order to end with it."""
+    real_parent = os.getppid
+    monitor_pid = real_parent()
+    os.getppid = lambda: caller if real_parent() == monitor_pid else real_parent()
+
+
+def take_over_surroundings(request, descriptors):
+    *streams, namespace = descriptors
+    enter_network(namespace)
+    for number, stream in enumerate(streams):
+        os.dup2(stream, number)
+    if request.new_session:
+        os.setsid()
+    os.chdir(request.folder)
+    os.environ.clear()
+    os.environ.update(request.environment)
+    signal.signal(signal.SIGINT, signal.default_int_handler)
+    show_command_line(request.command)
+    show_as_parent(request.caller)
+    sys.stdout.reconfigure(line_buffering="PYTHONUNBUFFERED" in os.environ)
+
+
+def run(command):
+    """Do what the interpreter would do at startup, and run the module."""
+    sys.orig_argv = command
+    sys.argv = command[command.index("-m") + 1 :]
+    sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
+    sys.modules.pop("sitecustomize", None)
+    if importlib.util.find_spec("sitecustomize"):
+        importlib.import_module("sitecustomize")
+    sys.modules.pop(sys.argv[0], None)
+    try:
+        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+    except SystemExit as end:
+        if isinstance(end.code, str):
+            raise
+        exit_quickly(end.code or 0)
+    exit_quickly(0)
+
+
+def exit_quickly(code):
+    """Exit as usual, except for unloading the libraries, which takes longer than most commands."""
+    threading._shutdown()
+    atexit._run_exitfuncs()
+    sys.stdout.flush()
+    sys.stderr.flush()
+    os._exit(code)
+
+
+def main():
+    listener = socket.socket(fileno=int(sys.argv[1]))
+    address = listener.getsockname()
+    preload()
+    subprocess.Popen = popen_through(lambda environment: address)
+    with serve(listener) as connection:
+        message, descriptors, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 4)
+        request = msgspec.json.decode(message, type=Request)
+        pid = os.fork()
+        if pid == 0:
+            take_over_surroundings(request, descriptors)
+            connection.send(b"pid %d" % os.getpid())
+        for descriptor in descriptors:
+            os.close(descriptor)
+        if pid != 0:
+            monitor(connection, pid)
+    run(request.command)
+
+
+if __name__ == "__main__":
+    main()
