@@ -66,6 +66,4 @@ def resources_text(gpu_memory: int | None, ram: int | None, disk: int) -> str:
 def traffic_limit_text(config: NodeConfig) -> str:
     limits = {"upload": config.upload_bytes_per_day_max, "download": config.download_bytes_per_day_max}
     chosen = [f"your daily {name} limit is {format_bytes(limit)}" for name, limit in limits.items() if limit]
-    return ", and ".join(chosen) or (
-        "to limit traffic, set upload_bytes_per_day_max and download_bytes_per_day_max in config.toml"
-    )
+    return ", and ".join(chosen) or ("none; set upload_bytes_per_day_max and download_bytes_per_day_max")

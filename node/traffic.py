@@ -53,7 +53,7 @@ class Traffic:
         )
 
     def total_text(self) -> str:
-        return f"up to {format_bytes(self.total)} each way per member in the whole run; less on slow links"
+        return f"up to {format_bytes(self.total)} each way in the whole run; less on slow links"
 
     def row(self) -> tuple[str, str]:
         return ("per day", str(self.daily)) if self.daily else ("traffic", self.total_text())

@@ -90,8 +90,8 @@ def traffic_rows(
 def _uplink_text(config: NodeConfig) -> str:
     daily = config.uplink_share * EXAMPLE_UPLINK_MBIT * 1e6 / 8 * DAY_S
     return (
-        f"merges use at most {config.uplink_share:.0%} of it:"
-        f" {format_bytes(daily)} a day each way for every {EXAMPLE_UPLINK_MBIT} Mbit/s"
+        f"merges use up to {config.uplink_share:.0%}:"
+        f" {format_bytes(daily)} a day each way per {EXAMPLE_UPLINK_MBIT} Mbit/s"
     )
 
 
