@@ -34,6 +34,7 @@ from gossamer.node.weights.pacing.disk_pace import DiskPace
 from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
+    SLOW_S_MIN,
     STEPS_PER_MERGE,
     Interval,
     MemberPace,
@@ -143,9 +144,17 @@ class AdaptivePace:
             self._schedule.deadline.steps_per_s, self.epoch_limit.steps_per_s if self.epoch_limit else 0.0
         )
 
+    def _progress(self) -> MemberProgress:
+        """Return ``swarm().progress`` without this node's interval, which is too costly to compute for every step."""
+        own = MemberPace(self._own_progress(), interval_s=0.0)
+        return self._swarm_with({self._contact.local: own} | self._others(), self.shares.limit).progress
+
     def _members(self) -> dict[PeerId, MemberPace]:
+        return {self._contact.local: self._own()} | self._others()
+
+    def _others(self) -> dict[PeerId, MemberPace]:
         total = self._schedule.steps_total
-        members = {self._contact.local: self._own()}
+        members = {}
         for peer, beat, age_s in counted_heartbeats(self._node):
             if beat.pace is not UNSET:
                 speed = beat.steps_per_s and max(beat.steps_per_s, self.imposed_steps_per_s)
@@ -427,20 +436,20 @@ class AdaptivePace:
     # --- training ---------------------------------------------------------------------------------------------
 
     def keeps_training(self) -> bool:
-        return not self.shares.waits_only_for_absent and _eta_s(self.swarm().progress, 1.0) > IDLE_WAIT_S
+        return not self.shares.waits_only_for_absent and _eta_s(self._progress(), 1.0) > IDLE_WAIT_S
 
     async def before_slice(self, merger: Merger) -> None:
         is_paced = await self._wait_for_shares()
-        has_long_steps = self._has_long_steps(swarm := self.swarm())
+        may_be_slow = STEPS_PER_MERGE * self._own_step_s() > SLOW_S_MIN
+        has_long_steps = may_be_slow and self._has_long_steps(self.swarm())
         self.pauses_between_steps = has_long_steps or is_paced
         if has_long_steps:
             await self._meet_swarm(merger)
-            swarm = self.swarm()
         elif merger.merges_behind > 1:
             await self._wait_until(
                 lambda: not merger.is_behind, timeout_s=BEHIND_STEP_SHARE * self._own_step_s()
             )
-        step = int(max(self.shares.rate_step(swarm.progress.step), self._schedule.deadline.step))
+        step = int(max(self.shares.rate_step(self._progress().step), self._schedule.deadline.step))
         self._trainer.stage = (step - self._every_steps, step + self._every_steps)
 
     async def _wait_for_shares(self) -> bool:
