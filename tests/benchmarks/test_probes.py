@@ -27,8 +27,8 @@ from msgspec.structs import replace
 from benchmarks.endurance import campaign
 from benchmarks.quality import methods as quality
 scenario = campaign.load_scenario(campaign.SCENARIO)
-# The probe's faults and merges with one set of merge rules, and with fewer steps between them.
-scenario = replace(scenario, merges=scenario.merges[:1], machines=replace(scenario.machines, step_s=6.0))
+# The probe's faults and merges with one job, and with fewer steps between them.
+scenario = replace(scenario, jobs=scenario.jobs[:1], machines=replace(scenario.machines, step_s=6.0))
 print(campaign.keys_of(scenario, [0])[0])
 print(quality.digest(quality.trial_of(quality.TABLES[0], quality.BEST_MUON, 1), "swarm"))
 """

@@ -55,6 +55,7 @@ def healthy(home: Home) -> Home:
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 def test_new_home_passes(gossamer: Gossamer, home: Home, monkeypatch: pytest.MonkeyPatch) -> None:
     (port,) = free_ports(1)
     monkeypatch.setenv("GOSSAMER_LISTEN", f"/ip4/127.0.0.1/tcp/{port}")

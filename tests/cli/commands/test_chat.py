@@ -201,6 +201,7 @@ schedule.preset = "final-only"
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 async def test_node_home_and_exports_give_the_answer_of_transformers(gossamer, home, tmp_path, pipe):
     def run(*arguments):
         return trio.to_thread.run_sync(partial(gossamer, *arguments))

@@ -40,6 +40,7 @@ def starts(home, tmp_path, monkeypatch):
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 def test_one_command_writes_what_train_new_does_and_prints_the_invite(
     gossamer, home, starts, tmp_path, monkeypatch
 ):
