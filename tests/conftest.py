@@ -11,6 +11,7 @@ import os
 import re
 import subprocess
 import sys
+from collections import Counter
 from collections.abc import Iterator, MutableMapping
 from contextlib import contextmanager
 from pathlib import Path
@@ -126,12 +127,15 @@ def _lacks_its_device(item: pytest.Item) -> bool:
 
 
 def _mark_later_cases_of_sweeps(items: list[pytest.Item]) -> None:
-    seen = set()
+    earlier_cases = Counter()
     for item in items:
-        if item.get_closest_marker("sweep") and not item.get_closest_marker("slow"):
-            if item.function in seen:
+        sweep = item.get_closest_marker("sweep")
+        if sweep and not item.get_closest_marker("slow"):
+            if earlier_cases[item.function] % sweep.kwargs.get("every", 1):
+                item.add_marker(pytest.mark.slow)
+            elif earlier_cases[item.function]:
                 item.add_marker(pytest.mark.system)
-            seen.add(item.function)
+            earlier_cases[item.function] += 1
 
 
 @pytest.hookimpl(tryfirst=True)  # The markers must be set before -m selects by them.

@@ -176,7 +176,7 @@ def reference_result(spec: RunSpec, packed: list[bytes]) -> dict[str, object]:
     }
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=5)
 @pytest.mark.parametrize("variant", VARIANTS)
 @pytest.mark.parametrize("seed", range(8))
 def test_product_matches_reference(variant: str, seed: int) -> None:

@@ -76,7 +76,7 @@ def pair(kind, **options):
     return [Member(kind, seed=seed, classes=[2 * seed, 2 * seed + 1], **options) for seed in range(2)]
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("steps", [1, 2, 30])
 @pytest.mark.parametrize(
     ("kind", "options"),

@@ -42,7 +42,7 @@ def watch_merged_tokens(node):
     return weights
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize(
     ("spec", "machines"),
     [(FRIENDS, 2), (STRANGERS, 2), (STRANGERS, 3), (FIXED, 2), (FIXED, 3)],

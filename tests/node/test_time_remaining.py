@@ -50,7 +50,7 @@ async def worst_error(node):
     return max(errors)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize(
     ("preset", "speeds"),
     [

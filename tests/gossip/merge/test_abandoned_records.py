@@ -98,7 +98,7 @@ async def test_last_survivor_continues_alone(count, first, autojump_clock):
         )
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("survivor", range(2))
 @pytest.mark.parametrize("wiped", [True, False])
 async def test_returning_member_without_the_old_record_adopts_the_new_one(survivor, wiped, autojump_clock):

@@ -94,7 +94,7 @@ async def test_consecutive_merges_form_a_chain(autojump_clock):
         assert world[0].merger.head_height == 6
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("count", [3, 4])
 @pytest.mark.parametrize("replicas", [1, 2])
 async def test_survivors_commit_after_a_crash_at_any_message(count, replicas, autojump_clock):
@@ -415,7 +415,7 @@ async def test_accept_waits_for_a_running_prefetch(autojump_clock):
         world.check_agreement()
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("seed", range(12))
 async def test_random_faults_leave_one_chain(seed, autojump_clock):
     """With crashes, restarts and network partitions shorter than three periods, no height ever has two records."""

@@ -32,6 +32,7 @@ def run(script, machines, seed=1):
     assert simulate(script, machines=machines, seed=seed, spec=spec, step_s=LONG_STEP_S) == []
 
 
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize(
     ("machines", "leavers"), [(2, [1]), (2, [0]), (3, [1, 2]), (3, [0, 1]), (5, [0, 2, 3])], ids=str
 )
@@ -52,6 +53,7 @@ def test_merges_continue_after_clean_stops_and_members_rejoin(machines, leavers)
         assert simulate(script, machines=machines, spec=SPEC) == []
 
 
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("seed", range(2))
 def test_stop_during_a_merge_and_quick_return_cause_no_timeout(seed):
     async def script(world):

@@ -81,6 +81,7 @@ async def test_weights_are_identical_ten_seconds_after_the_last_probe(autojump_c
         assert len({node.mode.learner.digest() for node in nodes(sim)}) == 1
 
 
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("seed", range(20, 22))
 async def test_step_size_halving_between_probe_and_seal_does_not_diverge(
     autojump_clock: object, seed: int
@@ -414,6 +415,7 @@ async def test_weights_converge_after_random_faults(autojump_clock: object) -> N
     await run_random_faults(1)
 
 
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("seed", range(200, 202))
 async def test_weights_converge_after_random_faults_with_snapshots(autojump_clock: object, seed: int) -> None:
     await run_random_faults(seed, SNAPPING)

@@ -7,6 +7,7 @@ from gossamer.netsim.world.world import World
 from tests.netsim.checked_world import merging_every, simulate
 
 
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("seed", range(3))
 def test_swarm_recovers_from_power_cut_between_accept_and_commit(seed: int) -> None:
     """The seed determines how much of an unsynced blob survives the power cut."""

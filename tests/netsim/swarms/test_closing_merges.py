@@ -70,6 +70,7 @@ def sizes(refs):
     return tuple(ref.size for ref in refs)
 
 
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("preset", ["adaptive", "final-only"])
 @pytest.mark.parametrize("snapshots", [True, False])
 @pytest.mark.parametrize("leaves", [True, False])

@@ -94,6 +94,7 @@ def coverage(seen):
     return len({number % SEQUENCES for number in seen}) / SEQUENCES
 
 
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("speeds", [[1], [1, 1], [1, 1, 1, 1, 1, 1], [3, 1, 0.3]], ids=str)
 def test_one_epoch_is_read_once_by_any_number_of_members(speeds):
     seen = read_in(spec_with(1), speeds)

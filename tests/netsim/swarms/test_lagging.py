@@ -55,6 +55,7 @@ async def merge_times(how, latecomers):
     return sorted(times)
 
 
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize(("how", "latecomers"), [("leave", 1), ("leave", 2), ("kill", 2)])
 def test_merges_go_on_while_latecomers_catch_up_with_the_schedule(how, latecomers):
     with deterministic_run(1):

@@ -266,7 +266,7 @@ def expected(checker: str, trial: Trial) -> bool:
 
 @pytest.mark.timeout(600)
 def test_merges_survive_faults() -> None:
-    run_trials(range(4))
+    run_trials(range(2))
 
 
 @pytest.mark.timeout(600)

@@ -64,6 +64,7 @@ def test_all_members_meet_and_converge(machines: int) -> None:
     assert statistics.median(variance_ratios) < 0.2
 
 
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("seed", [1, 2, 3])
 def test_meetings_preserve_the_swarm_mean(seed: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Without training, the mean of the members' momentum limits is constant, however they are paired."""

@@ -86,7 +86,7 @@ def test_a_member_alone_reads_everything_once_per_epoch(count):
     assert count < 100 or (epochs[0] != epochs[1] - count).any()
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("seed", range(3))
 @pytest.mark.parametrize("speeds", [(1, 1), (1, 1, 1, 1), (1, 1, 0.5, 0.1), (1,) * 8])
 def test_one_epoch_of_reads_covers_nearly_everything(speeds, seed):

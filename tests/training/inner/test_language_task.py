@@ -288,7 +288,7 @@ def test_probe_perturbs_every_parameter(tmp_path: Path, text: Path, kind: str) -
     assert abs(expected) > 1e-2
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 def test_probes_train_in_any_order_and_the_export_loads(tmp_path: Path, text: Path, kind: str) -> None:
     directory = tmp_path / "model"

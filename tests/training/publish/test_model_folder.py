@@ -50,7 +50,7 @@ def logits_of(model: Any) -> torch.Tensor:
     return logits
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("freeze_a", [False, True])
 def test_peft_and_transformers_load_adapters(tmp_path: Path, chats: Path, kind: str, freeze_a: bool) -> None:

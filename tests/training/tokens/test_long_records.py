@@ -86,7 +86,7 @@ def trained_spans(batches, encoder):
                     yield encoder.tokenizer.decode_batch(parts, skip_special_tokens=False)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize("seed", range(8))
 def test_answers_see_their_question_and_system_message_or_are_reported(tmp_path, encoder, seed):
     rng = random.Random(seed)

@@ -140,7 +140,7 @@ def test_one_more_record_keeps_the_place(tmp_path, home, count, log_entries):
     assert len(after.finish_epoch()) >= count - len(after.held_out) - PER_SEQUENCE_MAX
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=4)
 @pytest.mark.parametrize("seed", range(20))
 def test_no_record_is_skipped_or_both_trained_and_held_out(tmp_path, home, seed):
     rng = random.Random(seed)
