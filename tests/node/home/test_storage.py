@@ -15,6 +15,7 @@ import pytest
 import trio
 from trio.testing import MockClock
 
+from gossamer.common.size_policy import SizePolicy
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.node.checkpoints import FOLDER, Checkpoints
 from gossamer.node.home.disk import LocalDisk
@@ -150,7 +151,7 @@ def merging_trainer(states=(b"state",), values=1000):
     return SimpleNamespace(
         step=10,
         is_released=False,
-        layout=SimpleNamespace(total=values),
+        size=SizePolicy.of(values),
         checkpoint=lambda: (10, [next(states)]),
         between_steps=done,
         in_background=done,
