@@ -320,7 +320,7 @@ class _HolderStream:
     async def _receive_next(self, stream: FlowStream, watch: StreamWatch) -> int:
         """Read the chunks of one reply into the blob's buffer and return their number.
 
-        The wait for the upload and the upload itself each get ``chunk_timeout_s`` if there is another holder, and
+        The wait for the upload and the upload itself each get ``chunk_timeout_s`` if another holder is idle, and
         otherwise ``chunk_turn_s``.
         """
         limits, began_s, filled = self._limits, trio.current_time(), 0
@@ -357,8 +357,12 @@ class _HolderStream:
         return 1
 
     def _switch_holder_if_possible(self) -> None:
-        """Leave a busy or slow holder without penalizing it, unless it is the only holder."""
-        if self._download.holders or self._download.active_holders > 1:
+        """Leave a busy or slow holder without penalizing it, if another one has nothing to do.
+
+        Otherwise a long download would lose all holders but one during a single merge.
+        """
+        download = self._download
+        if download.holders or (download.active_holders > 1 and not download.unrequested):
             raise PeerUnreachable("the holder is slow, or busy serving other peers")
 
 

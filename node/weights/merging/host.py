@@ -227,8 +227,8 @@ class NodeMergeHost:
     async def release_held(self, author: PeerId) -> None:
         await self._results.release(f"held/{author}")
 
-    def serves_catch_up(self) -> bool:
-        return self._results.serves_catch_up()
+    def serves_catch_up(self, interval_s: float) -> bool:
+        return self._results.serves_catch_up(interval_s)
 
     async def fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool

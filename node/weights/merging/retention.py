@@ -37,7 +37,8 @@ READ_STATES_MAX = 8
 """The same limit in states, because a small model's results stay in memory."""
 READERS = "readers"
 CATCH_UP_PAUSE_S = 5.0
-"""A peer that is catching up requests a chunk at least this often."""
+CATCH_UP_PAUSE_SHARE = 0.1
+"""A peer that is catching up requests a chunk within that time or, on slow links, this share of a merge interval."""
 RECENT_MERGES = 2
 """Members that keep up fetch the updates of this many merges too."""
 ACCEPTED_RETAINED = 2
@@ -145,17 +146,18 @@ class ResultRetention:
         fitting = READ_QUOTA_SHARE * self._store.statistics().quota_bytes / max(shape.states or shape.weights)
         return max(1, min(int(fitting), READ_STATES_MAX * shape.partitions))
 
-    def serves_catch_up(self) -> bool:
+    def serves_catch_up(self, interval_s: float) -> bool:
         """Return whether a peer is fetching whole results or old updates, or the last updates that follow those."""
         results = [owner for owner, _ in self._pinned_results]
         updates = list(self._pinned_updates)
-        since_adoption_s = min(CATCH_UP_PAUSE_S, trio.current_time() - self._adopted_s)
-        serves_results = self._store.in_demand(READERS, *results, within_s=CATCH_UP_PAUSE_S)
+        pause_s = max(CATCH_UP_PAUSE_S, CATCH_UP_PAUSE_SHARE * interval_s)
+        since_adoption_s = min(pause_s, trio.current_time() - self._adopted_s)
+        serves_results = self._store.in_demand(READERS, *results, within_s=pause_s)
         if serves_results or self._store.in_demand(*updates[:-RECENT_MERGES], within_s=since_adoption_s):
             self._merges_since_catch_up = 0
             return True
         is_ending = self._merges_since_catch_up < RECENT_MERGES
-        return is_ending and self._store.in_demand(*updates, within_s=CATCH_UP_PAUSE_S)
+        return is_ending and self._store.in_demand(*updates, within_s=pause_s)
 
     async def release(self, owner: str) -> None:
         # A failed deletion is no reason to repeat the whole adoption.

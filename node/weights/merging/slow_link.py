@@ -17,7 +17,9 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.pacing.pace import Pace
 
-SAMPLE_S = 30.0
+SAMPLE_S_MIN = 30.0
+SAMPLE_S_MAX = 600.0
+"""A period lasts half of the interval between merges, within these bounds."""
 SLOW_PERIODS = 4
 """Holders have little to spare during a merge, so the link must be slow for this many periods in a row."""
 
@@ -47,7 +49,8 @@ class SlowLink:
 
     async def run(self) -> None:
         while True:
-            await trio.sleep(SAMPLE_S)
+            interval_s = self._pace.usual_interval_s() if self._samples else 0.0
+            await trio.sleep(min(max(SAMPLE_S_MIN, interval_s / 2), SAMPLE_S_MAX))
             if self._is_behind():
                 self._samples.append(
                     Sample(trio.current_time(), self._host.bytes_fetched(), self._merger.head_height)

@@ -162,8 +162,8 @@ class MergeTracker:
         committed = self._merger.head_record
         return committed is None or (self.last is not None and self.last.record == self._merger.head.hex())
 
-    def serves_catch_up(self) -> bool:
-        return self._host.serves_catch_up()
+    def serves_catch_up(self, interval_s: float) -> bool:
+        return self._host.serves_catch_up(interval_s)
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         """Start a global merge at once and wait for its commit. Raises GossamerError when none comes in time."""

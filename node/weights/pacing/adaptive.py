@@ -331,7 +331,7 @@ class AdaptivePace:
         elif progress.steps_per_s:
             interval_s = min(ALONE_S, ALONE_SHARE * progress.steps_total / progress.steps_per_s)
             interval_s = max(interval_s, self._disk.needed_s)
-        if self._shape.is_frequent and merges.serves_catch_up():
+        if self._shape.is_frequent and merges.serves_catch_up(interval_s):
             interval_s *= CATCH_UP_FACTOR
         due_s = max(self._called_s + interval_s, self._adopted_s + self._uplinks().spread_s(self._shape))
         wait_s = max(_eta_s(progress, points[passed]), due_s - now_s)

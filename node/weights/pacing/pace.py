@@ -24,7 +24,7 @@ class AdoptedMerges(Protocol):
     def is_settled(self) -> bool:
         """Return whether no merge is in progress, and the head has been adopted and reported."""
 
-    def serves_catch_up(self) -> bool:
+    def serves_catch_up(self, interval_s: float) -> bool:
         """Return whether a member that is behind is downloading earlier merges from this node."""
 
 

@@ -567,11 +567,12 @@ async def test_an_old_result_stays_only_while_it_is_read_even_in_a_crowded_store
     for height in range(2, 12):
         await node.store.chunk(wanted, 0)
         await merge_once(node, height)
-    assert node.host.serves_catch_up()
+    await trio.sleep(20)
+    assert node.host.serves_catch_up(interval_s=300)
     await trio.sleep(IN_DEMAND_S)
     await merge_once(node, 12)
     assert not node.store.holds(wanted)
-    assert not node.host.serves_catch_up()
+    assert not node.host.serves_catch_up(interval_s=300)
 
 
 async def test_a_downloaded_partition_follows_the_updates_and_is_seldom_written(autojump_clock):
