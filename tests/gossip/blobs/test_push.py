@@ -153,3 +153,18 @@ def test_a_slow_reader_lowers_the_estimate_only_if_a_whole_merge_is_as_slow():
     uplink.confirmed(10_000_000, 310)
     uplink.merged(310)
     assert uplink.bytes_per_s() == 0.5e6
+
+
+async def test_a_long_download_keeps_holders_that_are_all_slow_for_a_while(autojump_clock):
+    async with peers(3) as (network, reader, *holders):
+        for holder in holders:
+            ref = await holder.store.put(bytes(24 << 20))
+            network.set_bandwidth(holder.id, up_bytes_per_s=20e3)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(
+                partial(reader.fetcher.fetch, ref, [each.id for each in holders], timeout_s=600)
+            )
+            await trio.sleep(45)
+            for holder in holders:
+                network.set_bandwidth(holder.id, up_bytes_per_s=1e6)
+        assert all(reader.fetcher.bytes_fetched[each.id] > ref.size / 3 for each in holders)

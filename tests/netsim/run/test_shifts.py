@@ -46,7 +46,7 @@ def test_sleeping_machine_does_nothing_until_it_wakes():
             beat = sleeper.contact.registers.get(sleeper.contact.local, "heartbeat")
             return beat.sequence, sleeper.mode.trainer.step
 
-        await trio.sleep(5)
+        await trio.sleep(5.5)  # A step that ends at this very moment would still be counted.
         before = activity()
         with world.asleep(1):
             await trio.sleep(40)
