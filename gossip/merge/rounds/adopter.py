@@ -164,9 +164,9 @@ class Adopter:
         if (path := self._replay_path()) and (committed := self._chain.get(path[0])):
             try:
                 return await self._obtain_and_adopt(committed)
-            except GossamerError as error:
-                if isinstance(error, ResultRefused) and committed is head:
-                    raise
+            except (GossamerError, OSError) as error:
+                if committed is head and isinstance(error, ResultRefused | OSError):
+                    raise  # A download of the same merge would not help.
         self._is_download_running = True
         try:
             downloaded = await self._download.run()
