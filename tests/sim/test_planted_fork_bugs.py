@@ -16,7 +16,8 @@ duration_s = 130
 machines = {{ step_s = 1 }}
 learner = {{ dimension = 4096, marks = 2048, heterogeneity = 0.3, learning_rate = 1e-4 }}
 fault = [{{ kind = "partition", machines = [2], at_s = 25 }}]
-liveness = {{ last_s = 65, core = 1 }}
+# A merge follows the healing before the branches are combined, so that the partition excuses no lost step.
+liveness = {{ last_s = 70, core = 1 }}
 [run]
 name = "fork"
 recipe = {recipe}
