@@ -243,8 +243,11 @@ class BaseChecker:
     def content_of(self, ref: BlobRef) -> Data | None:
         """Return a blob's content if any running honest node holds it."""
         for machine, node in self.running():
-            if data := node.store.peek(ref) or machine.disk.peek(path_of(ref)):
+            if data := node.store.peek(ref):
                 return data
+            # A fault may have damaged the file.
+            if (stored := machine.disk.peek(path_of(ref))) and self.ref_of(bytes(stored)) == ref:
+                return stored
         return None
 
     def is_honest(self, peer: str) -> bool:
