@@ -1,4 +1,4 @@
-"""Tells a new member what the run will cost, before it downloads any weights or data."""
+"""Logs what the run will cost a new member, before it downloads any weights or data."""
 
 from __future__ import annotations
 
@@ -33,7 +33,7 @@ def is_first_join(context: DaemonContext) -> bool:
     return context.start.started_by == "join" and not options.exists()
 
 
-async def tell_costs(
+async def log_costs(
     context: DaemonContext,
     providers: BaseProviders,
     footprint: Footprint,
@@ -53,7 +53,7 @@ async def tell_costs(
     )
 
 
-async def tell_costs_without_trainer(
+async def log_costs_without_trainer(
     context: DaemonContext,
     providers: BaseProviders,
     pretrained: Pretrained | None,
@@ -63,7 +63,7 @@ async def tell_costs_without_trainer(
     if is_first_join(context):
         work = await in_thread(workload_of, context.spec, pretrained.config if pretrained else None)
         device = await in_thread(resolve_device, context.config.device)
-        await tell_costs(
+        await log_costs(
             context, providers, training_footprint(context.spec, work, device.type, plan), pretrained
         )
 

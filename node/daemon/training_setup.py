@@ -34,7 +34,7 @@ from gossamer.node.contact import parse_bootstrap
 from gossamer.node.curve.history import Curve
 from gossamer.node.curve.storage import write_curve
 from gossamer.node.daemon.context import AGENT, DaemonContext
-from gossamer.node.daemon.join_costs import is_first_join, tell_costs, tell_costs_without_trainer
+from gossamer.node.daemon.join_costs import is_first_join, log_costs, log_costs_without_trainer
 from gossamer.node.daemon.model_access import (
     ModelAccess,
     OwnModel,
@@ -120,7 +120,7 @@ async def open_training(
         )
     providers = await _holders(context)
     if spec.is_custom:
-        await tell_costs(context, providers, keeping_footprint(spec.model.parameters))
+        await log_costs(context, providers, keeping_footprint(spec.model.parameters))
         program = ProgramHandle(spec, compute, folder := context.home.run_folder(run_id(spec)))
         yield Training(program, ProgramsModel(spec, folder, lambda: program.program_device))
         return
@@ -173,7 +173,7 @@ class TrainerLauncher:
         if context.config.train:
             await _initial_weights(context, source, layout)
         else:
-            await tell_costs(context, source.providers, keeping_footprint(layout.total))
+            await log_costs(context, source.providers, keeping_footprint(layout.total))
         training = self._open(layout, compute)
         self._trainer.is_released = True
         return training
@@ -248,7 +248,7 @@ class TrainerLauncher:
 
 async def _obtain_files(context: DaemonContext, source: BaseSource, pretrained: Pretrained | None) -> None:
     await in_thread(check_data, context.home.data_folder, context.config, context.spec)
-    await tell_costs_without_trainer(context, source.providers, pretrained)
+    await log_costs_without_trainer(context, source.providers, pretrained)
     if pretrained is not None:
         await _model_folder(context, source, pretrained)
     for download_data in await _find_shared_data(context, source):
@@ -282,7 +282,7 @@ async def _plan_and_obtain_model(
         return (await _gather(plan, partial(_model_folder, context, source, pretrained)))[1]
     await plan()
     if is_first_join(context):
-        await tell_costs(context, source.providers, await process.ask(Estimate(), Footprint), pretrained)
+        await log_costs(context, source.providers, await process.ask(Estimate(), Footprint), pretrained)
     return await _model_folder(context, source, pretrained, process) if pretrained else None
 
 
@@ -393,7 +393,7 @@ async def _load_adapter_learner(context: DaemonContext, source: BaseSource) -> A
         with suppress(OSError):  # The node reports a full disk by itself.
             await write_curve(context.disk, Curve())
     remember_precision(run_folder, device_type, plan.base_dtype)
-    await tell_costs_without_trainer(context, source.providers, pretrained, plan)
+    await log_costs_without_trainer(context, source.providers, pretrained, plan)
     folder = await _model_folder(context, source, pretrained)
     log.info("loading the model and the data", activity=True)
     model = await in_thread(
@@ -420,7 +420,7 @@ async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteL
     spec = context.spec
     files, ref = files_ref(spec), weights_ref(spec)
     pretrained = None if files is None else await source.pretrained(files, spec)
-    await tell_costs_without_trainer(context, source.providers, pretrained)
+    await log_costs_without_trainer(context, source.providers, pretrained)
     log.info("loading the model and the data", activity=True)
     task = await in_thread(_one_byte_task_of, context, pretrained)
     if ref is None:

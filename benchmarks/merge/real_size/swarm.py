@@ -32,7 +32,7 @@ from gossamer.training.spec.run_spec import run_id
 
 SAMPLE_S = 2.0
 STATUS_EVERY_S = 30.0
-PATIENCE_S = 4 * 3600.0
+SETUP_TIMEOUT_S = 4 * 3600.0
 """Bounds the waits that prepare a case. It exceeds two merges of the largest model on slow links."""
 MERGE_UPLOAD_BYTES_PER_VALUE = 0.4
 """What one of four members uploads during a merge."""
@@ -121,7 +121,7 @@ class Swarm:
 
     async def merge(self, count: int) -> None:
         for _ in range(count):
-            await node_of(self.founder).mode.merge_now(PATIENCE_S)
+            await node_of(self.founder).mode.merge_now(SETUP_TIMEOUT_S)
         await trio.sleep(max(self.case.step_s, SAMPLE_S))
 
     async def mid_merge(self) -> None:
@@ -132,7 +132,7 @@ class Swarm:
         await trio.sleep(self._rng.uniform(0, self.case.upload_s(MERGE_UPLOAD_BYTES_PER_VALUE)))
 
     async def reach(self, what: str, condition: Callable[[], bool]) -> None:
-        self.require(await until(condition, PATIENCE_S), f"the case never reached {what}")
+        self.require(await until(condition, SETUP_TIMEOUT_S), f"the case never reached {what}")
 
     async def disconnect(self) -> None:
         """Cut the last member's line for the case's ``away`` seconds."""

@@ -181,7 +181,7 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
 
 
 def _doing(status: NodeStatus) -> str:
-    if status.arrival is not None and status.arrival.remaining_s:  # A quick download would only flicker.
+    if status.arrival is not None and status.arrival.remaining_s:  # A short download would only flicker.
         return f"fetching the merged weights, {status.arrival.text}"
     if status.pause is not None:
         return pause_text(status.pause)
