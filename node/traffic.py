@@ -12,7 +12,6 @@ from gossamer.node.recipe import Recipe
 from gossamer.node.write_budget import WriteBudget
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
-from gossamer.training.outer.state import state_bytes
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
 
@@ -37,7 +36,7 @@ class Traffic:
         shape = MergeShape(
             (FP32.size_bytes(trained),),
             updates=(UPDATE_CODECS[spec.outer.wire].size_bytes(trained),),
-            states=(state_bytes(trained, momentum=recipe.stores_momentum),),
+            states=(recipe.outer.state_bytes(trained),),
             rules=recipe,
         )
         budget = WriteBudget(config.disk_bytes_per_day_max, trained)

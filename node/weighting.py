@@ -1,7 +1,10 @@
-"""The part of ``node.recipe`` that a run's history needs. A rendezvous imports it, so it must not import torch."""
+"""The part of ``node.outer_rule`` that a run's history needs. A rendezvous imports it, so it needs no torch."""
 
 from __future__ import annotations
 
+from dataclasses import asdict, replace
+
+from gossamer.gossip.merge.rules.earlier_weighting import EarlierWeighting
 from gossamer.gossip.merge.rules.weighting import WEIGHT_MEDIANS_MAX, Weighting
 from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.unequal_steps import LEAD_AMONG_FRIENDS
@@ -10,13 +13,20 @@ from gossamer.training.spec.sections import NesterovSpec
 
 
 def weighting_of(spec: RunSpec) -> Weighting:
-    is_corrected = isinstance(spec.outer, NesterovSpec) and spec.outer.variance_correction
-    trusts_speed = spec.counts_steps_equally and not spec.merge.newcomers
-    return Weighting(
-        downweights_newcomers=bool(spec.merge.newcomers),
-        earned=spec.merge.newcomers == "earned",
-        rewards_agreement=spec.merge.newcomers == "earned" and spec.rules.rewards_agreement,
+    newcomers = spec.merge.newcomers
+    weighting = Weighting(
+        downweights_newcomers=bool(newcomers),
+        earned=newcomers == "earned",
+        rewards_agreement=newcomers == "earned" and spec.rules.rewards_agreement,
         ignores_idle=spec.train.sampling == "disjoint",
-        level=leveled if is_corrected and not spec.counts_steps_equally else list,
-        lead_max=LEAD_AMONG_FRIENDS if trusts_speed else WEIGHT_MEDIANS_MAX,
+        lead_max=WEIGHT_MEDIANS_MAX if newcomers else LEAD_AMONG_FRIENDS,
     )
+    return weighting if spec.rules.credits_all_steps else _earlier_form(weighting, spec)
+
+
+def _earlier_form(weighting: Weighting, spec: RunSpec) -> EarlierWeighting:
+    earlier = EarlierWeighting(**asdict(weighting))
+    if spec.counts_steps_equally:
+        return earlier
+    is_corrected = isinstance(spec.outer, NesterovSpec) and spec.outer.variance_correction
+    return replace(earlier, lead_max=WEIGHT_MEDIANS_MAX, level=leveled if is_corrected else list)

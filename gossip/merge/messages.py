@@ -134,7 +134,7 @@ class MemberWork(GossipMessage, frozen=True):
 
     peer: PeerText
     tokens: Annotated[int, Meta(ge=0, le=WORK_TOKENS_MAX)]
-    """The sum of its capped averaging weights."""
+    """The sum of the tokens that its contributions were believed to have."""
     dropped: Annotated[int, Meta(ge=0, le=WORK_TOKENS_MAX)]
     """The part of ``tokens`` that was on branches which a combination did not keep."""
 

@@ -26,7 +26,7 @@ __all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "tas
 
 def build(world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None) -> list[Checker]:
     contributions = ContributionLog()
-    graph = RecordGraph()
+    graph = RecordGraph(world.spec)
     return [
         ExactAverage(world, report, contributions),
         ExactUpdates(world, report, contributions),

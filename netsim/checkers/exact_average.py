@@ -235,7 +235,9 @@ class ExactAverage(BaseChecker):
             memory = optimizer.momentum_factor * ramp * share
             delta = optimizer.codec.decode(data, partitions.size(partition)).numpy()
             after[partition] = expected = nesterov_step(*state, delta, rate=rate, beta=memory)
-            if result != self.ref_of(np.concatenate(expected[: 1 + self._recipe.stores_momentum]).tobytes()):
+            if result != self.ref_of(
+                np.concatenate(expected[: 1 + self.world.spec.stores_momentum]).tobytes()
+            ):
                 self.fail(
                     f"partition {partition} of record {short_hash(name)} does not follow from its update",
                     machine.number,
@@ -246,7 +248,7 @@ class ExactAverage(BaseChecker):
         self, name: bytes, record: MergeRecord, state: list[tuple[Values, Values] | None]
     ) -> None:
         self._states[name] = state
-        self._stages[name] = self._recipe.stage_after(record)
+        self._stages[name] = self._recipe.outer.stage_after(record)
         while len(self._states) > ROUNDS_TRACKED:
             forgotten, _ = self._states.popitem(last=False)
             del self._stages[forgotten]

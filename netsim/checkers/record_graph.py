@@ -8,10 +8,14 @@ from collections.abc import Iterator
 
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.training.outer.unequal_steps import LEAD_AMONG_FRIENDS
+from gossamer.training.spec.run_spec import RunSpec
 
 
 class RecordGraph:
-    def __init__(self) -> None:
+    def __init__(self, spec: RunSpec) -> None:
+        believes_speed = spec.rules.credits_all_steps and not spec.merge.newcomers
+        self._lead_max = LEAD_AMONG_FRIENDS if believes_speed else 2
         self.records: dict[bytes, MergeRecord] = {}
         self.tokens: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         """Each member's capped tokens in a record, its ancestors and the branches that they combine."""
@@ -41,7 +45,7 @@ class RecordGraph:
         if record.combines:
             return self.tokens[record.parent] | self.tokens[record.combines.branch.record]
         trained = [each.weight for each in record.contributors if each.weight > 1]
-        cap = int(2 * statistics.median(trained or [1]))
+        cap = int(self._lead_max * statistics.median(trained or [1]))
         return self.tokens[record.parent] + Counter(
             {each.peer: min(each.weight, cap) for each in record.contributors}
         )

@@ -32,7 +32,7 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.state import OuterState, decode_state, merge_partitions, outer_optimizer_of
+from gossamer.training.outer.state import OuterState, decode_state, merge_partitions
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -154,7 +154,8 @@ class MergeReplay:
         state = await self._read(record.results[partition], lambda data: decode_state(data, count))
         if state is not None or steps == UPDATES_RETAINED_MAX:
             return state
-        before, optimizer = self.chain.get(record.parent), outer_optimizer_of(self.spec.outer)
+        before = self.chain.get(record.parent)
+        optimizer = Recipe.of(self.spec).outer.optimizer
         if before is None or optimizer is None or not record.updates:
             return None
         base = await self.state_after(before.record, partition, steps + 1)
@@ -163,7 +164,7 @@ class MergeReplay:
         update = record.updates[record.moved.index(partition)]
         optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
         delta = await self._read(update, lambda data: optimizer.decode(data, count))
-        stage = Recipe.of(self.spec).stage_after(before.record)
+        stage = Recipe.of(self.spec).outer.stage_after(before.record)
         return None if delta is None else optimizer.apply(replace(base, stage=stage), delta)
 
     async def _read(self, ref: BlobRef, decode: Callable[[Data], T | RejectedValues]) -> T | None:

@@ -490,11 +490,9 @@ class WeightsMode:
             log.info("daily costs", sent=costs.sent, written=costs.written, brief=[("per day", str(costs))])
 
     def _scale_with(self, record: MergeRecord) -> None:
-        spec, weighting = self.node.spec, self.recipe.weighting
-        weights = weighting.for_scaling(record)
-        if scales_with_swarm(spec):
-            share = weighting.leading_share(record) if spec.counts_steps_equally else 0.0
-            self.swarm_gain.merged(weights, self.trainer.step, share)
+        weights = self.recipe.weighting.for_scaling(record)
+        if scales_with_swarm(self.node.spec):
+            self.swarm_gain.merged(weights, self.trainer.step, self.recipe.outer.leading_share(record))
         self._overshoot.merged(weights)
 
     async def _add_to_curve(self, *, is_new: bool = True) -> None:

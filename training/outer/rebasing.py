@@ -30,7 +30,7 @@ RebaseBlock = tuple[int, LazyGlobalWeights, RebaseOrigin | None]
 
 def materialize(weights: LazyGlobalWeights | RebaseOrigin) -> Tensor:
     if isinstance(weights, OuterStep):
-        return OuterState.empty(len(weights)).assign(weights).global_weights
+        return OuterState.empty(len(weights), momentum=False).assign(weights).global_weights
     return subtract(weights.values, weights.subtrahend) if isinstance(weights, Difference) else weights
 
 

@@ -13,7 +13,7 @@ from __future__ import annotations
 import math
 import random
 import statistics
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import numpy as np
@@ -21,7 +21,6 @@ from numpy.typing import NDArray
 
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
-from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.unequal_steps import (
     LEAD_AMONG_FRIENDS,
     LEAD_AMONG_STRANGERS,
@@ -41,10 +40,8 @@ NORM_MAX = 2.0
 """Limit on a norm, in medians, for a member that claims no more than the median tokens."""
 TENSOR_NORM_MAX = 4.0
 """The same for a single tensor, into which an attacker could otherwise put its whole norm."""
-FAST_LEAD, WARM_STREAK = 2.0, 4
-"""Slow members barely move during their warm-up. Until most judges have this streak, a friend with more than this many
-times the median tokens is therefore clipped instead of left out.
-"""
+FAST_LEAD = 2.0
+"""A member with more than this many times the median tokens may be past a warm-up in which the others barely move."""
 AVERAGE_NORM_MAX = 1.6
 """An honest average is rarely longer than this, relative to an input with a typical token count."""
 OPPOSED_COSINE = -0.1
@@ -53,8 +50,10 @@ COSINE_SCALE_MIN = 0.02
 """Cosines are measured against their typical size in the partition, but against no less than this."""
 SMOOTHING = 0.25
 """The weight of the current merge in a member's agreement."""
-OPPOSED_AGREEMENT, GOOD_AGREEMENT = -200, 200
-"""In thousandths. Below the first, a member is left out. From the second on, its token count is believed."""
+OPPOSED_AGREEMENT = -200
+"""A member whose agreement, in thousandths, is below this is left out. Unrelated updates stay near 0."""
+GOOD_AGREEMENT = 200
+"""From this agreement on, a member has evidently trained, so its token count is believed."""
 TURNED_AGREEMENT = 600
 """A member has turned if its agreement was above this, and is below the negative of it in the current merge."""
 WEIGHT_PER_NORM_MAX = 4.0
@@ -62,9 +61,14 @@ WEIGHT_PER_NORM_MAX = 4.0
 COPY_MARGIN = 0.2
 """Pseudo-gradients whose cosine exceeds the typical one by more than this begin to count as copies of each other."""
 
-WINDOW, WINDOWS_MAX, SAMPLED_PRODUCTS_MAX = 4096, 16, 1 << 26
-"""Cosines are estimated on windows spread over the partition, and on fewer of them if there are many inputs."""
+WINDOW = 4096
+"""Cosines are estimated on windows of this many values, which is a multiple of every codec's block."""
+WINDOWS_MAX = 16
+"""This many windows estimate a cosine to about 0.004, well below ``COSINE_SCALE_MIN``."""
+SAMPLED_PRODUCTS_MAX = 1 << 26
+"""Many inputs get fewer windows, because the cost grows with the square of their number."""
 WEIGHT_UNIT = 1 << 20
+"""The largest integer weight. Its product with an fp32 value is exact in fp64."""
 
 Matrix = NDArray[np.float64]
 
@@ -92,16 +96,24 @@ class Limits:
     """The negative agreement that is tolerated, as a multiple of the majority's positive one."""
     probation: float
     """After this many accepted contributions in a row, a member's direction counts against it only if it turns."""
-    full_newcomers: bool = False
+    doubted_lead: Callable[[float], float] = lambda _: 1.0
+    """Maps the lead in tokens of a member that does not agree with the others to the lead in norm that it may have."""
+    warm_streak: int = 0
+    """Until most judges have this streak, a member with a ``FAST_LEAD`` is clipped instead of left out."""
+    full_newcomers: bool = True
     """True if newcomers can have their full weight. One is then judged even beside a single member, and they are
     searched for copies of each other.
     """
-    trusts_speed: bool = False
-    """True if a fast member need not agree with the others to be as long as that many independent steps are."""
 
 
 AMONG_FRIENDS = Limits(
-    clip=1.5, lead_max=LEAD_AMONG_FRIENDS, tokens_max=LEAD_AMONG_FRIENDS, opposition_max=0.6, probation=12
+    clip=1.5,
+    lead_max=LEAD_AMONG_FRIENDS,
+    tokens_max=LEAD_AMONG_FRIENDS,
+    opposition_max=0.6,
+    probation=12,
+    doubted_lead=math.sqrt,  # Independent steps add up to this length.
+    warm_streak=4,
 )
 """Once the model has learned what members have in common, one with unusual data pulls against the others, and harder
 than they do. Leaving it out or clipping it then makes the model forget that data.
@@ -114,12 +126,39 @@ AMONG_STRANGERS = Limits(
 
 @dataclass(frozen=True, slots=True)
 class RobustRule:
+    """Averages so that every step counts the same, however fast its member is (``unequal_steps``)."""
+
     compares: bool
     """False if the run keeps outliers. Only the contributors' shares then apply."""
     correction: Correction | None
     limits: Limits
-    counts_steps: bool = False
-    """True if a corrected average follows ``unequal_steps``. Otherwise its weights are ``leveled``."""
+
+    def levels(self, weights: Sequence[int]) -> list[int]:
+        """Return the averaging weights, before the judgement, for these capped token counts."""
+        return equal_weights(weights) if self.correction else list(weights)
+
+    def correct(self, kept: KeptInputs, spans: Sequence[TensorSpan], kind: Correction) -> VarianceCorrection:
+        """Return the correction that stretches the average to the length of the fastest members' inputs."""
+        norms = kept.norms
+        *lengths, average = _whole_norms(norms)
+        if kind == "momentum":
+            # The stretch makes up for unequal lengths, so only the directions may count toward the dispersion.
+            norms = np.array([[weighted_mean(lengths, kept.shares)] * len(lengths) + [average]])
+        tokens = [min(each.tokens, each.weight * self.limits.tokens_max / 2) for each in kept.contributors]
+        correction = VarianceCorrection.from_norms(norms, kept.shares, spans, kind)
+        return correction.scaled(stretch(lengths, kept.shares, tokens))
+
+
+@dataclass(frozen=True, slots=True, eq=False)
+class KeptInputs:
+    """The inputs that a judgement has not left out."""
+
+    contributors: Sequence[Contributor]
+    factors: Sequence[float]
+    shares: Sequence[float]
+    """Their averaging weights, including the judgement's ``factors``."""
+    norms: Matrix
+    """Their norms after clipping, in the form that ``span_norms`` returns."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -152,9 +191,7 @@ def robust_average(
 ) -> RobustAverage:
     """Decide how to sum ``values``. ``seed`` selects the sample, and must depend on all inputs. Raises ValueError."""
     count = spans[-1].stop
-    weights = [contributor.weight for contributor in contributors]
-    level = equal_weights if rule.counts_steps else leveled
-    levels = level(weights) if rule.correction else weights
+    levels = rule.levels([contributor.weight for contributor in contributors])
     unjudged = _weighted(values, levels)
     norms = span_norms(unjudged, spans, count)
     judgement = Judgement([contributor.share for contributor in contributors], [1.0] * len(values))
@@ -173,28 +210,14 @@ def robust_average(
     if rule.correction and len(kept) > 1:
         clipped = norms[:, kept] * [judgement.clips[index] for index in kept]
         averaged = (norms if inputs == unjudged else span_norms(inputs, spans, count))[:, -1]
-        norms = np.column_stack([clipped, scale * averaged])
-        if rule.counts_steps:
-            tokens = [min(contributors[i].tokens, weights[i] * rule.limits.tokens_max / 2) for i in kept]
-            correction = _stretched_correction(norms, shares, tokens, spans, rule.correction)
-        else:
-            tokens = [weights[index] * judgement.factors[index] for index in kept]
-            correction = VarianceCorrection.from_norms(norms, tokens, spans, rule.correction)
+        kept_inputs = KeptInputs(
+            contributors=[contributors[index] for index in kept],
+            factors=[judgement.factors[index] for index in kept],
+            shares=shares,
+            norms=np.column_stack([clipped, scale * averaged]),
+        )
+        correction = rule.correct(kept_inputs, spans, rule.correction)
     return RobustAverage(inputs, correction.scaled(scale), judgement)
-
-
-def _stretched_correction(
-    norms: Matrix,
-    shares: Sequence[float],
-    tokens: Sequence[float],
-    spans: Sequence[TensorSpan],
-    kind: Correction,
-) -> VarianceCorrection:
-    *lengths, average = _whole_norms(norms)
-    if kind == "momentum":
-        # The stretch makes up for unequal lengths, so only the directions may count toward the dispersion.
-        norms = np.array([[weighted_mean(lengths, shares)] * len(lengths) + [average]])
-    return VarianceCorrection.from_norms(norms, shares, spans, kind).scaled(stretch(lengths, shares, tokens))
 
 
 def _whole_norms(tensor_norms: Matrix) -> list[float]:
@@ -259,9 +282,7 @@ def judge(
         i for i, each in enumerate(contributors) if len(judges) >= JUDGES_MIN or not each.is_established
     ]
     opposed = directions.opposed(judged, limits)
-    spares_fast = (
-        limits.trusts_speed and statistics.median_low(contributors[i].streak for i in judges) < WARM_STREAK
-    )
+    spares_fast = statistics.median_low(contributors[i].streak for i in judges) < limits.warm_streak
     factors, clips, too_long = [1.0] * len(norms), [1.0] * len(norms), []
     for index in judged:
         each, excess = contributors[index], norms[index] / median_norm
@@ -274,7 +295,7 @@ def judge(
             too_long.append(index)
         backed = min(1.0, WEIGHT_PER_NORM_MAX * excess * median_weight / each.weight)
         factors[index] = each.share * backed / directions.copies[index]
-        allowed = lead if is_credible else math.sqrt(lead) if limits.trusts_speed else 1.0
+        allowed = lead if is_credible else limits.doubted_lead(lead)
         clips[index] = min(1.0, limits.clip * allowed / (excess or 1.0))
     if set(judges) <= {*too_long, *opposed}:
         too_long = []  # Each is long in another tensor, so none of them is unusual.

@@ -1,6 +1,6 @@
 """The outer optimizer state that all members share, and how an update advances it.
 
-The state is the global weights and the outer momentum, serialized so that it can be hashed and fetched. An
+The state is the global weights and any outer momentum, serialized so that it can be hashed and fetched. An
 update is the members' average pseudo-gradient in a codec. Every member decodes the same bytes and takes the
 same step, so states stay bit-identical however lossy the codec is.
 
@@ -68,35 +68,40 @@ class OuterState:
     """The global weights and outer momentum of one partition, as flat fp32 CPU tensors."""
 
     global_weights: Tensor
-    momentum: Tensor
+    momentum: Tensor | None = None
+    """None if the optimizer keeps none, or has yet to take a step from these weights."""
     stage: OuterStage = FIRST_STAGE
     """Equal on all members, but not serialized."""
     buffer: Tensor | None = None
     """The buffer that holds both vectors back to back, if they share one."""
 
     @classmethod
-    def empty(cls, count: int) -> OuterState:
+    def empty(cls, count: int, *, momentum: bool = True) -> OuterState:
+        if not momentum:
+            return cls(pooled_empty(count))
         buffer = pooled_empty(2 * count)
         return cls(buffer[:count], buffer[count:], buffer=buffer)
 
     @classmethod
     def initial(cls, weights: Tensor) -> OuterState:
-        """Return a state with a copy of ``weights`` and zero momentum."""
-        state = cls.empty(len(weights))
-        state.global_weights.copy_(weights)
-        state.momentum.zero_()
-        return state
+        """Return a state with a copy of ``weights`` and no momentum."""
+        return cls(pooled_empty(len(weights)).copy_(weights))
+
+    def _momentum_output(self) -> Tensor:
+        """Return where a step writes its momentum, which is scratch memory if this state has none."""
+        return pooled_empty(len(self.global_weights)) if self.momentum is None else self.momentum
 
     def assign(self, step: OuterStep, accumulator: MomentAccumulator | None = None) -> OuterState:
         """Overwrite this state with the result of ``step``, and feed the new weights to ``accumulator``."""
+        momentum = self._momentum_output()
         if kernels.available():
             counter = None if accumulator is None else accumulator.counter
-            kernels.nesterov(step, self.global_weights, self.momentum, counter)
+            kernels.nesterov(step, self.global_weights, momentum, counter)
             return self
         delta = as_tensor(step.delta)
         for start in range(0, len(delta), CHUNK):
             at = slice(start, start + CHUNK)
-            self.global_weights[at], self.momentum[at] = nesterov(
+            self.global_weights[at], momentum[at] = nesterov(
                 step.parent[at],
                 step.parent[at] - delta[at],
                 step.momentum[at],
@@ -111,16 +116,17 @@ class OuterState:
         return self.global_weights[at]
 
     def part(self, at: slice) -> OuterState:
-        return OuterState(self.global_weights[at], self.momentum[at], self.stage)
+        momentum = None if self.momentum is None else self.momentum[at]
+        return OuterState(self.global_weights[at], momentum, self.stage)
 
     def assign_in_blocks(self, step: OuterStep, accumulator: MomentAccumulator) -> Iterator[slice]:
         """Like ``assign``, but overwrite this state with one block after another, and yield the range of each."""
         if accumulator.counter is not None:
             yield from kernels.nesterov_in_blocks(
-                step, self.global_weights, self.momentum, accumulator.counter
+                step, self.global_weights, self._momentum_output(), accumulator.counter
             )
             return
-        delta, size = as_tensor(step.delta), len(self.momentum)
+        delta, size = as_tensor(step.delta), len(self.global_weights)
         for start in range(0, len(step), size):
             at = slice(start, min(start + size, len(step)))
             block = replace(step, parent=step.parent[at], delta=delta[at], momentum=step.momentum[at])
@@ -150,14 +156,18 @@ class LazyOuterState:
         """
         assert not isinstance(self._state, OuterState)
         before, update = self._state
-        count, scratch = len(before.global_weights), OuterState.empty(min(len(before.momentum), HASHED_BLOCK))
-        weights, momentum = memory_of(scratch.global_weights), memory_of(scratch.momentum)
+        count = len(before.global_weights)
+        scratch = OuterState.empty(min(count, HASHED_BLOCK))
+        assert scratch.momentum is not None
+        weights = memory_of(scratch.global_weights)
+        momentum = memory_of(scratch.momentum)
         for part in update.slices():
             step = self._optimizer.step(before.part(part), update.part(part))
             for at in scratch.assign_in_blocks(step, accumulator):
                 start, size = part.start + at.start, 4 * (at.stop - at.start)
                 yield 4 * start, weights[:size]
-                yield 4 * (count + start), momentum[:size]
+                if self._optimizer.keeps_momentum:
+                    yield 4 * (count + start), momentum[:size]
 
     def global_weights_at(self, at: slice) -> Tensor | OuterStep:
         """Return one block of the global weights, or the deferred step that yields it."""
@@ -171,7 +181,7 @@ class LazyOuterState:
         with self._lock:
             if not isinstance(self._state, OuterState):
                 before, update = self._state
-                after = OuterState.empty(len(before.global_weights))
+                after = OuterState.empty(len(before.global_weights), momentum=self._optimizer.keeps_momentum)
                 for at in update.slices():
                     after.part(at).assign(self._optimizer.step(before.part(at), update.part(at)))
                 self._state = after
@@ -203,7 +213,7 @@ class ModelOuterState:
         return pooled_cat(self.weights_by_partition())
 
 
-def outer_optimizer_of(spec: OuterSpec) -> OuterOptimizer | None:
+def outer_optimizer_of(spec: OuterSpec, *, keeps_momentum: bool = True) -> OuterOptimizer | None:
     """Return the run's outer optimizer, or None if its merges just average weights."""
     match spec:
         case PlainOuterSpec() | PairsSpec():
@@ -215,6 +225,7 @@ def outer_optimizer_of(spec: OuterSpec) -> OuterOptimizer | None:
                 spec.momentum,
                 spec.warmup,
                 closes_plainly=correction_of(spec) == "momentum",
+                keeps_momentum=keeps_momentum,
             )
 
 
@@ -244,9 +255,9 @@ def state_bytes(count: int, *, momentum: bool = True) -> int:
     return FP32.size_bytes(2 * count if momentum else count)
 
 
-def encode_state(state: OuterState, *, momentum: bool = True) -> bytes | memoryview:
+def encode_state(state: OuterState) -> bytes | memoryview:
     """Serialize a state, without copying if it occupies one buffer."""
-    if not momentum:
+    if state.momentum is None:
         return memory_of(state.global_weights)
     if state.buffer is None:
         return bytes_of(state.global_weights, state.momentum)
@@ -254,7 +265,7 @@ def encode_state(state: OuterState, *, momentum: bool = True) -> bytes | memoryv
 
 
 def decode_state(data: Data, count: int) -> OuterState | RejectedValues:
-    """Decode a state, or return why the bytes are invalid. Weights alone decode to a state with zero momentum.
+    """Decode a state, or return why the bytes are invalid. Weights alone decode to a state without momentum.
 
     The state may share the memory of ``data``, so neither may be modified.
     """
@@ -264,7 +275,7 @@ def decode_state(data: Data, count: int) -> OuterState | RejectedValues:
         check_finite(values := tensor_in(data, torch.float32))
     except ValueError as error:
         return rejection_of(error)
-    return OuterState(values[:count], pooled_empty(count).zero_() if weights_only else values[count:])
+    return OuterState(values[:count], None if weights_only else values[count:])
 
 
 @dataclass(frozen=True, slots=True)
@@ -281,20 +292,30 @@ class OuterOptimizer:
     warmup: float = 0.0
     closes_plainly: bool = False
     """True if a closing merge has no momentum, because no later merge may follow to undo an overshoot."""
+    keeps_momentum: bool = True
+    """False if states hold only the weights. ``momentum_factor`` must then be 0."""
 
     def decode(self, data: Data, count: int) -> Tensor | RejectedValues:
         return decode_or_reject(self.codec, data, count)
 
     def apply(self, state: OuterState, delta: Values) -> OuterState:
         """Return the state after one step on the average pseudo-gradient ``delta``. The caller must set ``stage``."""
-        return OuterState.empty(len(state.global_weights)).assign(self.step(state, delta))
+        after = OuterState.empty(len(state.global_weights), momentum=self.keeps_momentum)
+        return after.assign(self.step(state, delta))
 
     def step(self, before: OuterState, delta: Values) -> OuterStep:
         """Return the same step as ``apply``, without computing it yet."""
         ramp = min(1.0, before.stage.passed / self.warmup) if self.warmup else 1.0
         rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
         momentum_factor *= before.stage.momentum_share
-        return OuterStep(before.global_weights, delta, before.momentum, rate, momentum_factor)
+        return OuterStep(before.global_weights, delta, self._momentum_of(before), rate, momentum_factor)
+
+    def _momentum_of(self, state: OuterState) -> Tensor:
+        if not self.keeps_momentum:
+            return state.global_weights  # The step multiplies it by 0, so any finite values will do.
+        if state.momentum is None:
+            return pooled_empty(len(state.global_weights)).zero_()
+        return state.momentum
 
     def for_update(self, size_bytes: int, count: int) -> OuterOptimizer:
         """Return the optimizer for an update of this size.
@@ -309,6 +330,6 @@ class OuterOptimizer:
 
     def for_partition(self, partitions: Partitions, partition: int) -> OuterOptimizer:
         """Return the optimizer of one partition. Buffers get the exact mean, so that a variance stays positive."""
-        return (
-            OuterOptimizer(UPDATE_CODECS["fp32"], 1.0, 0.0) if partitions.holds_buffers(partition) else self
-        )
+        if partitions.holds_buffers(partition):
+            return OuterOptimizer(UPDATE_CODECS["fp32"], 1.0, 0.0, keeps_momentum=self.keeps_momentum)
+        return self

@@ -9,8 +9,10 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-LEAD_AMONG_FRIENDS, LEAD_AMONG_STRANGERS = 16, 4
-"""When the mean is rescaled, a member's token count is capped at this many times the median."""
+LEAD_AMONG_FRIENDS = 16
+"""A friend's token count is believed up to this many medians, which covers a fast GPU among slow ones."""
+LEAD_AMONG_STRANGERS = 4
+"""The same limit when the mean is stretched among strangers, who may lie about their speed."""
 
 
 def equal_weights(weights: Sequence[int]) -> list[int]:

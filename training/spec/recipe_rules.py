@@ -67,6 +67,8 @@ class RecipeRules:
     """In a robust run, members judge the scale of a result against its parent, not against their own weights."""
     counts_steps_equally: bool = True
     """Slow members neither lose weight nor shorten a fast member's progress."""
+    credits_all_steps: bool = True
+    """A branch's work counts as many of a fast friend's tokens as the sums do, instead of twice the median."""
     has_closing_merges: bool = True
     has_fine_partitions: bool = True
     omits_unused_momentum: bool = True
@@ -91,7 +93,11 @@ class RecipeRules:
 
 
 _FIFTH = RecipeRules()
-_FOURTH = replace(_FIFTH, draws_portably=False)
+_FOURTH = replace(
+    _FIFTH,
+    draws_portably=False,
+    credits_all_steps=False,
+)
 _THIRD = replace(
     _FOURTH,
     has_deadlines=False,

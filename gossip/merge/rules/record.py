@@ -45,7 +45,6 @@ from gossamer.gossip.merge.messages import (
 from gossamer.gossip.merge.rules import work
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.standings import admitted, next_standings
-from gossamer.gossip.merge.rules.weighting import capped_weights
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.identity.keys import Signer
 from gossamer.p2p.transport import PeerId
@@ -343,7 +342,7 @@ def participants_after(
     In recipes 2 and 3, the contributors of the final merge count for more than any number of others.
     """
     if rules.ranks_by_work and not rules.combines_branches:
-        tokens = sum(capped_weights([each.weight for each in contributors], ignore_idle=True))
+        tokens = sum(rules.weighting.work(contributors))
         return round_.participants_total + min(tokens, RANKED_TOKENS_MAX)
     count, is_final = len(contributors), rules.favors_final_merge and round_.point < rules.points <= point
     return round_.participants_total + count + (FINAL_BONUS * (count - 1) if is_final else 0)
@@ -354,7 +353,7 @@ def next_work(
 ) -> list[MemberWork] | UnsetType:
     if not rules.combines_branches:
         return UNSET
-    weights = capped_weights([each.weight for each in contributors], ignore_idle=True)
+    weights = rules.weighting.work(contributors)
     return work.with_tokens(
         round_.work, dict(zip((each.peer for each in contributors), weights, strict=True))
     )

@@ -1,21 +1,22 @@
-"""What each contribution weighs: in a sum, in the scaling of later steps, and in the shares that users see."""
+"""What each contribution weighs: in a sum, in a branch's work, in the learning rates, and in users' shares."""
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection, Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import Contribution, MergeRecord, Standing
 from gossamer.gossip.merge.rules.standings import Trust, is_proven, rejected_by, trust_in
 
 WEIGHT_MEDIANS_MAX = 2
+"""The cap on an averaging weight, in medians. Weights are only claims, so none may dominate an average."""
 NEWCOMER_WEIGHT_DIVISOR = 8
 """Divisor of a newcomer's averaging weight. Identities are free, so this limits the influence of Sybils."""
 
 
 @dataclass(frozen=True, slots=True)
 class Weighting:
-    """A run's rules for weights. ``roster`` and ``standings`` are those of the round's parent."""
+    """The latest recipe's rules for weights. ``roster`` and ``standings`` are those of the round's parent."""
 
     downweights_newcomers: bool = False
     earned: bool = False
@@ -24,10 +25,24 @@ class Weighting:
     """True if a newcomer that agrees with the voters has its full weight before it has a vote."""
     ignores_idle: bool = False
     """True if members may skip steps. See ``capped_weights``."""
-    level: Callable[[Sequence[int]], list[int]] = list
-    """What the average of pseudo-gradients does to its weights first."""
     lead_max: int = WEIGHT_MEDIANS_MAX
-    """The tokens that count in the shares that users see, in medians."""
+    """The most tokens that a contribution is believed to have, in medians."""
+
+    def tokens(self, contributors: Sequence[Contribution], roster: Collection[str] = ()) -> list[int]:
+        """Return the tokens that each contribution is believed to have."""
+        claimed = [each.weight for each in contributors]
+        newcomers = self._newcomers(contributors, roster)
+        capped = capped_weights(claimed, newcomers, ignore_idle=True, light=not self.earned)
+        return self._believed(contributors, capped)
+
+    def work(self, contributors: Sequence[Contribution]) -> list[int]:
+        """Return what each contribution adds to the work of its branch."""
+        return self.tokens(contributors)
+
+    def _newcomers(self, contributors: Sequence[Contribution], roster: Collection[str]) -> list[int]:
+        if not (self.downweights_newcomers and roster):
+            return []
+        return [index for index, each in enumerate(contributors) if each.peer not in roster]
 
     def for_sum(
         self,
@@ -42,11 +57,7 @@ class Weighting:
         is_earned = self.earned and are_updates
         weights = capped_weights(
             [each.weight for each in contributors],
-            [
-                index
-                for index, each in enumerate(contributors)
-                if established and each.peer not in established
-            ],
+            self._newcomers(contributors, roster),
             ignore_idle=self.ignores_idle,
             light=not is_earned,
         )
@@ -93,22 +104,23 @@ class Weighting:
     def credited(
         self, record: MergeRecord, roster: Collection[str], standings: Sequence[Standing]
     ) -> dict[str, float]:
-        """Return the weight of each member whose contribution ``record`` has applied.
+        """Return the tokens of each member whose contribution ``record`` has applied.
 
         A record does not show how far an owner has clipped or discounted an accepted contribution.
         """
         if record.combines or (record.review and record.review.restores):
             return {}
-        weights, trust = self.for_sum(
-            record.contributors, roster, standings, are_updates=bool(record.updates)
-        )
-        weights = self.level(self._believed(record.contributors, weights)) if record.updates else weights
+        _, trust = self.for_sum(record.contributors, roster, standings, are_updates=bool(record.updates))
+        tokens = self._credited_tokens(record, roster)
         rejected = rejected_by(record.review.verdicts) if record.review else set()
         return {
-            each.peer: weights[index] * trust[index].share
+            each.peer: tokens[index] * trust[index].share
             for index, each in enumerate(record.contributors)
             if index not in rejected
         }
+
+    def _credited_tokens(self, record: MergeRecord, roster: Collection[str]) -> list[int]:
+        return self.tokens(record.contributors, roster)
 
 
 def capped_weights(

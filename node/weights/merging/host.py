@@ -119,7 +119,11 @@ class NodeMergeHost:
         self._committed: CommittedRecord | None = None
         self.state: ModelOuterState | None = None
         """The global weights and outer momentum that the next merge starts from, if all members share them."""
-        if values.recipe.updates is not None and values.recipe.shared_init and not trainer.is_released:
+        if (
+            values.recipe.outer.optimizer is not None
+            and values.recipe.shared_init
+            and not trainer.is_released
+        ):
             self.state = ModelOuterState.initial(
                 self._trainer.peek(values.partitions.slice_of(partition))
                 for partition in range(len(values.partitions))

@@ -60,7 +60,6 @@ from gossamer.training.outer.state import (
     decode_state,
     encode_state,
     merge_partitions,
-    state_bytes,
 )
 
 OriginReader = Callable[[int, slice], RebaseOrigin]
@@ -127,7 +126,7 @@ class MergeValues:
         self._store = store
         self._reputation = reputation
         self._streaks = OutlierStreaks()
-        self._updates = recipe.updates
+        self._updates = recipe.outer.optimizer
         self.size = trainer.size
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * trainer.layout.total)
         self._residuals = Residuals(self.partitions.sizes, self.size)
@@ -231,7 +230,7 @@ class MergeValues:
         return self._updates.for_partition(self.partitions, partition)
 
     def _rule(self, partition: int) -> RobustRule:
-        return self.recipe.averaging_rule(holds_buffers=self.partitions.holds_buffers(partition))
+        return self.recipe.outer.averaging(holds_buffers=self.partitions.holds_buffers(partition))
 
     def included_part(
         self, pending: PendingContribution, record: MergeRecord, before: ModelOuterState | None
@@ -399,18 +398,11 @@ class MergeValues:
         self, base: ModelOuterState, partition: int, update: Data, reference: MeasuredValues, warming_up: bool
     ) -> _Applied:
         optimizer, before = self._optimizer(partition), base.partition(partition)
-        momentum = self.recipe.stores_momentum
-        size = state_bytes(len(before.global_weights), momentum=momentum)
-        builder = self._store.blob_builder(size)
-
-        def hash_block(offset: int, data: memoryview) -> None:
-            if offset < size:
-                builder.add(offset, data)
-
-        step = apply_update(optimizer, before, update, reference, warming_up=warming_up, on_block=hash_block)
+        builder = self._store.blob_builder(self.recipe.outer.state_bytes(len(before.global_weights)))
+        step = apply_update(optimizer, before, update, reference, warming_up=warming_up, on_block=builder.add)
         if isinstance(step, RejectedValues):
             raise ResultRefused(step.code, step.text)
-        return _Applied(step, builder.blob(lambda: encode_state(step.state.materialize(), momentum=momentum)))
+        return _Applied(step, builder.blob(lambda: encode_state(step.state.materialize())))
 
     def _summing(
         self, base: ModelOuterState | None, inputs: SumInputs, payloads: Sequence[Data]
@@ -466,7 +458,7 @@ class MergeValues:
             if isinstance(state, RejectedValues):
                 raise ResultRefused(state.code, state.text)
             # The step reads only this partition, so it stands in for all the others.
-            base = ModelOuterState((state,) * len(self.partitions), self.recipe.stage_after(before))
+            base = ModelOuterState((state,) * len(self.partitions), self.recipe.outer.stage_after(before))
             applied = self._outer_step(base, partition, data, self.measure_global(base, partition), True)
             applied.step.state.materialize()  # A later read would do this on the event loop.
             return applied.blob
@@ -532,7 +524,7 @@ class MergeValues:
                 known[partition] = ref, read
             partitions.append(known[partition][1])
         self._states = known
-        return ModelOuterState(tuple(partitions), self.recipe.stage_after(record))
+        return ModelOuterState(tuple(partitions), self.recipe.outer.stage_after(record))
 
     def settle(self, record: MergeRecord) -> None:
         """End the round: add the compression error of this node's committed sums to the residuals, and clear caches."""

@@ -117,7 +117,8 @@ class Node:
         spec = RunSpec(
             name="host", outliers="leave-out", outer=NesterovSpec() if updates else PlainOuterSpec()
         )
-        recipe = Recipe(spec=spec, updates=updates, shared_init=updates is not None, points=10)
+        outer = dataclasses.replace(Recipe.of(spec).outer, optimizer=updates, points=10)
+        recipe = Recipe(spec=spec, outer=outer, shared_init=updates is not None, points=10)
         self.values = MergeValues(trainer, recipe, store=self.store, reputation=PeerReputation())
         if updates:
             self.learner.live.zero_()  # The shared initial weights.
@@ -342,10 +343,12 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
 
 async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock):
     node = Node(1.0, updates=OuterOptimizer(UPDATE_CODECS["nf2"], 0.7, 0.9))
-    before, made = weakref.ref(node.host.state.partition(0).buffer), []
+    before, made = weakref.ref(node.host.state.partition(0).global_weights), []
     await node.host.contribute(GENESIS, [0], Precision.USUAL)
     for way in (-0.25, -0.5):
-        update = await node.store.put(node.values.recipe.updates.codec.encode(filled(way)), volatile=True)
+        update = await node.store.put(
+            node.values.recipe.outer.optimizer.codec.encode(filled(way)), volatile=True
+        )
         made.append(await node.host.apply_update(GENESIS, 0, update))
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
     await adopt_left_out(node, committed(GENESIS, 1, theirs, made[-1], [update]))
@@ -594,3 +597,19 @@ async def test_a_downloaded_partition_follows_the_updates_and_is_seldom_written(
     downloaded.adopted()
     await downloaded.written()
     assert reader.store.statistics().blobs == 0
+
+
+@pytest.mark.parametrize("has_kernels", [True, False])
+async def test_rule_without_momentum_holds_only_the_same_weights(has_kernels, monkeypatch, autojump_clock):
+    if not has_kernels:
+        monkeypatch.setattr("gossamer.training.kernels._library", None)
+    states = []
+    for keeps_momentum in (True, False):
+        node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.0, keeps_momentum=keeps_momentum))
+        for height in (1, 2):
+            await merge_once(node, height)
+        states.append(node.host.state.partition(0))
+    with_momentum, without = states
+    assert without.momentum is None
+    assert without.global_weights.untyped_storage().nbytes() == 4 * VALUES
+    assert torch.equal(without.global_weights, with_momentum.global_weights)

@@ -5,6 +5,7 @@ import dataclasses
 import pytest
 import torch
 
+from gossamer.node.earlier_outer_rule import LeveledAveraging
 from gossamer.training import kernels
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
@@ -42,10 +43,8 @@ def encoded(values, codec=FP32):
     return EncodedValues(codec, codec.encode(values), len(values))
 
 
-def aggregate(
-    inputs, members=None, *, limits=AMONG_FRIENDS, corrected=None, compares=True, counts_steps=False
-):
-    rule = RobustRule(compares=compares, correction=corrected, limits=limits, counts_steps=counts_steps)
+def aggregate(inputs, members=None, *, limits=AMONG_FRIENDS, corrected=None, compares=True, kind=RobustRule):
+    rule = kind(compares=compares, correction=corrected, limits=limits)
     members = [dataclasses.replace(MEMBER, **(members or {}).get(n, {})) for n in range(len(inputs))]
     average = robust_average(list(map(encoded, inputs)), members, SPANS, rule, seed=b"seed")
     return FP32.decode(encode_robust(average, FP32, COUNT, None).data, COUNT), average.judgement
@@ -128,7 +127,7 @@ def test_nobody_is_left_out_if_there_is_no_majority():
 
 @pytest.mark.parametrize(
     ("limits", "agreement", "kept"),
-    [(AMONG_FRIENDS, 800, 1.0), (AMONG_STRANGERS, 800, 0.25), (AMONG_FRIENDS, -100, 1.5 / 8)],
+    [(AMONG_FRIENDS, 800, 1.0), (AMONG_STRANGERS, 800, 0.25), (AMONG_FRIENDS, -100, 1.5 * 10**0.5 / 8)],
 )
 def test_a_fast_member_keeps_its_length_if_it_agrees_and_is_a_friend(limits, agreement, kept):
     fast = {2: {"weight": 200, "tokens": 1000, "agreement": agreement}}
@@ -142,13 +141,8 @@ def test_a_crowd_of_newcomers_is_judged_by_the_established_members():
     assert judgement.opposed == tuple(range(2, 12))
 
 
-WITH_FULL_NEWCOMERS = dataclasses.replace(AMONG_STRANGERS, full_newcomers=True)
-
-
 def test_a_single_newcomer_is_compared_with_the_founder():
-    _, judgement = aggregate(
-        [honest(0), honest(1)], {1: {"is_established": False}}, limits=WITH_FULL_NEWCOMERS
-    )
+    _, judgement = aggregate([honest(0), honest(1)], {1: {"is_established": False}}, limits=AMONG_STRANGERS)
     assert judgement.agreements[1] == 250
 
 
@@ -156,7 +150,7 @@ def test_a_single_newcomer_is_compared_with_the_founder():
 def test_newcomers_that_send_the_same_update_count_as_one(judges):
     inputs = [honest(n, signal=1.0) for n in range(judges + 4)] + [honest(20, signal=1.0)] * 5
     newcomers = {n: {"is_established": False} for n in range(judges, len(inputs))}
-    _, judgement = aggregate(inputs, newcomers, limits=WITH_FULL_NEWCOMERS)
+    _, judgement = aggregate(inputs, newcomers, limits=AMONG_STRANGERS)
     assert judgement.factors == pytest.approx([1.0] * (judges + 4) + [0.2] * 5, rel=0.02)
 
 
@@ -191,7 +185,7 @@ def test_any_inputs_have_a_finite_sum(seed):
         members,
         limits=draw(AMONG_FRIENDS, AMONG_STRANGERS),
         corrected=draw("rescale", "momentum", None),
-        counts_steps=draw(True, False),
+        kind=draw(RobustRule, LeveledAveraging),
     )
     assert average.isfinite().all()
     assert all(-1000 <= agreement <= 1000 for agreement in judgement.agreements)

@@ -37,7 +37,7 @@ def test_spec_selects_the_outer_optimizer() -> None:
     assert optimizer == OuterOptimizer(UPDATE_CODECS["int8"], 0.5, 0.8, 0.4)
 
 
-def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
+def test_state_round_trips_and_weights_alone_have_no_momentum() -> None:
     state = OuterState(random_values(1), random_values(2))
     data = encode_state(state)
     assert len(data) == state_bytes(COUNT)
@@ -48,7 +48,7 @@ def test_state_round_trips_and_weights_alone_have_zero_momentum() -> None:
     weights_only = decode_state(data[: len(data) // 2], COUNT)
     assert isinstance(weights_only, OuterState)
     assert torch.equal(weights_only.global_weights, state.global_weights)
-    assert not weights_only.momentum.any()
+    assert weights_only.momentum is None
     for wrong in (data[:-1], b"", data + b"\0" * 4, bytes(len(data) - 4) + b"\0\0\xc0\x7f"):
         assert isinstance(decode_state(wrong, COUNT), RejectedValues)
 

@@ -39,7 +39,7 @@ def merged(spec, steps, norms=None, agreement=0, streak=20):
         for weight, count in zip(capped_weights(tokens, ignore_idle=True), tokens, strict=True)
     ]
     average = robust_average(
-        values, members, SPANS, Recipe.of(spec).averaging_rule(holds_buffers=False), seed=b""
+        values, members, SPANS, Recipe.of(spec).outer.averaging(holds_buffers=False), seed=b""
     )
     update = FP32.decode(encode_robust(average, FP32, COUNT, None).data, COUNT)
     return (update[: len(steps)] / norms * (average.correction.dispersion or 1000) / 1000).tolist()

@@ -1,0 +1,42 @@
+"""The outer rule of recipes 1 to 3, in which a member's weight follows its tokens. It must not change.
+
+Later recipes fall back on it if a spec turns off what their own rule needs (``RunSpec.counts_steps_equally``).
+"""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+
+from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.node.outer_rule import OuterRule
+from gossamer.training.layout import TensorSpan
+from gossamer.training.outer.leveling import leveled
+from gossamer.training.outer.robust import KeptInputs, RobustRule
+from gossamer.training.outer.variance_correction import Correction, VarianceCorrection
+
+
+class LeveledAveraging(RobustRule):
+    def levels(self, weights: Sequence[int]) -> list[int]:
+        return leveled(weights) if self.correction else list(weights)
+
+    def correct(self, kept: KeptInputs, spans: Sequence[TensorSpan], kind: Correction) -> VarianceCorrection:
+        tokens = [each.weight * factor for each, factor in zip(kept.contributors, kept.factors, strict=True)]
+        return VarianceCorrection.from_norms(kept.norms, tokens, spans, kind)
+
+
+class LeveledOuterRule(OuterRule):
+    """It makes no allowance for a member that is much faster than the others."""
+
+    def averaging(self, *, holds_buffers: bool) -> RobustRule:
+        latest = super().averaging(holds_buffers=holds_buffers)
+        limits = replace(
+            latest.limits,
+            doubted_lead=lambda _: 1.0,
+            warm_streak=0,
+            full_newcomers=self.weighting.rewards_agreement,
+        )
+        return LeveledAveraging(latest.compares, latest.correction, limits)
+
+    def leading_share(self, record: MergeRecord) -> float:
+        return 0.0
