@@ -113,7 +113,7 @@ class _Probe:
         # Skip the copies kept for a rollback: they are frequent in these first merges, but rare later in a run.
         replace_method(mode.defense.rollbacks.offer, lambda *_: None)
         host = mode.merge_host
-        snapshot, adopted = host.snapshot, host.adopted
+        snapshot, adopted = host.contributions.snapshot, host.adopted
 
         def timed_snapshot(_: object) -> Callable[[], torch.Tensor]:
             self.snapshot_s = trio.current_time()

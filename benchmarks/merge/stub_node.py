@@ -18,11 +18,12 @@ from gossamer.gossip.merge.paxos.effects import ProposerEffect
 from gossamer.gossip.merge.paxos.proposer import Proposal
 from gossamer.node.daemon import trainer_process
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
+from gossamer.node.weights.merging.live_weights import LiveWeights
 
 
 def install_stubs() -> None:
     """Patch this process to start a stub trainer and to log its merges."""
-    start, rebase, adopted = Proposal.start, NodeMergeHost.rebase, NodeMergeHost.adopted
+    start, rebase, adopted = Proposal.start, LiveWeights.rebase, NodeMergeHost.adopted
     rebase_began_s = 0.0
 
     def logged_start(proposal: Proposal) -> list[ProposerEffect]:
@@ -41,7 +42,7 @@ def install_stubs() -> None:
         adopted(host, adoption)
 
     trainer_process.MODULE = "benchmarks.merge.stub_trainer"
-    Proposal.start, NodeMergeHost.rebase, NodeMergeHost.adopted = logged_start, logged_rebase, logged_adoption
+    Proposal.start, LiveWeights.rebase, NodeMergeHost.adopted = logged_start, logged_rebase, logged_adoption
 
 
 if __name__ == "__main__":

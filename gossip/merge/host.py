@@ -42,12 +42,52 @@ class MergeHost(Protocol):
     """The operations on weights and blobs that the merge protocol needs from a node."""
 
     @property
+    def contributions(self) -> ContributionHost: ...
+
+    @property
+    def sums(self) -> SumHost: ...
+
+    @property
+    def blobs(self) -> BlobHost: ...
+
+    @property
     def judge(self) -> MergeJudge:
         """Used only in a robust run."""
 
     @property
     def downloaded(self) -> PartitionStore:
         """Used only in a run whose merges have updates."""
+
+    async def wait_responsive(self) -> None:
+        """Return once the worker that does the arithmetic has finished its present work."""
+
+    async def last_usable(self, records: Sequence[CommittedRecord]) -> list[CommittedRecord] | None:
+        """Return the branch to go back to if the weights of the last of ``records`` are lost; empty for genesis.
+
+        Return None if this node has those weights, or no earlier ones.
+        """
+
+    def holds_global_weights(self, record: bytes) -> bool:
+        """Return whether the results of ``record`` are held here, so that updates can be applied to them."""
+
+    def pin_results(self, record: MergeRecord) -> None:
+        """Pin the stored results of ``record`` until its round is decided."""
+
+    async def persist_results(self, record: MergeRecord) -> None:
+        """Pin all results of ``record``, which are stored, and make them durable. Raises GossamerError or OSError."""
+
+    async def adopt(
+        self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
+    ) -> None:
+        """Adopt the stored results as the global weights. If this raises GossamerError or OSError, it is retried.
+
+        ``contributed`` is true if this node's snapshot is in the average. ``due_s`` is the time at which the
+        merge became due here, if it did.
+        """
+
+
+class ContributionHost(Protocol):
+    """Encodes this node's progress."""
 
     async def contribute(
         self, parent: bytes, moved: Sequence[int], precision: Precision
@@ -67,10 +107,9 @@ class MergeHost(Protocol):
     async def drop_set_aside(self) -> None:
         """Drop those inputs. Their progress stays in the live weights."""
 
-    def pin_held(self, author: PeerId, ref: BlobRef) -> None:
-        """Pin a stored input that another member has handed over."""
 
-    async def release_held(self, author: PeerId) -> None: ...
+class SumHost(Protocol):
+    """Computes and checks the results of a round."""
 
     async def sum_partition(
         self,
@@ -86,18 +125,6 @@ class MergeHost(Protocol):
         Raises InputRefused naming a peer that must be left out, and GossamerError or OSError for other failures.
         """
 
-    async def wait_responsive(self) -> None:
-        """Return once the worker that does the arithmetic has finished its present work."""
-
-    async def last_usable(self, records: Sequence[CommittedRecord]) -> list[CommittedRecord] | None:
-        """Return the branch to go back to if the weights of the last of ``records`` are lost; empty for genesis.
-
-        Return None if this node has those weights, or no earlier ones.
-        """
-
-    def holds_global_weights(self, record: bytes) -> bool:
-        """Return whether the results of ``record`` are held here, so that updates can be applied to them."""
-
     async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         """Apply a stored ``update`` to one partition of the results of ``parent``, and store the new result.
 
@@ -107,6 +134,10 @@ class MergeHost(Protocol):
     async def check_result(self, parent: bytes, partition: int, ref: BlobRef) -> None:
         """Raise ResultRefused unless this stored result of the round after ``parent`` is safe to adopt."""
 
+
+class BlobHost(Protocol):
+    """Fetches blobs, and holds those that other members hand over."""
+
     async def fetch(
         self, ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
     ) -> None:
@@ -115,20 +146,10 @@ class MergeHost(Protocol):
     def bytes_fetched(self) -> int:
         """Return the size of all chunks that have arrived since the start."""
 
-    def pin_results(self, record: MergeRecord) -> None:
-        """Pin the stored results of ``record`` until its round is decided."""
+    def pin_held(self, author: PeerId, ref: BlobRef) -> None:
+        """Pin a stored input that another member has handed over."""
 
-    async def persist_results(self, record: MergeRecord) -> None:
-        """Pin all results of ``record``, which are stored, and make them durable. Raises GossamerError or OSError."""
-
-    async def adopt(
-        self, committed: CommittedRecord, record_hash: bytes, contributed: bool, *, due_s: float | None
-    ) -> None:
-        """Adopt the stored results as the global weights. If this raises GossamerError or OSError, it is retried.
-
-        ``contributed`` is true if this node's snapshot is in the average. ``due_s`` is the time at which the
-        merge became due here, if it did.
-        """
+    async def release_held(self, author: PeerId) -> None: ...
 
 
 class PartitionStore(Protocol):

@@ -103,10 +103,10 @@ class ExactAverage(BaseChecker):
                 sent[:] = last_read
                 unread.clear()
 
-        self.hook(host.set_aside).after(set_aside)
+        self.hook(host.contributions.set_aside).after(set_aside)
         self.hook(trainer.use_weights).after(read)
-        self.hook(host.snapshot).after(began)
-        self.hook(host.contribute).after(contributed)
+        self.hook(host.contributions.snapshot).after(began)
+        self.hook(host.contributions.contribute).after(contributed)
 
     def _check_initial_weights(
         self, machine: MachineView, partitions: Partitions, genesis: bytes, initial: ModelOuterState | None

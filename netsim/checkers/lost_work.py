@@ -73,7 +73,7 @@ class LostWork(BaseChecker):
                 if contribution is not None:
                     self._accounts[machine.number].offered = contribution.weight
 
-            self.hook(node.mode.merge_host.contribute).after(offered)
+            self.hook(node.mode.merge_host.contributions.contribute).after(offered)
             self.hook(trainer_of(node).kill).after(killed)
 
     def check(self, now_s: float) -> None:

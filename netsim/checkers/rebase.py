@@ -206,14 +206,14 @@ class Rebase(BaseChecker):
             nonlocal was_restarted
             was_restarted = True
 
-        self.hook(host.contribute).after(contributed)
+        self.hook(host.contributions.contribute).after(contributed)
         self.hook(trainer.kill).after(killed)
-        self.hook(host.replace_lost_weights).after(restarted)
+        self.hook(host.live.replace_lost_weights).after(restarted)
         if host.shape.rules.combines_branches:
             self.hook(trainer.restore).after(lambda *_, **__: resumed.append(trainer.observe()))
             self.hook(trainer.checkpoint).after(lambda _: self._note_base(machine, node))
         self.hook(host.take).before(take)
-        self.hook(host.rebase).before(rebase)
+        self.hook(host.live.rebase).before(rebase)
 
     def _note_base(self, machine: MachineView, node: WeightsNode) -> None:
         host, bases = node.mode.merge_host, self._bases[machine.number]

@@ -118,7 +118,7 @@ class ExactUpdates(BaseChecker):
             if inputs is not None and host.state is not None:
                 set_aside_from[:] = [host.state.global_weights.numpy()]
 
-        self.hook(host.set_aside).after(set_aside)
+        self.hook(host.contributions.set_aside).after(set_aside)
 
         def contribute(
             parent: bytes, moved: Sequence[int], precision: Precision
@@ -126,7 +126,7 @@ class ExactUpdates(BaseChecker):
             state = host.state
             if sends_full_weights(spec, parent) or state is None:
                 return None
-            base = set_aside_from[0] if host.inputs_set_aside else state.global_weights.numpy()
+            base = set_aside_from[0] if host.contributions.inputs_set_aside else state.global_weights.numpy()
             global_weights = split_partitions(partitions, base)
 
             def contributed(contribution: Contribution | None) -> None:
@@ -202,6 +202,6 @@ class ExactUpdates(BaseChecker):
             residuals.update(pending[update] for update in record.updates if update in pending)
             pending.clear()
 
-        self.hook(host.contribute).before(contribute)
-        self.hook(host.sum_partition).before(sum_partition)
+        self.hook(host.contributions.contribute).before(contribute)
+        self.hook(host.sums.sum_partition).before(sum_partition)
         self.hook(host.values.settle).after(settled)

@@ -75,7 +75,7 @@ def boasting_with_zeros(node: WeightsNode) -> None:
         return contribution and replace(contribution, weight=MANY_TOKENS)
 
     scaling(0.0)(node)
-    override(node.mode.merge_host.contribute, contribute)
+    override(node.mode.merge_host.contributions.contribute, contribute)
 
 
 def reversing_within_limits(node: WeightsNode) -> None:
@@ -140,7 +140,7 @@ async def _reversed_sum(node: WeightsNode, parent: bytes, result: PartitionResul
         data, lambda values, _: -3 * values, host.values.partitions, result.partition, updates.codec
     )
     update = await node.store.put(forged, volatile=True)
-    return replace(result, update=update, blob=await host.apply_update(parent, result.partition, update))
+    return replace(result, update=update, blob=await host.sums.apply_update(parent, result.partition, update))
 
 
 def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
@@ -170,7 +170,7 @@ def lying_owner(accomplices: Collection[str] | None = None) -> Corrupt:
 
         _accept_anything(node)
         override(node.mode.merger.step.note_plan, note_plan)
-        override(node.mode.merge_host.sum_partition, sum_partition)
+        override(node.mode.merge_host.sums.sum_partition, sum_partition)
 
     return corrupt
 

@@ -118,7 +118,7 @@ def _publishing_forged_sums(forge: Forge) -> Callable[[WeightsNode], None]:
             forged = forged_bytes(await node.store.get(result.blob), forge, partitions, partition)
             return replace(result, blob=await node.store.put(forged))
 
-        override(node.mode.merge_host.sum_partition, sum_partition)
+        override(node.mode.merge_host.sums.sum_partition, sum_partition)
 
     return corrupt
 

@@ -58,7 +58,7 @@ def contributing_forged_inputs(forge: Forge) -> Callable[[WeightsNode], None]:
                 inputs.append(await node.store.put(forged, owner="forged"))
             return replace(contribution, inputs=inputs)
 
-        override(node.mode.merge_host.contribute, contribute)
+        override(node.mode.merge_host.contributions.contribute, contribute)
 
     return corrupt
 

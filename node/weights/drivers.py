@@ -142,7 +142,7 @@ class BuiltinDriver:
     def _awaits_weights(self) -> bool:
         merger, host = self._mode.merger, self._mode.merge_host
         has_old_checkpoint = merger.head_record is not None and host.progress.based_on != merger.head
-        is_recovering = host.is_recovering and not (self._mode.merges.problem or merger.problem)
+        is_recovering = host.held.is_recovering and not (self._mode.merges.problem or merger.problem)
         return merger.is_catching_up or (
             has_old_checkpoint and is_recovering and merger.step.adopted == merger.head
         )

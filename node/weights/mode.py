@@ -160,7 +160,7 @@ class WeightsMode:
             node.checkpoints,
             trainer=trainer,
             budget=node.write_budget,
-            based_on=self.merge_host.checkpoint_base,
+            based_on=self.merge_host.live.checkpoint_base,
             on_saved=self._checkpoint_saved,
             free_space=self._free_space,
         )
@@ -177,7 +177,7 @@ class WeightsMode:
                 self.sharing.on_heartbeat(member.peer, member.heartbeat)
 
     async def _checkpoint_saved(self, based_on: bytes) -> None:
-        await self.merge_host.resumption.save(self.node.runtime.disk)
+        await self.merge_host.live.resumption.save(self.node.runtime.disk)
         await self.merges.remember(based_on)
 
     async def _free_space(self) -> bool:
@@ -368,7 +368,7 @@ class WeightsMode:
             self.schedule.resume(self.trainer.step)
             log.info("resumed", step=self.trainer.step, brief=True)
         self.merges.resume(self.checkpointer.resumed)
-        await self.merge_host.resumption.restore(
+        await self.merge_host.live.resumption.restore(
             self.node.runtime.disk, self.merge_host.progress.based_on, self.trainer
         )
         await self.branches.restore()

@@ -115,8 +115,8 @@ async def _load(mode: WeightsMode, launcher: Launcher) -> tuple[Link, bytes | No
     """Start a trainer from the checkpoint. Return its link, and the merge that its weights are based on."""
     link = await launcher.relaunch()
     mode.share_data()
-    if mode.merge_host.lacks_initial_weights and mode.merger.head_record is None:
-        mode.merge_host.set_initial_weights(await launcher.initial_weights())
+    if mode.merge_host.held.lacks_initial_weights and mode.merger.head_record is None:
+        mode.merge_host.held.set_initial_weights(await launcher.initial_weights())
     based_on = await _restore_checkpoint(Checkpoints(mode.node.runtime.disk), launcher)
     # The node's counters are in heartbeats and merge weights, so they never go back.
     await launcher.move(Skip(mode.trainer.step, mode.trainer.tokens))
@@ -128,7 +128,9 @@ async def _attach(mode: WeightsMode, launcher: Launcher, link: Link, based_on: b
     trainer, host = mode.trainer, mode.merge_host
     await trainer.between_steps(partial(trainer.attach, link))
     keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
-    await host.replace_lost_weights(based_on, launcher.begin_afresh if based_on is None else keep_checkpoint)
+    await host.live.replace_lost_weights(
+        based_on, launcher.begin_afresh if based_on is None else keep_checkpoint
+    )
     await trainer.between_steps(mode.exchanges.cancel_mixes)
 
 

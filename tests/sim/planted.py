@@ -49,8 +49,11 @@ from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.merging import adoption
 from gossamer.node.weights.merging import values as merge_values
 from gossamer.node.weights.merging.adoption import AdoptionPlan
+from gossamer.node.weights.merging.contributions import Contributions
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
+from gossamer.node.weights.merging.live_weights import LiveWeights
 from gossamer.node.weights.merging.progress import UnmergedProgress
+from gossamer.node.weights.merging.sums import PartitionSums
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs import plain
@@ -194,10 +197,10 @@ def member_forgotten() -> contextlib.AbstractContextManager[object]:
 
 def duplicate_counted() -> contextlib.AbstractContextManager[object]:
     """The first contribution enters the sum a second time."""
-    original = NodeMergeHost.sum_partition
+    original = PartitionSums.sum_partition
 
     async def sum_partition(
-        host: NodeMergeHost,
+        host: PartitionSums,
         parent: bytes,
         partition: int,
         inputs: Sequence[tuple[PeerId, BlobRef, int]],
@@ -205,7 +208,7 @@ def duplicate_counted() -> contextlib.AbstractContextManager[object]:
     ) -> PartitionResult:
         return await original(host, parent, partition, [*inputs, *inputs[:1]])
 
-    return patch.object(NodeMergeHost, "sum_partition", sum_partition)
+    return patch.object(PartitionSums, "sum_partition", sum_partition)
 
 
 def weights_not_capped() -> contextlib.AbstractContextManager[object]:
@@ -265,13 +268,13 @@ def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
 
 def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]:
     """A merge subtracts a node's own contribution from its live weights twice."""
-    original = NodeMergeHost.rebase
+    original = LiveWeights.rebase
 
-    def rebase(host: NodeMergeHost, plan: AdoptionPlan, merge: bytes | None) -> None:
+    def rebase(host: LiveWeights, plan: AdoptionPlan, merge: bytes | None) -> None:
         doubled = plan.base and (lambda *at: 2 * materialize(plan.base(*at)))
         original(host, AdoptionPlan(plan.state, plan.moved, doubled), None)
 
-    return patch.object(NodeMergeHost, "rebase", rebase)
+    return patch.object(LiveWeights, "rebase", rebase)
 
 
 def dead_trainers_contribution_subtracted() -> contextlib.AbstractContextManager[object]:
@@ -302,13 +305,13 @@ def progress_dropped() -> contextlib.AbstractContextManager[object]:
 
 def member_never_planned() -> contextlib.AbstractContextManager[object]:
     """One member never has a contribution to offer."""
-    original, hosts = NodeMergeHost.contribute, set()
+    original, hosts = Contributions.contribute, set()
 
-    async def contribute(host: NodeMergeHost, *args: Any, **keys: Any) -> Any:
-        hosts.add(host.local)
-        return None if len(hosts) > 1 and host.local == max(hosts) else await original(host, *args, **keys)
+    async def contribute(host: Contributions, *args: Any, **keys: Any) -> Any:
+        hosts.add(host._local)
+        return None if len(hosts) > 1 and host._local == max(hosts) else await original(host, *args, **keys)
 
-    return patch.object(NodeMergeHost, "contribute", contribute)
+    return patch.object(Contributions, "contribute", contribute)
 
 
 def old_checkpoints_deleted_first() -> contextlib.AbstractContextManager[object]:

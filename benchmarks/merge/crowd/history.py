@@ -101,7 +101,7 @@ class History:
         host = node.mode.merge_host
         member = self.members[machine.peer] = Member(machine.number, host, trio.current_time())
         _hook(trainer_of(node).learner.run_slice).after(partial(self._stepped, member))
-        _hook(host.contribute).after(partial(self._offered, member))
+        _hook(host.contributions.contribute).after(partial(self._offered, member))
         _hook(host.adopted).after(partial(self._adopted, member))
         _hook(node.mode.merger.chain.add).after(self._committed)
         _hook(machine.disk.write_atomic).after(self._written)

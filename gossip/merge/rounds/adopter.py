@@ -81,7 +81,9 @@ class Adopter:
     @property
     def problem(self) -> str:
         """User-facing reason why the head cannot be adopted. A retry may take an hour, so progress ends it."""
-        has_resumed = self._is_download_running and self._host.bytes_fetched() > self._fetched_at_failure
+        has_resumed = (
+            self._is_download_running and self._host.blobs.bytes_fetched() > self._fetched_at_failure
+        )
         return "" if has_resumed else self.failure
 
     @property
@@ -197,7 +199,7 @@ class Adopter:
 
     def _note_failure(self, error: GossamerError | OSError) -> None:
         height = self._chain.current_round.height - 1
-        self._fetched_at_failure = self._host.bytes_fetched()
+        self._fetched_at_failure = self._host.blobs.bytes_fetched()
         self.failure = f"merge {height} is committed but cannot be applied: {error}"
         if self.is_catching_up:
             self.failure += (

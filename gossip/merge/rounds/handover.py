@@ -116,7 +116,7 @@ class HeldInputs:
         self._merges_left[author], merges = math.inf, 0
         try:
             for peer in (*evicted, author):
-                await self._host.release_held(peer)
+                await self._host.blobs.release_held(peer)
             for error in (await run_transfers(inputs, partial(self._fetch, author))).values():
                 raise error
             merges = HELD_MERGES
@@ -125,7 +125,7 @@ class HeldInputs:
 
     async def _fetch(self, author: PeerId, ref: BlobRef) -> None:
         await self._sources.fetch(ref, [author], self._timeout_s)
-        self._host.pin_held(author, ref)
+        self._host.blobs.pin_held(author, ref)
 
     def decided(self, record: MergeRecord) -> None:
         merged = {contribution.peer for contribution in record.contributors}

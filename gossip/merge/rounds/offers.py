@@ -50,7 +50,9 @@ class Offers:
             self._encoded_s = trio.current_time()
         if handover.inputs is not None and not (handover.holder or handover.has_failed):
             return None
-        contribution = await self._host.contribute(round_.parent, moved, self._policy.precision(point))
+        contribution = await self._host.contributions.contribute(
+            round_.parent, moved, self._policy.precision(point)
+        )
         if contribution is None or not self._shape.rules.spares_slow_links:
             return contribution
         holder = handover.holder if contribution.inputs == handover.inputs else None
@@ -74,12 +76,12 @@ class Offers:
 
     async def _drop_obsolete(self) -> None:
         """End a handover whose inputs the host has dropped, and drop inputs whose handover has ended."""
-        if self._handover.inputs != self._host.inputs_set_aside:
+        if self._handover.inputs != self._host.contributions.inputs_set_aside:
             self._handover.end()
-            await self._host.drop_set_aside()
+            await self._host.contributions.drop_set_aside()
 
     async def _hand_over(self) -> None:
-        if (inputs := await self._host.set_aside()) is not None:
+        if (inputs := await self._host.contributions.set_aside()) is not None:
             self._encoded_s = trio.current_time()
             self._handover.begin(inputs)
 

@@ -201,7 +201,7 @@ class AllReduce:
                 )
         await self.obtain(record, holders, timeout_s, may_lack_updates=is_repeated)
         for partition in record.moved:
-            await self._host.check_result(record.parent, partition, record.results[partition])
+            await self._host.sums.check_result(record.parent, partition, record.results[partition])
 
     async def inspect(self, record: MergeRecord, timeout_s: float) -> dict[int, GossamerError]:
         """Fetch and validate the results of ``record``, and return the error of each partition that fails.
@@ -211,7 +211,7 @@ class AllReduce:
         faults = await self._obtain_from_owners(record, timeout_s)
 
         async def check(partition: int) -> None:
-            await self._host.check_result(record.parent, partition, record.results[partition])
+            await self._host.sums.check_result(record.parent, partition, record.results[partition])
 
         return faults | await run_transfers([p for p in record.moved if p not in faults], check)
 
@@ -321,7 +321,7 @@ class AllReduce:
         """Fetch and apply an update. Return its result, or None on a failure. Raises ResultRefused."""
         try:
             await self._sources.fetch(update, holders, math.inf, fallback, pushed=pushed)
-            return await self._host.apply_update(parent, partition, update)
+            return await self._host.sums.apply_update(parent, partition, update)
         except ResultRefused:
             raise
         except (GossamerError, OSError):
@@ -342,7 +342,9 @@ class AllReduce:
         async def sum_one(round_: MergeRound, partition: int) -> None:
             inputs, trust = self._inputs(round_, partition, contributors)
             try:
-                self._sums[keys[partition]] = await self._host.sum_partition(parent, partition, inputs, trust)
+                self._sums[keys[partition]] = await self._host.sums.sum_partition(
+                    parent, partition, inputs, trust
+                )
             except InputRefused as refused:
                 missing.add(refused.peer)
             except (GossamerError, OSError):

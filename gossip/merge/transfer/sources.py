@@ -90,8 +90,8 @@ class BlobSources:
         preferred = (self.well_placed(holders) if len(holders) > 1 else []) or holders
         rest = [peer for peer in (*holders, *fallback) if peer not in preferred]
         try:
-            await self._host.fetch(ref, preferred, timeout_s, volatile=volatile)
+            await self._host.blobs.fetch(ref, preferred, timeout_s, volatile=volatile)
         except GossamerError:
             if not rest:
                 raise
-            await self._host.fetch(ref, rest, timeout_s, volatile=volatile)
+            await self._host.blobs.fetch(ref, rest, timeout_s, volatile=volatile)

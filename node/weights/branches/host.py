@@ -175,7 +175,7 @@ class NodeBranchHost:
     async def _wait_loaded(self) -> None:
         """After a restart, the last merge's weights are needed to save them, or to tell them from later steps."""
         with trio.move_on_after(LOADING_S_MAX):
-            while self._host.is_recovering:  # noqa: ASYNC110
+            while self._host.held.is_recovering:  # noqa: ASYNC110
                 await trio.sleep(POLL_S)
 
     def _tokens_lost(

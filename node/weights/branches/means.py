@@ -57,7 +57,9 @@ class BranchMeans:
         owner = await self._pin_owner(b"".join(ref.root[:4] for ref in results))
         others = [peer for peer in dict.fromkeys(holders) if peer != self._host.local]
         for partition, ref in enumerate(results):
-            await self._host.fetch(ref, others, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False)
+            await self._host.blobs.fetch(
+                ref, others, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
+            )
             self._store.pin(ref, owner)
             await self._read(partition, ref)
 

@@ -53,7 +53,7 @@ class SlowLink:
             await trio.sleep(min(max(SAMPLE_S_MIN, interval_s / 2), SAMPLE_S_MAX))
             if self._is_behind():
                 self._samples.append(
-                    Sample(trio.current_time(), self._host.bytes_fetched(), self._merger.head_height)
+                    Sample(trio.current_time(), self._host.blobs.bytes_fetched(), self._merger.head_height)
                 )
             else:
                 self._samples.clear()

@@ -86,7 +86,7 @@ class MergeTracker:
     @property
     def arrival(self) -> WeightsDownload | None:
         """The download progress of the merge being adopted, or None if there is no download."""
-        return self._host.download_progress(self._merger.downloading)
+        return self._host.blobs.download_progress(self._merger.downloading)
 
     @property
     def waiting(self) -> str:
@@ -163,7 +163,7 @@ class MergeTracker:
         return committed is None or (self.last is not None and self.last.record == self._merger.head.hex())
 
     def serves_catch_up(self, interval_s: float) -> bool:
-        return self._host.serves_catch_up(interval_s)
+        return self._host.blobs.serves_catch_up(interval_s)
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         """Start a global merge at once and wait for its commit. Raises GossamerError when none comes in time."""

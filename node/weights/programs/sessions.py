@@ -214,7 +214,7 @@ class ProgramSessions:
             await node.wait_for_release()
             await self._catch_up(program)
         if not trainer.has_weights:
-            await self._host.discard_progress()
+            await self._host.live.discard_progress()
         trainer.step = step
         node.stepped_s = trio.current_time()
         self._set_phase("training")
@@ -304,12 +304,12 @@ class ProgramSessions:
 
     async def _end_together(self, program: Program, leave: Leave) -> GossamerError | None:
         """Give the program the others' last merge, unless they train for so long that it may forget its data."""
-        await self._host.discard_progress()
+        await self._host.live.discard_progress()
         closing = self._host.progress.based_on
         await self._detach()
         failure = await self._wait_for_others(program, leave)
         if self._host.progress.based_on != closing and not isinstance(failure, OthersContinue):
-            await self._host.discard_progress()
+            await self._host.live.discard_progress()
             try:
                 await trio.to_thread.run_sync(self._trainer.attach, program.link)
             except GossamerError as error:
@@ -373,7 +373,7 @@ class ProgramSessions:
         self._set_phase("idle")
         if not self._trainer.has_weights:
             log.warning("the program has ended without leaving: continuing from the last merge")
-            await self._host.discard_progress()
+            await self._host.live.discard_progress()
         elif self._host.has_unmerged_progress and not self._node.is_stopping:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._cancel_on_arrival, nursery.cancel_scope)

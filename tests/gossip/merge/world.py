@@ -71,6 +71,7 @@ class IntegerHost:
 
     inputs_set_aside = None
     downloaded = None
+    contributions = sums = blobs = property(lambda self: self)
 
     def __init__(self, member: Member) -> None:
         self.member = member

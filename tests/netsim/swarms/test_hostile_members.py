@@ -103,13 +103,13 @@ async def test_repeatedly_excluded_member_resets_to_the_global_weights(
 
         monkeypatch.setattr(MergeValues, "_compute_sum", reject_slow_member)
         progress_retained: list[bool] = []
-        rebase = slow.mode.merge_host.rebase
+        rebase = slow.mode.merge_host.live.rebase
 
         def observe_rebase(plan, merge):
             progress_retained.append(plan.base is not None)
             rebase(plan, merge)
 
-        slow.mode.merge_host.rebase = observe_rebase
+        slow.mode.merge_host.live.rebase = observe_rebase
         await until(lambda: len(progress_retained) >= 6, seconds=60)
         assert progress_retained[:6] == [True, True, True, False, True, True]
         assert not any(node.contact.reputation.is_banned(slow.contact.local) for node in nodes)

@@ -25,7 +25,7 @@ Weights = dict[int, dict[str, int]]
 def capture_weights(node: WeightsNode, weights: Weights) -> None:
     """Store in ``weights``, by height, the averaging weights that ``node`` uses."""
     host = node.mode.merge_host
-    original = host.sum_partition
+    original = host.sums.sum_partition
 
     async def sum_partition(
         parent: bytes, partition: int, inputs: Sequence[tuple[PeerId, BlobRef, int]], trust
@@ -33,7 +33,7 @@ def capture_weights(node: WeightsNode, weights: Weights) -> None:
         weights[node.mode.merger.head_height + 1] = {peer: weight for peer, _, weight in inputs}
         return await original(parent, partition, inputs, trust)
 
-    host.sum_partition = sum_partition  # type: ignore[method-assign, assignment]
+    host.sums.sum_partition = sum_partition  # type: ignore[method-assign, assignment]
 
 
 async def wait_for_merge(node: WeightsNode, height: int) -> None:

@@ -28,13 +28,13 @@ def momentum_of(node):
 def misreporting(dispersion):
     def corrupt(node):
         host = node.mode.merge_host
-        honest = host.sum_partition
+        honest = host.sums.sum_partition
 
         async def sum_partition(*arguments):
             result = await honest(*arguments)
             return replace(result, verdict=replace(result.verdict, dispersion=dispersion))
 
-        host.sum_partition = sum_partition
+        host.sums.sum_partition = sum_partition
 
     return corrupt
 

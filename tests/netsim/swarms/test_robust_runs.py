@@ -144,7 +144,7 @@ def test_a_live_member_keeps_its_vote_without_contributing_and_a_dead_one_loses_
     async def script(world):
         nodes = await start(world)
         await merges(nodes, 2)
-        nodes[3].mode.merge_host.contribute = nothing
+        nodes[3].mode.merge_host.contributions.contribute = nothing
         await merges(nodes, 6)
         assert (len(head(nodes[0]).contributors), len(head(nodes[0]).roster)) == (3, 4)
         world.kill(3)
@@ -333,7 +333,7 @@ def test_a_member_may_be_far_ahead_in_the_merge_after_a_rollback():
 def ruining_sums(node):
     """Replace every sum after the twelfth merge by a large one, which passes the checks of magnitude."""
     host = node.mode.merge_host
-    honest = host.sum_partition
+    honest = host.sums.sum_partition
 
     async def sum_partition(parent, partition, inputs, trust):
         result = await honest(parent, partition, inputs, trust)
@@ -344,10 +344,10 @@ def ruining_sums(node):
         )
         update = await node.store.put(data, volatile=True)
         return msgspec.structs.replace(
-            result, update=update, blob=await host.apply_update(parent, partition, update)
+            result, update=update, blob=await host.sums.apply_update(parent, partition, update)
         )
 
-    host.sum_partition = sum_partition
+    host.sums.sum_partition = sum_partition
 
 
 def test_members_vote_down_a_merge_that_worsens_their_loss():

@@ -104,7 +104,7 @@ def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(contribute
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
         if not contributes:
-            override(first.mode.merge_host.contribute, offer_nothing)
+            override(first.mode.merge_host.contributions.contribute, offer_nothing)
         assert len((await second.mode.merges.wait_reported(2)).contributors) == 1 + contributes
         await trio.sleep(3)
         await first.mode.checkpointer.take()
@@ -146,7 +146,7 @@ def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_i
         await first.mode.checkpointer.take()
         override(first.mode.merges.remember, nothing)
         assert (await first.mode.merges.wait_reported(2)).contributed
-        override(first.mode.merge_host.contribute, nothing)
+        override(first.mode.merge_host.contributions.contribute, nothing)
         await first.mode.merges.wait_reported(4)
         await first.mode.checkpointer.take()
         merged = first.mode.merge_host.progress.settled

@@ -236,7 +236,7 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
         world.kill(3)
         await nodes[0].mode.merges.merge_now(120)
         late = await world.start(3, bootstrap=0)
-        fetch, slowed = late.mode.merge_host.fetch, []
+        fetch, slowed = late.mode.merge_host.blobs.fetch, []
 
         async def slow_fetch(
             ref: BlobRef, holders: Sequence[PeerId], timeout_s: float, *, volatile: bool
@@ -246,7 +246,7 @@ async def test_slow_recovery_of_old_global_weights_does_not_replace_newer_ones(
                 await trio.sleep(20)
             await fetch(ref, holders, timeout_s, volatile=volatile)
 
-        late.mode.merge_host.fetch = slow_fetch
+        late.mode.merge_host.blobs.fetch = slow_fetch
         await until(lambda: late.mode.merger.head_height >= 2, seconds=15)
         assert slowed
         await trio.sleep(60)

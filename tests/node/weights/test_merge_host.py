@@ -189,8 +189,8 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
     node = Node(1.0)
     last = await merge_without_us(node, GENESIS, 1, global_weights=5.0)
     head = record_hash(last.record)
-    node.host._recovery_failed = recovery_failed
-    ours = await node.host.contribute(head, [0], Precision.USUAL)
+    node.host.held.recovery_failed = recovery_failed
+    ours = await node.host.contributions.contribute(head, [0], Precision.USUAL)
     assert (ours is not None) == recovery_failed
     await node.host.recover(last, head, rebase=True)
     assert node.learner.live[0] == 5.0
@@ -214,7 +214,7 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
 
     node.values.check = check
     for partition in range(2):
-        await node.host.check_result(GENESIS, partition, None)
+        await node.host.sums.check_result(GENESIS, partition, None)
     assert references == [[*range(100)], [*range(100, VALUES)]]
 
 
@@ -224,7 +224,7 @@ async def test_late_contribution_leaves_nothing_pinned(autojump_clock):
     offers = []
 
     async def contribute() -> None:
-        offers.append(await node.host.contribute(GENESIS, [0], Precision.USUAL))
+        offers.append(await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL))
 
     async with trio.open_nursery() as nursery, node.workers.train:
         nursery.start_soon(contribute)
@@ -306,7 +306,7 @@ async def test_tokens_of_missed_merges_add_to_the_next_weight(autojump_clock):
     node.learner.tokens = node.trainer.tokens = 0
     for height in (1, 2, 3):
         node.trainer.tokens += 100
-        ours = await node.host.contribute(parent, [0], Precision.USUAL)
+        ours = await node.host.contributions.contribute(parent, [0], Precision.USUAL)
         weights.append(ours.weight)
         merge = await merge_without_us(node, parent, height, global_weights=0.0)
         await adopt_left_out(node, merge)
@@ -344,12 +344,12 @@ async def test_only_the_latest_sums_of_a_round_are_cached(autojump_clock):
 async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock):
     node = Node(1.0, updates=OuterOptimizer(UPDATE_CODECS["nf2"], 0.7, 0.9))
     before, made = weakref.ref(node.host.state.partition(0).global_weights), []
-    await node.host.contribute(GENESIS, [0], Precision.USUAL)
+    await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
     for way in (-0.25, -0.5):
         update = await node.store.put(
             node.values.recipe.outer.optimizer.codec.encode(filled(way)), volatile=True
         )
-        made.append(await node.host.apply_update(GENESIS, 0, update))
+        made.append(await node.host.sums.apply_update(GENESIS, 0, update))
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
     await adopt_left_out(node, committed(GENESIS, 1, theirs, made[-1], [update]))
     assert [*map(node.store.holds, made)] == [False, True]
@@ -381,22 +381,22 @@ async def test_a_large_update_is_written_while_it_is_applied(has_space, monkeypa
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     update, wrong = [await node.store.put(data, volatile=True) for data in (FP32.encode(filled(0.5)), b"x")]
     node.store.pin(wrong, "test")
-    assert node.store.holds(await node.host.apply_update(GENESIS, 0, update))
+    assert node.store.holds(await node.host.sums.apply_update(GENESIS, 0, update))
     assert (path_of(update) in disk.files_in("shards")) == has_space
     with pytest.raises(ResultRefused):
-        await node.host.apply_update(GENESIS, 0, wrong)
+        await node.host.sums.apply_update(GENESIS, 0, wrong)
 
 
 async def test_large_model_is_encoded_without_a_snapshot_and_loses_no_step(autojump_clock, monkeypatch):
     monkeypatch.setattr("gossamer.common.size_policy.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.trainer.copy = node.trainer.peek = None  # A call would fail.
-    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
+    ours = await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
-    assert await node.host.contribute(GENESIS, [0], Precision.USUAL) == ours, (
+    assert await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL) == ours, (
         "a second attempt gets the same contribution"
     )
-    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    result = await node.host.sums.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])
     await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
     assert torch.allclose(node.host.global_weights, filled(1.0))
@@ -411,7 +411,7 @@ async def test_large_model_whose_weights_are_unavailable_is_not_counted_as_left_
     node = Node(1.0, updates=OuterOptimizer(NF2(), 1.0, 0.0))
     node.trainer.use_weights = Mock(side_effect=WeightsUnavailable("the program is not taking steps"))
     with pytest.raises(WeightsUnavailable):
-        await node.host.contribute(GENESIS, [0], Precision.USUAL)
+        await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
     await adopt_left_out(node, await merge_without_us(node, GENESIS, 1, global_weights=0.5))
     assert node.host.progress.merges_missed == 0
     assert node.learner.live[0] == 1.5
@@ -427,7 +427,7 @@ async def test_large_model_takes_a_snapshot_for_uncompressed_and_final_merges(
     monkeypatch.setattr("gossamer.common.size_policy.SNAPSHOT_VALUES_MAX", 0)
     node = Node(1.0, updates=updates)
     node.trainer.step = step
-    await node.host.contribute(GENESIS, [0], Precision.USUAL)
+    await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
     node.learner.live += 0.25
     assert torch.equal(node.host.progress.pending[GENESIS].values, filled(1.0))
 
@@ -439,7 +439,7 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
     parent, merges = GENESIS, []
     for height in (1, 2):
         update = await node.store.put(FP32.encode(filled(-0.5 * height)), volatile=True)
-        result = await node.host.apply_update(parent, 0, update)
+        result = await node.host.sums.apply_update(parent, 0, update)
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         merges.append(committed(parent, height, theirs, result, [update]))
         await node.host.persist_results(merges[-1].record)
@@ -466,7 +466,7 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
     head, known, results = GENESIS, {}, []
     for height in range(1, merges + 1):
         update = await node.store.put(FP32.encode(filled(-0.5 * height)), volatile=True)
-        results.append(await node.host.apply_update(head, 0, update))
+        results.append(await node.host.sums.apply_update(head, 0, update))
         theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
         last = committed(head, height, theirs, results[-1], [update])
         await node.host.persist_results(last.record)
@@ -527,8 +527,8 @@ async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_i
         rebase(changes.setdefault(change.merge, filled(0.0)), global_weights, base)
 
     node.trainer._limit, node.trainer.prepare = 100, prepare
-    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
-    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    ours = await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
+    result = await node.host.sums.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])
     contributors = merge.record.contributors
     contributors.append(
@@ -545,17 +545,17 @@ async def test_accepting_a_merge_prepares_the_change_that_adopting_it_makes(is_i
 
 async def test_a_contribution_is_not_subtracted_from_weights_that_were_reset_since(autojump_clock):
     node = Node(1.0, updates=OuterOptimizer(NF2(), 0.5, 0.0))
-    ours = await node.host.contribute(GENESIS, [0], Precision.USUAL)
-    result = await node.host.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
+    ours = await node.host.contributions.contribute(GENESIS, [0], Precision.USUAL)
+    result = await node.host.sums.sum_partition(GENESIS, 0, [(OURS, ours.inputs[0], ours.weight)])
     merge = committed(GENESIS, 1, ours, result.blob, [result.update])
-    await node.host.discard_progress()
+    await node.host.live.discard_progress()
     await node.host.adopt(merge, record_hash(merge.record), True, due_s=None)
     assert torch.equal(node.learner.live, node.host.global_weights)
 
 
 async def merge_once(node, height):
     update = await node.store.put(FP32.encode(filled(-0.01 * height)))
-    result = await node.host.apply_update(node.host.head, 0, update)
+    result = await node.host.sums.apply_update(node.host.head, 0, update)
     theirs = Contribution(peer=OTHER, weight=100, moved=[0], inputs=[update])
     merge = committed(node.host.head, height, theirs, result, [update])
     await adopt_left_out(node, merge)
@@ -571,11 +571,11 @@ async def test_an_old_result_stays_only_while_it_is_read_even_in_a_crowded_store
         await node.store.chunk(wanted, 0)
         await merge_once(node, height)
     await trio.sleep(20)
-    assert node.host.serves_catch_up(interval_s=300)
+    assert node.host.blobs.serves_catch_up(interval_s=300)
     await trio.sleep(IN_DEMAND_S)
     await merge_once(node, 12)
     assert not node.store.holds(wanted)
-    assert not node.host.serves_catch_up(interval_s=300)
+    assert not node.host.blobs.serves_catch_up(interval_s=300)
 
 
 async def test_a_downloaded_partition_follows_the_updates_and_is_seldom_written(autojump_clock):
