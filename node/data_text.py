@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossamer.common.formatting import format_bytes
-from gossamer.training.data.kinds import WANTED
+from gossamer.training.data.loading.kinds import WANTED
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec

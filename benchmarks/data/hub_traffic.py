@@ -16,7 +16,7 @@ from typing import Any, NamedTuple
 
 import numpy as np
 
-from gossamer.training.data.remote import RemoteData, RemoteFile
+from gossamer.training.data.files.remote import RemoteData, RemoteFile
 from gossamer.training.data.shards.layout import ShardLayout
 from gossamer.training.data.shards.sources import remote_sources
 from gossamer.training.data.shards.store import BYTES_MAX

@@ -26,11 +26,11 @@ from typing import NamedTuple, NoReturn
 
 import structlog
 
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadProgress, ReadReport
 from gossamer.training.data.reading_rules import CURRENT_RULES
-from gossamer.training.data.user_data import UserData
 
 CASES = {"jsonl": "sharegpt.jsonl", "json": "alpaca.json", "csv": "sheet.csv", "tokens": "completions.jsonl"}
 QUESTION_CHARACTERS, ANSWER_CHARACTERS = 200, 600

@@ -22,9 +22,9 @@ from pathlib import Path
 import structlog
 import torch
 
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.remote import RemoteData, RemoteFile
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.files.remote import RemoteData, RemoteFile
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields

@@ -21,7 +21,7 @@ import trio
 from benchmarks.merge.duration import swarm_of
 from benchmarks.merge.process_usage import MemoryPeaks, peak_memory
 from gossamer.cli.testnet.node_process import NodeProcess
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import GptSpec

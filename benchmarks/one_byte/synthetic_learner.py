@@ -13,8 +13,8 @@ import torch
 from blake3 import blake3
 from torch import Tensor, nn
 
-from gossamer.training.data.overlap import NO_OVERLAP
-from gossamer.training.data.windows import Batch
+from gossamer.training.data.batches.windows import Batch
+from gossamer.training.data.splits.overlap import NO_OVERLAP
 from gossamer.training.inner.tasks import TaskError
 from gossamer.training.one_byte.learner import OneByteLearner
 from gossamer.training.spec.run_spec import RunSpec

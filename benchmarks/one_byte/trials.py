@@ -31,7 +31,7 @@ from torch.nn import functional as F
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.world import open_world
 from gossamer.node.one_byte.applied_probes import AppliedProbes
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.models.formats.base_weights import base_to_bytes
 from gossamer.training.one_byte.byte_code import SIZE_MAX

@@ -14,7 +14,7 @@ import torch
 from torch import Tensor
 
 from gossamer.node.weights.branches.means import BranchLosses, choose
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.spec.recipe_rules import LATEST

@@ -23,7 +23,7 @@ import msgspec
 import torch
 
 from gossamer.training.codecs.registry import WEIGHT_CODECS
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.outer.mixing import check_peer_values, mix

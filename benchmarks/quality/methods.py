@@ -38,7 +38,7 @@ from benchmarks.quality.swarms import swarm
 from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state
 from benchmarks.sim.experiments import as_markdown
 from benchmarks.stored_results import ResultStore, StoredRow, probe_digest
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.spec.run_spec import canonical_bytes
 
 PLOTS = Path("build/quality")

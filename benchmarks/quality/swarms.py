@@ -12,7 +12,7 @@ import torch
 from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S, STEP_S, Trial, TrialResult, trainer_of
 from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, StartCheckpoint, train_swarm
 from gossamer.netsim.world.signer import machine_peer
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 
 LOCALS_EXAMINED = 3
 """The number of nodes whose local models are evaluated."""

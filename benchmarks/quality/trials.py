@@ -13,7 +13,7 @@ from typing import TypeVar
 import msgspec
 from torch.nn import functional as F
 
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import RunSpec, run_id

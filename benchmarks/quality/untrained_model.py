@@ -13,7 +13,7 @@ import torch
 import transformers
 from tokenizers import Tokenizer, decoders, models, pre_tokenizers, trainers
 
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 
 
 class Shape(NamedTuple):

@@ -24,7 +24,7 @@ from benchmarks.quality.spec import base_spec
 from benchmarks.quality.trials import Trial, trainers
 from benchmarks.sim.experiments import as_markdown
 from gossamer.training.codecs.registry import WEIGHT_CODECS
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.outer.averaging import weighted_average
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MixingRuleName

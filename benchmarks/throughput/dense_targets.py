@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 
 

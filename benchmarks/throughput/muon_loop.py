@@ -9,7 +9,7 @@ import torch
 import transformers
 
 from benchmarks.throughput.dense_targets import with_dense_targets
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import MuonSpec

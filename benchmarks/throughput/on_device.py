@@ -29,8 +29,8 @@ from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.windows import Batch
+from gossamer.training.data.batches.windows import Batch
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.memory_plan import MemoryPlan

@@ -30,8 +30,8 @@ from benchmarks.quality import python_questions
 from gossamer.node.daemon.control.socket import ControlError, NoDaemon, call
 from gossamer.node.home.folder import Home
 from gossamer.node.status import NodeStatus
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.defaults import CPU_TOKENS_PER_STEP, fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec

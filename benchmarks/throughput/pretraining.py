@@ -29,7 +29,7 @@ from benchmarks.throughput.muon_loop import MuonLoop
 from benchmarks.throughput.random_llama import SMOLLM2_135M, write_llama, write_text
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.heap import keep_freed_memory, use_large_pages
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import member_task
 from gossamer.training.inner.trainer import Trainer

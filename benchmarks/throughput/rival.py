@@ -31,8 +31,8 @@ from benchmarks.throughput.rival_job import WARM_UP_STEPS, Job, Measurement, Row
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults

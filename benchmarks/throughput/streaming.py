@@ -29,7 +29,7 @@ from benchmarks.throughput.random_llama import LlamaShape, write_llama, write_te
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer

@@ -24,7 +24,7 @@ from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 
 if TYPE_CHECKING:
-    from gossamer.training.data.location import DataLocation
+    from gossamer.training.data.loading.location import DataLocation
     from gossamer.training.models.pretrained import Pretrained
     from gossamer.training.spec.run_spec import RunSpec
 

@@ -5,7 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
-from gossamer.training.data.columns import COLUMNS_HELP
+from gossamer.training.data.parsing.columns import COLUMNS_HELP
 
 TUNING_PANEL = "New run"
 FULL_HELP = (

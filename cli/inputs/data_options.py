@@ -13,7 +13,7 @@ import typer
 
 from gossamer.cli.common import CommandContext, parse_path
 from gossamer.node.planning.request import DataUsage, Mix
-from gossamer.training.data.columns import COLUMNS_HELP, NO_COLUMNS, Columns
+from gossamer.training.data.parsing.columns import COLUMNS_HELP, NO_COLUMNS, Columns
 from gossamer.training.spec.sections import (
     HELD_OUT_SHARE_MAX,
 )

@@ -15,7 +15,7 @@ from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.data_options import ColumnsOption
 from gossamer.node.home.config import ConfigError, NodeConfig
 from gossamer.node.home.config_file import load_config
-from gossamer.training.data.columns import Columns
+from gossamer.training.data.parsing.columns import Columns
 
 DeviceOption = Annotated[
     str | None,

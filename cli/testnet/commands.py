@@ -39,7 +39,7 @@ from gossamer.node.planning.data_files import (
     locate_data,
     resolve_data_path,
 )
-from gossamer.training.data.columns import Columns
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.sections import JsonlDataSpec
 

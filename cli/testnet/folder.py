@@ -31,7 +31,7 @@ from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.planning.length import find_local_model
 from gossamer.node.runs.subspace_files import copy_subspace
-from gossamer.training.data.columns import NO_COLUMNS, Columns
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.placement import measure_gpus
 from gossamer.training.inner.workload import workload_of

@@ -26,7 +26,7 @@ from gossamer.node.home.creation import prepare_home
 from gossamer.node.home.folder import Home
 from gossamer.node.params import Params
 from gossamer.node.status import NodeStatus
-from gossamer.training.data.columns import NO_COLUMNS
+from gossamer.training.data.parsing.columns import NO_COLUMNS
 
 STATUS_TIMEOUT_S = 10.0
 WORK_S_MAX = 3600.0

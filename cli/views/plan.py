@@ -19,7 +19,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.time_remaining import sequences_per_step
-from gossamer.training.data.columns import Columns
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, is_pretraining

@@ -18,8 +18,8 @@ from gossamer.netsim.plan.registry import ScenarioError
 from gossamer.netsim.scenario import LearnerSpec, Scenario
 from gossamer.netsim.world.marks import MarkRegistry
 from gossamer.netsim.world.world import LearnerFactory, SimMachine, text_learners
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.labelled import LabelledData
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.labelled import LabelledData
 from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.models import MlpSpec

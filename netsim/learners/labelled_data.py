@@ -15,8 +15,8 @@ import numpy as np
 from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.corpus import DataError
-from gossamer.training.data.labelled import Examples, LabelledData
+from gossamer.training.data.batches.corpus import DataError
+from gossamer.training.data.batches.labelled import Examples, LabelledData
 
 
 @functools.cache

@@ -28,7 +28,7 @@ from gossamer.node.base.random_base import spec_with_random_base
 from gossamer.node.downloads import hub
 from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec

@@ -40,7 +40,7 @@ from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.node.weights.supervisor import supervise
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.one_byte.learner import ProbeLearner

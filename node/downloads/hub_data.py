@@ -317,7 +317,7 @@ def _library() -> Any:
 
 def _choose_splits(name: HubName, splits: Collection[str]) -> dict[str, str]:
     """Return the splits to train on, to hold out and to leave out, by the name of the folder they belong in."""
-    from gossamer.training.data.named_splits import label_of
+    from gossamer.training.data.splits.named_splits import label_of
 
     labels = {split: label_of(split) for split in splits}
     trainable = [split for split, label in labels.items() if label and label.split == "train"]

@@ -54,8 +54,8 @@ def _as_text(value: object) -> str:
 
 def write_rows(rows: Iterable[Mapping[str, object]], count: int, path: Path) -> None:
     """Write up to ``count`` rows as JSON Lines. Raises DiskFull as soon as it is clear that they will not fit."""
+    from gossamer.training.data.parsing.structured_files import without_nulls
     from gossamer.training.data.read_report import ReadProgress
-    from gossamer.training.data.structured_files import without_nulls
 
     path.parent.mkdir(parents=True)
     progress = ReadProgress("downloading the slice")

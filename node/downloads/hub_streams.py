@@ -26,11 +26,11 @@ from gossamer.node.downloads.hub_data import (
     local_data,
     log_unused,
 )
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.notes import read_note, write_note
-from gossamer.training.data.remote import DataUnavailable, RemoteData, RemoteFile
+from gossamer.training.data.files.notes import read_note, write_note
+from gossamer.training.data.files.remote import DataUnavailable, RemoteData, RemoteFile
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.structured_files import format_of
 from gossamer.training.data.shards import documents
-from gossamer.training.data.structured_files import format_of
 from gossamer.training.spec.shared_data import SHARED_BYTES_MAX
 
 SUFFIX = ".hub-listing"

@@ -21,7 +21,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.presence.names import check_display_name
 from gossamer.node.hours import ALWAYS, Hours
-from gossamer.training.data.columns import COLUMNS_HELP, Columns
+from gossamer.training.data.parsing.columns import COLUMNS_HELP, Columns
 
 
 class ConfigError(GossamerError):

@@ -30,8 +30,8 @@ from gossamer.node.planning.shared_data import DataToShare, stored_location, wit
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.runs.stored_run import StoredRun
-from gossamer.training.data.columns import Columns
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining

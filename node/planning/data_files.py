@@ -17,7 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.columns import NO_COLUMNS, Columns
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.sections import (
     DataSpec,
@@ -29,7 +29,7 @@ from gossamer.training.spec.sections import (
 if TYPE_CHECKING:
     from gossamer.node.planning.length_sample import LengthSample
     from gossamer.training.data.documents import Document
-    from gossamer.training.data.location import DataLocation
+    from gossamer.training.data.loading.location import DataLocation
     from gossamer.training.spec.run_spec import RunSpec
 
 COUNTED_MAX = 100_000
@@ -90,10 +90,10 @@ def inspect_location(location: DataLocation, name: Path | None = None) -> DataSu
     """Like ``inspect_data``, for data that is on this machine. ``name`` is what the user called it."""
     from gossamer.node.planning.length_sample import LengthSample
     from gossamer.training.data.documents import DataError
+    from gossamer.training.data.loading.user_data import UserData
     from gossamer.training.data.read_report import ReadReport, printable_name
     from gossamer.training.data.reading_rules import CURRENT_RULES
     from gossamer.training.data.shards.documents import is_sharded
-    from gossamer.training.data.user_data import UserData
 
     path = name or location.path
     assert path is not None
@@ -164,11 +164,11 @@ def _inspect_sample(source: Literal["text", "jsonl"], location: DataLocation, na
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
     """Return the ``data.source`` that suits most bytes at ``location``, ignoring media and markup. Raises DataError."""
-    from gossamer.training.data.encodings import begins_like_text
-    from gossamer.training.data.markup import markup_files
+    from gossamer.training.data.files.encodings import begins_like_text
+    from gossamer.training.data.files.markup import markup_files
+    from gossamer.training.data.files.text_files import find_files
+    from gossamer.training.data.parsing.structured_files import format_of
     from gossamer.training.data.read_report import ReadReport
-    from gossamer.training.data.structured_files import format_of
-    from gossamer.training.data.text_files import find_files
 
     if location.remote:
         return "jsonl" if format_of(location.remote.files[0].name) else "text"
@@ -190,7 +190,7 @@ def is_labelled_file(path: Path) -> bool:
 
 def labelled_run(name: str, path: Path) -> RunSpec:
     """Return a run spec that trains a classifier on the examples in ``path``. Raises DataError."""
-    from gossamer.training.data.npz_files import infer_model_sizes
+    from gossamer.training.data.batches.npz_files import infer_model_sizes
     from gossamer.training.spec.defaults import classifier_run
 
     inputs, classes = infer_model_sizes(path)

@@ -19,18 +19,18 @@ import msgspec
 from blake3 import blake3
 
 from gossamer.common.system.files import write_text
-from gossamer.training.data.columns import NO_COLUMNS
-from gossamer.training.data.corpus import standard_library
+from gossamer.training.data.batches.corpus import standard_library
+from gossamer.training.data.batches.labelled import LabelledData
 from gossamer.training.data.documents import Document, Encoder, Text, document_bytes
-from gossamer.training.data.held_out import HeldOutSize
-from gossamer.training.data.labelled import LabelledData
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.columns import NO_COLUMNS
+from gossamer.training.data.parsing.records import record_of
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.reading_rules import CURRENT_RULES
-from gossamer.training.data.records import record_of
 from gossamer.training.data.shards.documents import Source, is_sharded
 from gossamer.training.data.shards.sample import DataSample
-from gossamer.training.data.user_data import UserData
+from gossamer.training.data.splits.held_out import HeldOutSize
 from gossamer.training.inner.language_task import source_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec

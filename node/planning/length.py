@@ -22,7 +22,7 @@ from gossamer.node.planning.step_time import BRIEF, LocalModel, StepTime, effort
 from gossamer.node.time_remaining import evaluation_steps, sequences_per_step
 from gossamer.node.trainer.protocol import Failure
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec

@@ -13,10 +13,10 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import DataSummary, inspect_location, locate_data
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.shared_data import DataToShare
-from gossamer.training.data.columns import NO_COLUMNS
-from gossamer.training.data.location import DataLocation, MixedSource
+from gossamer.training.data.loading.location import DataLocation, MixedSource
+from gossamer.training.data.parsing.columns import NO_COLUMNS
+from gossamer.training.data.parsing.records import MissingColumn
 from gossamer.training.data.read_report import printable_name
-from gossamer.training.data.records import MissingColumn
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import LABEL_CHARACTERS_MAX, MixedSourceSpec
 

@@ -33,7 +33,7 @@ from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.step_time import LocalModel
 from gossamer.node.traffic import Traffic
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec

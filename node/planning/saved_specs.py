@@ -57,9 +57,9 @@ class _Note(msgspec.Struct, frozen=True):
 
 
 def _content(data: Path) -> str:
-    from gossamer.training.data.fingerprints import content_of
+    from gossamer.training.data.files.fingerprints import content_of
+    from gossamer.training.data.files.text_files import find_files
     from gossamer.training.data.read_report import ReadReport
-    from gossamer.training.data.text_files import find_files
 
     try:
         return content_of(find_files(data.expanduser(), None, ReadReport())).hex()

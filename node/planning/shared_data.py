@@ -16,7 +16,7 @@ from gossamer.node.shared_data.from_hub import HubCopy, with_name
 from gossamer.node.shared_data.location import is_downloaded, mixed_location, source_location
 from gossamer.node.shared_data.pinning import pin_files, select_files
 from gossamer.node.shared_data.streamed import section_of
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from gossamer.training.spec.shared_data import SharedDataSpec

@@ -12,7 +12,7 @@ from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.request import Hardware
 from gossamer.node.planning.step_time import SIZING, LocalModel, step_times
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory_plan import FitError

@@ -21,9 +21,9 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.base.execution_plan import measure_cost, plan_execution
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.epoch import SAMPLE_SPEC, sample_in, save_sample
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Text
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.speed import TIMED_CALLS_MIN, median_s
 from gossamer.training.inner.memory_plan import MemoryPlan

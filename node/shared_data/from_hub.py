@@ -25,8 +25,8 @@ from gossamer.node.downloads.hub_data import (
 from gossamer.node.downloads.hub_streams import readable_suffix
 from gossamer.node.shared_data.listing import is_hub_path
 from gossamer.node.shared_data.pinning import PinnedFiles, check_shareable, pin_files, select_files
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.structured_files import FORMATS
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.structured_files import FORMATS
 from gossamer.training.spec.shared_data import SharedDataSpec
 
 

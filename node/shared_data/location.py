@@ -7,7 +7,7 @@ from dataclasses import replace
 from pathlib import Path
 
 from gossamer.node.shared_data.streamed import streamed_location
-from gossamer.training.data.location import DataLocation, MixedSource
+from gossamer.training.data.loading.location import DataLocation, MixedSource
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from gossamer.training.tokens.run_rules import with_source_rules

@@ -8,7 +8,7 @@ from pathlib import Path
 
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.run_options import fixed_path
-from gossamer.training.data.notes import read_note, write_note
+from gossamer.training.data.files.notes import read_note, write_note
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 

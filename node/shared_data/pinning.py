@@ -15,13 +15,13 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.node.downloads.files import segment_hashes
 from gossamer.node.shared_data.listing import FILES_MAX, Format, ListedFile, Listing, Split
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.text_files import DataFile, unreadable
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.shards.sources import TEXT, usable_files
-from gossamer.training.data.structured_files import StructuredFiles, format_of
-from gossamer.training.data.text_files import DataFile, unreadable
-from gossamer.training.data.user_data import UserData
 from gossamer.training.spec.shared_data import SHARED_BYTES_MAX, SharedDataSpec
 
 log = structlog.get_logger()

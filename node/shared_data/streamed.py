@@ -7,7 +7,7 @@ import msgspec
 from gossamer.node.downloads.hub_data import HubDataError, find_files
 from gossamer.node.downloads.hub_streams import HubStream, listing_of
 from gossamer.node.shared_data.from_hub import name_in
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec.shared_data import LISTING_BYTES_MAX, SharedDataSpec
 
 

@@ -27,13 +27,13 @@ from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.node.trainer.resumed_plan import plan_resuming
-from gossamer.training.data.columns import Columns
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.remote import with_retries
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.remote import with_retries
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, is_sharded
 from gossamer.training.data.shards.sample import DataSample
-from gossamer.training.data.user_data import UserData
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of

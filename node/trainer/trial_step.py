@@ -21,7 +21,7 @@ from gossamer.common.system.files import write_text
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan

@@ -25,7 +25,7 @@ from benchmarks.quality.spec import base_spec
 from benchmarks.quality.swarms import swarm
 from benchmarks.quality.trials import Trial, TrialResult, alone, data_parallel, initial_state, trainers
 from benchmarks.stored_results import ResultStore
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.spec.models import GptSpec
 from gossamer.training.spec.run_spec import RunSpec
 from tests.netsim.world.text_runs import small_corpus

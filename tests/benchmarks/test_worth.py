@@ -18,7 +18,7 @@ from benchmarks.quality.worth.rows import ROWS, Row
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.quality.worth.workloads import CODE_14M, FULL, LONG, SCRATCH, miniature
 from gossamer.training.codecs.registry import UPDATE_CODECS
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.adapters.lora import add_adapters
 from gossamer.training.models.forward.packed_inputs import PackedInputs, take_packed_inputs

@@ -10,7 +10,7 @@ from typing import Any
 from gossamer.node.base.base import spec_based_on
 from gossamer.p2p.identity.advert import read_list
 from gossamer.p2p.identity.invite import Invite
-from gossamer.training.data.labelled import LabelledData
+from gossamer.training.data.batches.labelled import LabelledData
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 
 HERE = Path(__file__).parent

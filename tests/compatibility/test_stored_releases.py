@@ -51,7 +51,7 @@ from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.home.folder import Home
 from gossamer.node.model import chat_models
 from gossamer.node.runs.trained_precision import remember_precision, trained_precision
-from gossamer.training.data.notes import read_note, write_note
+from gossamer.training.data.files.notes import read_note, write_note
 from tests.compatibility.answers import missing_keys, shape
 from tests.process.single_node import running
 from tests.process.swarm import WAIT_S_MAX

@@ -11,7 +11,7 @@ import torch
 import trio
 
 from gossamer.node.base.base import spec_based_on
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan

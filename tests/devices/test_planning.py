@@ -11,7 +11,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.length import EVALUATIONS
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices import speed
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained

@@ -4,7 +4,7 @@ import pytest
 import torch
 
 from gossamer.cli.checks.accelerator import ERROR_MAX
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.self_test import self_test
 from gossamer.training.inner.trainer import Trainer

@@ -16,8 +16,8 @@ from gossamer.cli.main import main
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.runs.past_runs import past_runs
 from gossamer.node.shared_data.location import shared_location
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.shards import documents
-from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.shards.order import ShardOrder

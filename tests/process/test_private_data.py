@@ -16,7 +16,7 @@ from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.shared_data.pinning import pin_files, select_files
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, gossamer, until
 

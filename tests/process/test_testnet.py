@@ -17,7 +17,7 @@ from gossamer.cli.testnet.folder import supervisor_home
 from gossamer.cli.testnet.live_view import NodeRow
 from gossamer.cli.testnet.report import FinalReport
 from gossamer.node.home.folder import AlreadyRunning, Home
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import load_run_spec, run_id

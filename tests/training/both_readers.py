@@ -6,11 +6,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards.documents import ShardedData
-from gossamer.training.data.user_data import UserData
 
 
 def _whole(location, report):

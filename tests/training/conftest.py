@@ -9,8 +9,8 @@ import pytest
 import torch
 from hypothesis import settings
 
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.labelled import Examples, LabelledData
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id

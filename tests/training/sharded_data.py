@@ -12,11 +12,11 @@ import msgspec
 import pyarrow
 import pyarrow.parquet
 
-from gossamer.training.data.held_out import HeldOutSize
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards import documents, layout
 from gossamer.training.data.sharing import ReadingState, stripe_sizes
+from gossamer.training.data.splits.held_out import HeldOutSize
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.shards.reader import reader_of
 from tests.training.data_files import ByteEncoder

@@ -17,8 +17,8 @@ from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.prompts import ChatFormat, Prompt
 from gossamer.training.chat.sampling import Sampling
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage
-from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.tokens.dataset import PackedSequences
 
 QUESTIONS = 3

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.windows import sample_symbol
+from gossamer.training.data.batches.windows import sample_symbol
 
 
 @dataclass(frozen=True, slots=True)

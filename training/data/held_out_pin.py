@@ -11,8 +11,13 @@ from blake3 import blake3
 from msgspec import structs
 
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, document_bytes
-from gossamer.training.data.fingerprints import content_of
-from gossamer.training.data.held_out import (
+from gossamer.training.data.files.fingerprints import content_of
+from gossamer.training.data.files.notes import read_note, write_note
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.read_report import ReadProgress, ReadReport
+from gossamer.training.data.shards.documents import SEARCHED_SHARDS_MAX, ShardedData, Shards, Source
+from gossamer.training.data.splits.held_out import (
     WHOLE_CHARACTERS_MAX,
     HeldKeys,
     HeldOutSize,
@@ -20,12 +25,7 @@ from gossamer.training.data.held_out import (
     Split,
     passages_of,
 )
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.notes import read_note, write_note
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
-from gossamer.training.data.read_report import ReadProgress, ReadReport
-from gossamer.training.data.shards.documents import SEARCHED_SHARDS_MAX, ShardedData, Shards, Source
-from gossamer.training.data.user_data import UserData
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 
 PREFIX, INHERITED = "held-out-", "inherited"
 """The beginning of a pin's name, and the subfolder of the notes for those of the run that this one continues."""

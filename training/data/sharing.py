@@ -21,7 +21,7 @@ from blake3 import blake3
 from msgspec import Meta
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import random_integers
+from gossamer.training.data.batches.corpus import random_integers
 from gossamer.training.data.read_report import log
 
 Integers = NDArray[np.int64]

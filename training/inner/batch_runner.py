@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.common.out_of_memory import is_out_of_memory
-from gossamer.training.data.windows import Batch
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.devices.agreement import reason_of
 from gossamer.training.inner.compilation import Compilation
 from gossamer.training.inner.device_check import check_embeddings

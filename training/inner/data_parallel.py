@@ -20,7 +20,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.windows import Batch
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.trainer import Trainer

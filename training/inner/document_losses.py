@@ -11,8 +11,8 @@ from blake3 import blake3
 from torch import Tensor
 
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import require_held_out, target_losses
 from gossamer.training.inner.language_task import LanguageTask

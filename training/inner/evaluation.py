@@ -12,8 +12,8 @@ from msgspec import UNSET
 from torch import Tensor
 from torch.nn import functional as F
 
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.execution import micro_batches
 from gossamer.training.inner.learner import HeldOutSample
 from gossamer.training.inner.loss import logit_chunks, summed_loss

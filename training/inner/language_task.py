@@ -13,10 +13,10 @@ from numpy.typing import NDArray
 from torch import Tensor
 from torch.func import functional_call
 
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.overlap import Overlap
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
-from gossamer.training.data.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
+from gossamer.training.data.splits.overlap import Overlap
 from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained

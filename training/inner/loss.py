@@ -21,7 +21,7 @@ from torch import Tensor, nn
 from torch.func import functional_call
 from torch.nn import functional as F
 
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.forward.head_product import needs_parts
 from gossamer.training.models.forward.output_head import OutputHead

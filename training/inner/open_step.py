@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from torch import Tensor
 
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.sharing import ReadingState
-from gossamer.training.data.windows import Batch
 
 
 @dataclass(frozen=True, slots=True, eq=False)

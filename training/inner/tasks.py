@@ -17,14 +17,14 @@ from torch import Tensor, nn
 from torch.func import functional_call
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.corpus import Corpus, Symbols, TextBatches, held_out_windows
+from gossamer.training.data.batches.corpus import Corpus, Symbols, TextBatches, held_out_windows
+from gossamer.training.data.batches.labelled import Examples, LabelledBatches, LabelledData
+from gossamer.training.data.batches.windows import Batch, on_device, sample_symbol
 from gossamer.training.data.held_out_pin import with_pinned_held_out
-from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.sharing import Integers, Sequences
-from gossamer.training.data.windows import Batch, on_device, sample_symbol
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, first_rows, source_of

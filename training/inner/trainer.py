@@ -31,8 +31,8 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory, is_out_of_memory
 from gossamer.common.size_policy import SizePolicy
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.sharing import ReadingState, SharedReader
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.selection import resolve_device

@@ -23,7 +23,7 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss, held_out_sample

@@ -10,7 +10,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
 from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy

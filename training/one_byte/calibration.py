@@ -23,7 +23,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.one_byte.adapter_model import AdapterModel
 from gossamer.training.one_byte.subspace import BASIS_CODEC, Basis, pack_subspace
 

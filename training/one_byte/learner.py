@@ -21,7 +21,7 @@ from blake3 import blake3
 from safetensors.torch import save
 from torch import Tensor
 
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.loss import logit_chunks, summed_loss

@@ -27,8 +27,8 @@ from numpy.typing import NDArray
 from gossamer.common.system import locks
 from gossamer.common.system.files import replace
 from gossamer.training.data.documents import DataError, TokenizedDocument
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
 from gossamer.training.data.read_report import log, printable_name
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.tokens.long_records import LongRecords
 from gossamer.training.tokens.packing import Integers
 

@@ -12,7 +12,7 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import standard_library
+from gossamer.training.data.batches.corpus import standard_library
 from gossamer.training.data.documents import (
     Completion,
     DataError,
@@ -22,11 +22,11 @@ from gossamer.training.data.documents import (
     Text,
     TokenizedDocument,
 )
-from gossamer.training.data.held_out import HELD_OUT_SHARE, Passage, Split
-from gossamer.training.data.overlap import NO_OVERLAP
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
-from gossamer.training.data.record_tally import BROKEN_SHARE
-from gossamer.training.data.user_data import UserData
+from gossamer.training.data.splits.held_out import HELD_OUT_SHARE, Passage, Split
+from gossamer.training.data.splits.overlap import NO_OVERLAP
 from gossamer.training.models.templates.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.cache import TokenStats, TokenWriter
 from gossamer.training.tokens.long_records import (

@@ -18,14 +18,14 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.common.formatting import pluralize
-from gossamer.training.data.corpus import random_integers, standard_library_files
+from gossamer.training.data.batches.corpus import random_integers, standard_library_files
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import DataError, Encoder
-from gossamer.training.data.fingerprints import fingerprints
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.fingerprints import fingerprints
+from gossamer.training.data.files.text_files import DataFile
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport, log
-from gossamer.training.data.text_files import DataFile
-from gossamer.training.data.user_data import UserData
-from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.tokens.cache import CacheUpdate, TokenArrays, TokenFiles, TokenStats, cached
 from gossamer.training.tokens.cache_builder import CONVERTED, KEEP_PLAIN, write_tokens

@@ -12,14 +12,14 @@ from blake3 import blake3
 
 from gossamer.common.formatting import format_bytes, pluralize
 from gossamer.training.data.documents import Encoder
-from gossamer.training.data.fingerprints import total_size
+from gossamer.training.data.files.fingerprints import total_size
+from gossamer.training.data.files.remote import with_retries
 from gossamer.training.data.held_out_pin import with_pinned_held_out
-from gossamer.training.data.location import DataLocation, MixedSource
+from gossamer.training.data.loading.location import DataLocation, MixedSource
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport, SkipReason, log
-from gossamer.training.data.remote import with_retries
 from gossamer.training.data.shards.documents import FOLDER, ShardedData, Source, is_sharded
 from gossamer.training.data.shards.layout import SAMPLE_SHARDS
-from gossamer.training.data.user_data import UserData
 from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NpzDataSpec

@@ -11,7 +11,7 @@ from typing import Literal
 import msgspec
 import numpy as np
 
-from gossamer.training.data.corpus import standard_library
+from gossamer.training.data.batches.corpus import standard_library
 from gossamer.training.data.documents import (
     Document,
     RefusedDocument,
@@ -19,13 +19,13 @@ from gossamer.training.data.documents import (
     TokenizedDocument,
     document_bytes,
 )
-from gossamer.training.data.held_out import passages_of
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.shards.layout import SAMPLE_SHARDS
 from gossamer.training.data.shards.sample import DataSample, open_outside_run
-from gossamer.training.data.user_data import UserData
+from gossamer.training.data.splits.held_out import passages_of
 from gossamer.training.tokens.dataset import TokenData, truncated_tokens
 from gossamer.training.tokens.long_records import fit_record
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder

@@ -6,11 +6,11 @@ from dataclasses import replace
 
 from msgspec import UNSET
 
-from gossamer.training.data.columns import Columns
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.held_out import A_TENTH, HeldOutSize
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.reading_rules import CURRENT_RULES, RULES_BY_VERSION
+from gossamer.training.data.splits.held_out import A_TENTH, HeldOutSize
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.recipe_rules import rules_of
 from gossamer.training.spec.run_spec import RunSpec

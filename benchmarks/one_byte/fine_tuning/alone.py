@@ -10,7 +10,7 @@ import torch
 from torch import Tensor
 
 from benchmarks.one_byte.fine_tuning.jobs import Job
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.loss import logit_chunks, summed_loss
 from gossamer.training.one_byte.adapter_learner import StepLimits

@@ -19,7 +19,7 @@ from gossamer.node.base.base import model_from_hub, spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.length import with_warmup_for
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.memory_plan import MemoryPlan

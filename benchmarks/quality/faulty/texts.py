@@ -11,7 +11,7 @@ import matplotlib
 import torch
 from blake3 import blake3
 
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 
 KIND_BYTES = 4 << 20
 

@@ -17,7 +17,7 @@ from tokenizers import ByteLevelBPETokenizer
 
 from benchmarks.quality.pretraining.fast_llama import use_fast_llama
 from benchmarks.quality.worth.workloads import CPU, WorthTrainer
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec

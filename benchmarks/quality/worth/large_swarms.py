@@ -29,7 +29,7 @@ from benchmarks.quality.worth.rows import Row
 from benchmarks.quality.worth.store import Outcome, run_trial
 from benchmarks.quality.worth.workloads import CODE_14M, SCRATCH
 from gossamer.netsim.run.worth import with_learning_rate, worth_of
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.spec.defaults import custom_run
 from gossamer.training.spec.models import CustomSpec, GptSpec
 from gossamer.training.spec.run_spec import RunSpec

@@ -13,7 +13,7 @@ import torch
 from torch import Tensor, nn
 from torch.nn import functional as F
 
-from gossamer.training.data.windows import IGNORE_INDEX, Batch
+from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.tokens.dataset import PackedSequences
 

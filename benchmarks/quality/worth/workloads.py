@@ -22,9 +22,9 @@ from benchmarks.quality.worth.fast_decoder import use_fast_decoder
 from benchmarks.quality.worth.reduced_task import ReducedTask
 from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.node.base.base import model_from_hub, spec_based_on
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.tasks import Task, TaskData, build_task, init_generator
 from gossamer.training.models import huggingface

@@ -14,8 +14,8 @@ from gossamer.node.downloads.files import ModelFolder
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.persistent_state import STATE_FILE, NodeState
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained

@@ -6,7 +6,7 @@ import re
 import pytest
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.sample_chats import FIRST_QUESTION
 from tests.sources import ROOT
 

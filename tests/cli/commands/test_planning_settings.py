@@ -14,7 +14,7 @@ from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.planning import context, continued_run, length, process
 from gossamer.node.planning.step_time import LocalModel
-from gossamer.training.data.user_data import UserData
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id

@@ -16,7 +16,7 @@ from gossamer.cli.testnet.commands import _spec
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting.base_model import resolve_base_model
-from gossamer.training.data.npz_files import read_examples
+from gossamer.training.data.batches.npz_files import read_examples
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.run_spec import load_run_spec

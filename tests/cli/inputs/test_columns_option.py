@@ -13,7 +13,7 @@ from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.planning import length, step_time
 from gossamer.node.trainer.building import data_location
-from gossamer.training.data.columns import Columns
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import load_run_spec, spec_as_toml

@@ -26,7 +26,7 @@ from gossamer.netsim.world.network import SimNetwork
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
 from gossamer.training.codecs.plain import FP32
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import ScheduleSpec

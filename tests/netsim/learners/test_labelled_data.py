@@ -10,8 +10,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from gossamer.netsim.learners.labelled_data import digits, split_disjoint, with_class_weights
-from gossamer.training.data.corpus import DataError
-from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
+from gossamer.training.data.batches.corpus import DataError
+from gossamer.training.data.batches.labelled import Examples, LabelledBatches, LabelledData
 
 
 def numbered(examples: int, classes: int) -> LabelledData:

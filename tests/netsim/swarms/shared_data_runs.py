@@ -10,7 +10,7 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.training.data.labelled import Examples, LabelledData
+from gossamer.training.data.batches.labelled import Examples, LabelledData
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 

@@ -7,7 +7,7 @@ import trio
 
 from gossamer.node.runtime import NodeOptions
 from gossamer.node.status import EMPTY_STATUS
-from gossamer.training.data.labelled import LabelledData
+from gossamer.training.data.batches.labelled import LabelledData
 from gossamer.training.inner.trainer import Trainer
 from tests.netsim.swarms.shared_data_runs import BATCH, SPEC, STEPS, Swarm, data_of
 

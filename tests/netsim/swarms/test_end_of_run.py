@@ -13,7 +13,7 @@ from gossamer.netsim.run.trained_swarm import LinkSpec, MeasuredTrainer, train_s
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.history.training_record import training_record
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.publish.model_card import BaseModel, ModelCard, write_card

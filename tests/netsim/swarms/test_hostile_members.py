@@ -16,7 +16,7 @@ from gossamer.netsim.world.world import SimMachine, World, open_world
 from gossamer.node.costs import Costs
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.node.weights.merging.values import MergeValues
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.partition_sums import InputFault

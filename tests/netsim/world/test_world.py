@@ -16,7 +16,7 @@ from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.p2p.transport import PeerId
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.sections import ScheduleSpec
 from tests.netsim.small_world import open_small_world

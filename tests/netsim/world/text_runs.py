@@ -7,7 +7,7 @@ import trio
 
 from gossamer.netsim.world.world import World
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.spec.run_spec import parse_run_spec
 
 SPEC = parse_run_spec("""

@@ -12,7 +12,7 @@ from gossamer.common.errors import DiskFull
 from gossamer.common.formatting import format_bytes
 from gossamer.node.downloads.hub_data import HubDataError, HubName, local_data
 from gossamer.node.planning.data_files import inspect_data
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from tests.node.downloads.dataset_hub import COMMIT, open_dataset_hub, records
 
 

@@ -21,8 +21,8 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
 from gossamer.node.shared_data.location import shared_location
-from gossamer.training.data import remote
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files import remote
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards import documents, downloads, json_arrays, layout, store, unpacking
 from gossamer.training.data.shards.sample import DataSample

@@ -17,8 +17,8 @@ from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import LengthRequest, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.shared_data.streamed import streamed_location
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.remote import DataUnavailable
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.files.remote import DataUnavailable
 from gossamer.training.data.shards import layout
 from gossamer.training.data.sharing import Holder
 from tests.node.downloads.dataset_hub import COMMIT, REPOSITORIES, open_dataset_hub
@@ -163,7 +163,7 @@ def test_the_configs_of_the_parquet_copy_are_never_mixed(hub, monkeypatch):
 def test_an_outage_does_not_count_as_a_damaged_file(hub, tmp_path, monkeypatch):
     shrink_shards(monkeypatch)
     monkeypatch.setattr(layout, "WINDOW_BYTES_MAX", 10_000)
-    monkeypatch.setattr("gossamer.training.data.remote.RETRY_PAUSES_S", [0] * 9)
+    monkeypatch.setattr("gossamer.training.data.files.remote.RETRY_PAUSES_S", [0] * 9)
     monkeypatch.setattr(layout, "SMALL_DOWNLOAD_SHARDS", 5)
     publish(monkeypatch, 2, 800, ".parquet")
     location, failures = locate(Path("acme/large"), may_shard=True), []

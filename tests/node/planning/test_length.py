@@ -14,9 +14,9 @@ from gossamer.cli.inputs.length_options import LengthOptions, parse_epochs
 from gossamer.cli.main import main
 from gossamer.cli.testnet.commands import _length, _spec
 from gossamer.node.planning import epoch, length, step_time
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.labelled import LabelledData
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.labelled import LabelledData
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.tokens.dataset import TokenData

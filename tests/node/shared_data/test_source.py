@@ -24,9 +24,9 @@ from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.shared_data import pinning
 from gossamer.node.shared_data.location import is_downloaded, shared_location
 from gossamer.node.shared_data.source import DataSource
-from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields

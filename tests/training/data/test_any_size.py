@@ -8,9 +8,9 @@ import pyarrow.parquet
 import pytest
 
 from gossamer.node.planning.data_files import inspect_data
-from gossamer.training.data.columns import Columns
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.shards import review
 from gossamer.training.data.shards.documents import is_sharded
 from tests.training.both_readers import read_both_ways

@@ -8,8 +8,8 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import gossamer.training.data.corpus
-from gossamer.training.data.corpus import (
+import gossamer.training.data.batches.corpus
+from gossamer.training.data.batches.corpus import (
     UNIT_BYTES,
     WHOLE_FILE_BYTES_MAX,
     Corpus,
@@ -17,7 +17,7 @@ from gossamer.training.data.corpus import (
     TextBatches,
     held_out_windows,
 )
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from tests.training.data_files import story, write_stories
 
 TEXTS = [b"text number %d. " % index * 50 for index in range(60)]
@@ -100,7 +100,7 @@ def test_examples_are_read_as_plain_text(tmp_path: Path) -> None:
 
 
 def test_too_much_text_is_rejected(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.corpus, "TEXT_BYTES_MAX", 1000)
+    monkeypatch.setattr(gossamer.training.data.batches.corpus, "TEXT_BYTES_MAX", 1000)
     with pytest.raises(DataError, match="too much text"):
         Corpus.load("text", write_stories(tmp_path / "texts"))
 

@@ -10,7 +10,7 @@ import pytest
 
 from gossamer.node.planning.data_files import inspect_data
 from gossamer.training.data.documents import ChatMessage, Conversation, DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from gossamer.training.tokens.dataset import TokenData
 from tests.training.both_readers import read_both_ways

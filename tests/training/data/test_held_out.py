@@ -7,7 +7,7 @@ import random
 import pytest
 
 from gossamer.training.data.documents import Completion, DataError, Document, Text, document_bytes
-from gossamer.training.data.held_out import Split
+from gossamer.training.data.splits.held_out import Split
 from tests.training.data_files import story
 
 

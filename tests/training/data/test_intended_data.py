@@ -7,10 +7,10 @@ import pyarrow.parquet
 import pytest
 
 from gossamer.node.planning.data_files import inspect_data
-from gossamer.training.data.columns import Columns
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import ChatMessage, Conversation, DataError, ToolCall
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.data.reading_rules import RULES_BY_VERSION
 from tests.training.both_readers import read_both_ways
 

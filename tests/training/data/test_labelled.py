@@ -11,9 +11,9 @@ from pathlib import Path
 import numpy as np
 import pytest
 
-import gossamer.training.data.npz_files
-from gossamer.training.data.corpus import DataError
-from gossamer.training.data.labelled import Examples, LabelledBatches, LabelledData
+import gossamer.training.data.batches.npz_files
+from gossamer.training.data.batches.corpus import DataError
+from gossamer.training.data.batches.labelled import Examples, LabelledBatches, LabelledData
 
 RNG = np.random.default_rng(0)
 X = RNG.standard_normal((300, 5)).astype(np.float32)
@@ -332,12 +332,12 @@ def test_oversized_file_is_rejected_before_decompression(
 ) -> None:
     path = tmp_path / "bomb.npz"
     np.savez_compressed(path, x=np.zeros((100_000, 5), np.float32), y=np.zeros(100_000, np.int64))
-    monkeypatch.setattr(gossamer.training.data.npz_files, "DATA_BYTES_MAX", 1 << 20)
+    monkeypatch.setattr(gossamer.training.data.batches.npz_files, "DATA_BYTES_MAX", 1 << 20)
     assert path.stat().st_size < 1 << 20
     with pytest.raises(DataError, match=r"2,800,[0-9]{3} bytes"):
         load(path)
-    monkeypatch.setattr(gossamer.training.data.npz_files, "DATA_BYTES_MAX", 1 << 30)
-    monkeypatch.setattr(gossamer.training.data.npz_files, "EXAMPLES_MAX", 1000)
+    monkeypatch.setattr(gossamer.training.data.batches.npz_files, "DATA_BYTES_MAX", 1 << 30)
+    monkeypatch.setattr(gossamer.training.data.batches.npz_files, "EXAMPLES_MAX", 1000)
     with pytest.raises(DataError, match="100,000 examples"):
         load(path)
 

@@ -7,12 +7,12 @@ import json
 import pyarrow
 import pytest
 
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Completion, Conversation, DataError, Text
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.reading_rules import RULES_BY_VERSION
-from gossamer.training.data.user_data import UserData
 from tests.training.both_readers import read_both_ways
 
 

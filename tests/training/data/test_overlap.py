@@ -11,10 +11,10 @@ from gossamer.node.home.folder import SPEC_FILE, Home
 from gossamer.node.result.comparison import compare
 from gossamer.node.runs.unfinished import inherit_data_notes
 from gossamer.training.data.documents import ChatMessage, Conversation, Text
-from gossamer.training.data.held_out import HeldOutSize, Split
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
 from gossamer.training.data.sample_chats import sample_chats
 from gossamer.training.data.shards import documents as sharding
+from gossamer.training.data.splits.held_out import HeldOutSize, Split
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.run_spec import canonical_bytes, run_id

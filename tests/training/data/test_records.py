@@ -11,7 +11,6 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from gossamer.training.data.columns import Columns
 from gossamer.training.data.documents import (
     ChatMessage,
     Completion,
@@ -21,14 +20,15 @@ from gossamer.training.data.documents import (
     ToolCall,
     document_bytes,
 )
-from gossamer.training.data.messages import CALL_ROLES
+from gossamer.training.data.files.text_files import find_files
+from gossamer.training.data.parsing.columns import Columns
+from gossamer.training.data.parsing.messages import CALL_ROLES
+from gossamer.training.data.parsing.record_formats import NAMES
+from gossamer.training.data.parsing.record_values import UnusableExample
+from gossamer.training.data.parsing.records import PreferenceData, RecordReader, record_of
+from gossamer.training.data.parsing.structured_files import StructuredFiles
 from gossamer.training.data.read_report import Correction, ReadReport, SkipReason
 from gossamer.training.data.reading_rules import RULES_BY_VERSION
-from gossamer.training.data.record_formats import NAMES
-from gossamer.training.data.record_values import UnusableExample
-from gossamer.training.data.records import PreferenceData, RecordReader, record_of
-from gossamer.training.data.structured_files import StructuredFiles
-from gossamer.training.data.text_files import find_files
 from tests.training.both_readers import read_both_ways
 
 USER, ASSISTANT = {"role": "user", "content": "Why?"}, {"role": "assistant", "content": "So."}

@@ -13,12 +13,12 @@ import pyarrow
 import pyarrow.parquet
 import pytest
 
-import gossamer.training.data.structured_files
+import gossamer.training.data.parsing.structured_files
 from gossamer.node.planning.data_files import inspect_data
 from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.files.text_files import find_files
+from gossamer.training.data.parsing.structured_files import StructuredFiles
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.structured_files import StructuredFiles
-from gossamer.training.data.text_files import find_files
 from tests.training.both_readers import read_both_ways
 
 TEXTS = [f'Grüße, Nr. {number}: "so"; und\nnoch\teine Zeile' for number in range(40)]
@@ -122,7 +122,7 @@ def test_single_column_tsv_may_contain_commas_and_newlines(tmp_path: Path) -> No
 def test_every_format_gives_the_same_documents(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, name: str, write: Write
 ) -> None:
-    monkeypatch.setattr(gossamer.training.data.structured_files, "BLOCK", 100)
+    monkeypatch.setattr(gossamer.training.data.parsing.structured_files, "BLOCK", 100)
     write(tmp_path / name)
     documents, report = read(tmp_path / name)
     assert documents == [Text(text) for text in TEXTS]
@@ -236,8 +236,8 @@ def test_other_files_in_a_folder_are_skipped_and_reported(tmp_path: Path) -> Non
 def test_unterminated_example_is_not_read_into_memory(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    monkeypatch.setattr(gossamer.training.data.structured_files, "EXAMPLE_CHARACTERS_MAX", 1000)
-    monkeypatch.setattr(gossamer.training.data.structured_files, "BLOCK", 100)
+    monkeypatch.setattr(gossamer.training.data.parsing.structured_files, "EXAMPLE_CHARACTERS_MAX", 1000)
+    monkeypatch.setattr(gossamer.training.data.parsing.structured_files, "BLOCK", 100)
     for name, text, expected in [
         ("a.jsonl", '{"text": "' + "a" * 2000, "line 1 is longer than 1,000 characters"),
         ("a.json", '[{"text": "' + "a" * 2000, "example 1 is longer than 1,000 characters"),

@@ -11,11 +11,11 @@ from pathlib import Path
 import pyarrow
 import pytest
 
-import gossamer.training.data.encodings
-import gossamer.training.data.text_files
+import gossamer.training.data.files.encodings
+import gossamer.training.data.files.text_files
 from gossamer.training.data.documents import DataError, Text
+from gossamer.training.data.files.text_files import TextFiles, find_files
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.text_files import TextFiles, find_files
 from tests.training.data_files import story, write_stories
 
 GERMAN = story(0)
@@ -134,7 +134,7 @@ def test_non_text_files_are_reported(tmp_path: Path) -> None:
 
 
 def test_decompression_bomb_is_skipped(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.encodings, "UNPACKED_BYTES_FREE", 1 << 16)
+    monkeypatch.setattr(gossamer.training.data.files.encodings, "UNPACKED_BYTES_FREE", 1 << 16)
     write_stories(tmp_path / "texts", 1)
     (tmp_path / "bomb.gz").write_bytes(gzip.compress(b"and so on\n" * 1_000_000))
     documents, report = read(tmp_path)
@@ -185,7 +185,7 @@ def test_symlinks_are_followed_once(tmp_path: Path) -> None:
 
 
 def test_long_file_is_split_at_line_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.text_files, "SECTION_CHARACTERS", 1000)
+    monkeypatch.setattr(gossamer.training.data.files.text_files, "SECTION_CHARACTERS", 1000)
     file = tmp_path / "a.txt"
     file.write_text(GERMAN)
     documents, report = read(file)
@@ -211,6 +211,6 @@ def test_no_text_error_lists_the_skipped_files(tmp_path: Path) -> None:
 
 
 def test_too_many_files_are_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr(gossamer.training.data.text_files, "FILES_MAX", 5)
+    monkeypatch.setattr(gossamer.training.data.files.text_files, "FILES_MAX", 5)
     with pytest.raises(DataError, match="more than 5 files"):
         read(write_stories(tmp_path / "texts", 6))

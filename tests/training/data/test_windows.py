@@ -9,7 +9,7 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.training.data.windows import on_device
+from gossamer.training.data.batches.windows import on_device
 
 ROOT = Path(__file__).parents[3]
 
@@ -32,6 +32,6 @@ def test_no_other_module_uses_non_blocking_copies() -> None:
     packages = ("training", "node", "netsim", "cli", "gossip", "benchmarks")
     files = [file for package in packages for file in (ROOT / package).rglob("*.py")]
     assert {str(file.relative_to(ROOT)) for file in files if "non_blocking" in file.read_text("utf-8")} == {
-        "training/data/windows.py",
+        "training/data/batches/windows.py",
         "training/models/streaming/transfer.py",  # Only on a CUDA stream, which it synchronizes.
     }

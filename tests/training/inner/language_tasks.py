@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 import torch
 
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.tasks import Task, build_task
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec

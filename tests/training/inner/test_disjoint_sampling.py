@@ -5,7 +5,7 @@ import pytest
 import torch
 from msgspec.structs import replace
 
-from gossamer.training.data.corpus import TextBatches
+from gossamer.training.data.batches.corpus import TextBatches
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 

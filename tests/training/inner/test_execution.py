@@ -11,8 +11,8 @@ from torch import Tensor
 from torch.nn import functional as F
 
 from benchmarks.throughput.dense_targets import with_dense_targets
-from gossamer.training.data.corpus import Corpus
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer

@@ -16,9 +16,9 @@ from torch.nn import functional
 
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.monitoring.logs import _follow_activity
-from gossamer.training.data.corpus import Corpus, DataError
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.corpus import Corpus, DataError
+from gossamer.training.data.batches.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss
 from gossamer.training.inner.language_task import LanguageTask
 from gossamer.training.inner.rate_rules import RATE_FACTOR_MAX

@@ -9,7 +9,7 @@ from torch.func import functional_call
 from torch.nn import functional as F
 from torch.utils._python_dispatch import TorchDispatchMode
 
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner import loss
 from gossamer.training.inner.loss import accumulate_gradient, chunk_tokens, logit_chunks, summed_loss
 from gossamer.training.inner.precision import MixedPrecision

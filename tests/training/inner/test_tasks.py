@@ -8,9 +8,9 @@ import numpy as np
 import pytest
 import torch
 
-from gossamer.training.data.corpus import Corpus, DataError
-from gossamer.training.data.labelled import LabelledData
-from gossamer.training.data.windows import Batch
+from gossamer.training.data.batches.corpus import Corpus, DataError
+from gossamer.training.data.batches.labelled import LabelledData
+from gossamer.training.data.batches.windows import Batch
 from gossamer.training.inner.tasks import Task, TaskData, build_task, load_data
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 

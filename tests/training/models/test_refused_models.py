@@ -13,11 +13,11 @@ import torch
 import transformers
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.corpus import Corpus, DataError
+from gossamer.training.data.batches.corpus import Corpus, DataError
 from gossamer.training.data.documents import ChatMessage, Conversation
+from gossamer.training.data.files.text_files import TextFiles, find_files
+from gossamer.training.data.parsing.structured_files import StructuredFiles
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.structured_files import StructuredFiles
-from gossamer.training.data.text_files import TextFiles, find_files
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.loading import pretrained_weights

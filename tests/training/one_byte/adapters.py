@@ -13,7 +13,7 @@ import torch
 import trio
 
 from gossamer.node.base.base import spec_based_on
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task

@@ -15,7 +15,8 @@ import numpy as np
 import pytest
 
 import gossamer.training.tokens.cache_builder
-from gossamer.training.data.corpus import Corpus
+from gossamer.training.data.batches.corpus import Corpus
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import (
     DataError,
     Document,
@@ -23,9 +24,8 @@ from gossamer.training.data.documents import (
     Text,
     TokenizedDocument,
 )
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.read_report import SkipReason
-from gossamer.training.data.windows import IGNORE_INDEX
 from gossamer.training.models.templates.chat_templates import UnlearnableDocument
 from gossamer.training.tokens.dataset import PackedBatches, PackedSequences, TokenData
 from tests.training.data_files import ByteEncoder, story, write_stories

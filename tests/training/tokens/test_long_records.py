@@ -11,11 +11,11 @@ from itertools import pairwise
 import numpy as np
 import pytest
 
+from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, ToolCall
-from gossamer.training.data.held_out import HeldOutSize
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.records import record_of
-from gossamer.training.data.windows import IGNORE_INDEX
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.records import record_of
+from gossamer.training.data.splits.held_out import HeldOutSize
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.long_records import fit_record

@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.held_out import HeldOutSize
-from gossamer.training.data.location import DataLocation, MixedSource
+from gossamer.training.data.loading.location import DataLocation, MixedSource
+from gossamer.training.data.splits.held_out import HeldOutSize
 from tests.training.sharded_data import CONTEXT, Member, encoded, numbers_in, shrink_shards
 
 

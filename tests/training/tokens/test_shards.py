@@ -17,9 +17,9 @@ from hypothesis import strategies as st
 
 from gossamer.common.errors import DiskFull
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.remote import RETRY_PAUSES_S, DataUnavailable
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.remote import RETRY_PAUSES_S, DataUnavailable
 from gossamer.training.data.shards import layout, store
 from gossamer.training.data.shards.documents import ShardedData
 from gossamer.training.data.shards.lines import text_between, whole_lines
@@ -255,7 +255,7 @@ def test_the_loader_works_ahead_and_waits_out_an_outage(monkeypatch):
             raise DataUnavailable("down")
         return -shard
 
-    monkeypatch.setattr("gossamer.training.data.remote.sleep", lambda _: is_up.wait())
+    monkeypatch.setattr("gossamer.training.data.files.remote.sleep", lambda _: is_up.wait())
     loader = ShardLoader(prepare)
     loader.want([1, 2])
     assert not loader.is_ready(1)

@@ -15,7 +15,7 @@ import tokenizers
 import transformers
 
 from gossamer.training.data.documents import ChatMessage, Completion, Conversation, DataError, Text, ToolCall
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates import chat_templates
 from gossamer.training.tokens.dataset import TokenData

@@ -13,12 +13,13 @@ from blake3 import blake3
 
 from gossamer.common.formatting import format_bytes
 from gossamer.training.data.documents import DataError, Document
-from gossamer.training.data.encodings import READ_ERRORS
-from gossamer.training.data.fingerprints import total_size
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.notes import encode_note, read_note
+from gossamer.training.data.files.encodings import READ_ERRORS
+from gossamer.training.data.files.fingerprints import total_size
+from gossamer.training.data.files.notes import encode_note, read_note
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData, bounded
+from gossamer.training.data.parsing.record_tally import NoExamples
 from gossamer.training.data.read_report import ReadProgress, ReadReport, log
-from gossamer.training.data.record_tally import NoExamples
 from gossamer.training.data.shards.downloads import with_divided_json
 from gossamer.training.data.shards.layout import Extent, ShardLayout
 from gossamer.training.data.shards.pieces import PieceReader
@@ -32,7 +33,6 @@ from gossamer.training.data.shards.sources import (
 )
 from gossamer.training.data.shards.store import ShardStore
 from gossamer.training.data.shards.unpacking import UnpackingNotes, row_group_bytes, unpack
-from gossamer.training.data.user_data import UserData, bounded
 
 TOKENIZED_WHOLE_BYTES_MAX = 4 << 20
 """Data up to this size is tokenized before the first step."""

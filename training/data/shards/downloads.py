@@ -9,8 +9,8 @@ from functools import partial
 from pathlib import Path
 from typing import BinaryIO
 
+from gossamer.training.data.files.remote import open_ranges
 from gossamer.training.data.read_report import ReadProgress
-from gossamer.training.data.remote import open_ranges
 from gossamer.training.data.shards.json_arrays import HEAD_BYTES, json_access
 from gossamer.training.data.shards.sources import SourceFile
 from gossamer.training.data.shards.store import ShardStore

@@ -13,7 +13,7 @@ import re
 from contextlib import suppress
 from typing import Any, BinaryIO, Literal
 
-from gossamer.training.data.structured_files import (
+from gossamer.training.data.parsing.structured_files import (
     EXAMPLE_CHARACTERS_MAX,
     TOKEN_BYTES_MAX,
     WRAPPER_KEYS,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import BinaryIO
 
-from gossamer.training.data.structured_files import EXAMPLE_CHARACTERS_MAX
+from gossamer.training.data.parsing.structured_files import EXAMPLE_CHARACTERS_MAX
 
 LOOKAHEAD_BYTES = 1 << 10
 

@@ -9,17 +9,17 @@ from pathlib import Path
 from typing import BinaryIO
 
 from gossamer.training.data.documents import Document, Text
-from gossamer.training.data.encodings import is_windows_1252
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.encodings import is_windows_1252
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.record_formats import Layout, layout_of
+from gossamer.training.data.parsing.record_tally import Entry, RecordTally
+from gossamer.training.data.parsing.record_values import UnusableExample
+from gossamer.training.data.parsing.records import BadAnswer, PreferenceData, RecordReader
+from gossamer.training.data.parsing.structured_files import COLUMNAR_FORMATS, parse_line, rows_of, unwrapped
 from gossamer.training.data.read_report import ReadReport, SkipReason
-from gossamer.training.data.record_formats import Layout, layout_of
-from gossamer.training.data.record_tally import Entry, RecordTally
-from gossamer.training.data.record_values import UnusableExample
-from gossamer.training.data.records import BadAnswer, PreferenceData, RecordReader
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.lines import text_between, whole_lines
 from gossamer.training.data.shards.sources import TEXT, is_legacy_encoding
-from gossamer.training.data.structured_files import COLUMNAR_FORMATS, parse_line, rows_of, unwrapped
 
 
 class PieceReader:

@@ -11,17 +11,17 @@ from collections.abc import Sequence
 from pathlib import Path
 
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.text_files import TextFiles, unreadable
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.record_tally import NoExamples, RecordTally
+from gossamer.training.data.parsing.record_values import NAME_COLUMNS
+from gossamer.training.data.parsing.records import ComparedAnswers, RecordReader
+from gossamer.training.data.parsing.structured_files import StructuredFiles
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
-from gossamer.training.data.record_tally import NoExamples, RecordTally
-from gossamer.training.data.record_values import NAME_COLUMNS
-from gossamer.training.data.records import ComparedAnswers, RecordReader
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.pieces import PieceReader
 from gossamer.training.data.shards.sources import TEXT, SourceFile
 from gossamer.training.data.shards.unpacking import UnpackingNotes
-from gossamer.training.data.structured_files import StructuredFiles
-from gossamer.training.data.text_files import TextFiles, unreadable
 
 REREAD_BYTES_MAX = 64 << 20
 """Doubtful files of this size in all are read whole."""

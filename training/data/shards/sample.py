@@ -9,9 +9,9 @@ from pathlib import Path
 from typing import NamedTuple
 
 from gossamer.training.data.documents import Document, document_bytes
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.remote import COMMAND_RETRIES, with_retries
+from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.read_report import ReadReport
-from gossamer.training.data.remote import COMMAND_RETRIES, with_retries
 from gossamer.training.data.shards.documents import ShardedData, Source, samples_folder
 from gossamer.training.data.shards.layout import SAMPLE_SHARDS
 

@@ -13,13 +13,18 @@ from blake3 import blake3
 
 from gossamer.common.user_text import detect_encoding
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.encodings import COMPRESSION_MAGIC, HEAD_BYTES, begins_like_text
-from gossamer.training.data.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
+from gossamer.training.data.files.encodings import COMPRESSION_MAGIC, HEAD_BYTES, begins_like_text
+from gossamer.training.data.files.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
+from gossamer.training.data.files.remote import RemoteData
+from gossamer.training.data.files.text_files import DataFile, unreadable
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.parsing.structured_files import (
+    JSON_FORMATS,
+    StructuredFiles,
+    format_of,
+    is_json_lines,
+)
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
-from gossamer.training.data.remote import RemoteData
-from gossamer.training.data.structured_files import JSON_FORMATS, StructuredFiles, format_of, is_json_lines
-from gossamer.training.data.text_files import DataFile, unreadable
-from gossamer.training.data.user_data import UserData
 
 TEXT = ".txt"
 

@@ -14,14 +14,23 @@ import msgspec
 from gossamer.common.disk_space import require_space
 from gossamer.common.system.files import replace
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.encodings import (
+from gossamer.training.data.files.encodings import (
     BLOCK,
     READ_ERRORS,
     UNPACKED_BYTES_FREE,
     UNPACKED_TIMES_MAX,
     open_decompressed,
 )
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.text_files import DataFile, TextFile
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.parsing.record_tally import NoExamples, RecordTally
+from gossamer.training.data.parsing.record_values import UnusableExample
+from gossamer.training.data.parsing.structured_files import (
+    ARROW_ROWS,
+    COLUMNAR_FORMATS,
+    StructuredFiles,
+    open_columnar,
+)
 from gossamer.training.data.read_report import (
     ReadProgress,
     ReadReport,
@@ -29,21 +38,12 @@ from gossamer.training.data.read_report import (
     SkipReason,
     printable_name,
 )
-from gossamer.training.data.record_tally import NoExamples, RecordTally
-from gossamer.training.data.record_values import UnusableExample
 from gossamer.training.data.shards.downloads import REQUEST_BYTES, json_head, open_download, parquet_footer
 from gossamer.training.data.shards.json_arrays import array_lines
 from gossamer.training.data.shards.layout import Extent
 from gossamer.training.data.shards.lines import text_between, whole_lines
 from gossamer.training.data.shards.sources import TEXT, SourceFile, access_of
 from gossamer.training.data.shards.store import MAKE_ROOM, ShardStore
-from gossamer.training.data.structured_files import (
-    ARROW_ROWS,
-    COLUMNAR_FORMATS,
-    StructuredFiles,
-    open_columnar,
-)
-from gossamer.training.data.text_files import DataFile, TextFile
 
 
 class UnpackingNotes(msgspec.Struct, frozen=True):

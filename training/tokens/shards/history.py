@@ -9,7 +9,7 @@ from pathlib import Path
 import msgspec
 import numpy as np
 
-from gossamer.training.data.notes import read_note, write_note
+from gossamer.training.data.files.notes import read_note, write_note
 from gossamer.training.data.sharing import Integers, ReadingState
 from gossamer.training.tokens.shards.order import ShardOrder
 from gossamer.training.tokens.shards.remainder import Remainder, SpanTable

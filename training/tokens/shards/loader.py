@@ -7,7 +7,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from typing import Generic, TypeVar
 
-from gossamer.training.data.remote import with_retries
+from gossamer.training.data.files.remote import with_retries
 
 T = TypeVar("T")
 

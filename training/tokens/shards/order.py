@@ -13,7 +13,7 @@ from functools import cached_property
 import numpy as np
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import random_integers
+from gossamer.training.data.batches.corpus import random_integers
 from gossamer.training.data.sharing import Integers, shuffled_stripe, stripe_sizes
 
 

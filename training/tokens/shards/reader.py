@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from numpy.typing import NDArray
 
 from gossamer.common.formatting import pluralize
-from gossamer.training.data.corpus import random_integers
+from gossamer.training.data.batches.corpus import random_integers
 from gossamer.training.data.read_report import log
 from gossamer.training.data.sharing import Holder, Integers, ReadingState, Sequences, SharedReader
 from gossamer.training.tokens.dataset import PackedBatches

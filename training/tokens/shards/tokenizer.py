@@ -11,13 +11,13 @@ import numpy as np
 from blake3 import blake3
 
 from gossamer.training.data.documents import Document, Encoder
-from gossamer.training.data.held_out import passages_of
+from gossamer.training.data.files.notes import encode_note, read_note
 from gossamer.training.data.held_out_pin import held_out_of
-from gossamer.training.data.notes import encode_note, read_note
-from gossamer.training.data.overlap import overlaps
+from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadReport, ReportCounts, SkipReason
-from gossamer.training.data.record_tally import BROKEN_SHARE
 from gossamer.training.data.shards.documents import ShardedData
+from gossamer.training.data.splits.held_out import passages_of
+from gossamer.training.data.splits.overlap import overlaps
 from gossamer.training.tokens.cache import TokenArrays, TokenStats, stored_form
 from gossamer.training.tokens.cache_builder import Part, TolerantEncoder, next_batch, truncate_held_out
 from gossamer.training.tokens.dataset import FORMAT, TokenData

@@ -19,11 +19,21 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal, TextIO, TypeAlias
 
 from gossamer.common.errors import Fix
-from gossamer.training.data.chat_exports import as_chat_export
-from gossamer.training.data.columns import NO_COLUMNS, Columns
 from gossamer.training.data.documents import Completion, Conversation, DataError, Document
-from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_decompressed
-from gossamer.training.data.messages import is_message
+from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, open_decompressed
+from gossamer.training.data.files.text_files import DataFile, FileSource, TextFile, unreadable
+from gossamer.training.data.parsing.chat_exports import as_chat_export
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
+from gossamer.training.data.parsing.messages import is_message
+from gossamer.training.data.parsing.record_formats import Layout, layout_of
+from gossamer.training.data.parsing.record_tally import Entry, NoExamples, RecordTally
+from gossamer.training.data.parsing.record_values import (
+    NAME_COLUMNS,
+    UnusableExample,
+    describe_keys,
+    describe_type,
+)
+from gossamer.training.data.parsing.records import ComparedAnswers, PreferenceData, Record, RecordReader
 from gossamer.training.data.read_report import (
     Correction,
     ReadProgress,
@@ -32,11 +42,6 @@ from gossamer.training.data.read_report import (
     printable_name,
 )
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
-from gossamer.training.data.record_formats import Layout, layout_of
-from gossamer.training.data.record_tally import Entry, NoExamples, RecordTally
-from gossamer.training.data.record_values import NAME_COLUMNS, UnusableExample, describe_keys, describe_type
-from gossamer.training.data.records import ComparedAnswers, PreferenceData, Record, RecordReader
-from gossamer.training.data.text_files import DataFile, FileSource, TextFile, unreadable
 
 EXAMPLE_CHARACTERS_MAX = 64 << 20
 TOKEN_BYTES_MAX = 16

@@ -1,6 +1,6 @@
 """The held-out split and training batches of labelled examples.
 
-If the file has no test set (``training.data.npz_files``), an example is held out if its BLAKE3 hash is 0
+If the file has no test set (``training.data.batches.npz_files``), an example is held out if its BLAKE3 hash is 0
 modulo 10; if none is, the one with the lowest hash is held out. Examples are deduplicated and sorted by hash,
 so their order in the file does not matter and any contiguous range is a fair sample. No example is both
 trained on and held out.
@@ -15,8 +15,8 @@ import numpy as np
 from blake3 import blake3
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import DataError, random_integers
-from gossamer.training.data.npz_files import Examples, Labels, read_examples
+from gossamer.training.data.batches.corpus import DataError, random_integers
+from gossamer.training.data.batches.npz_files import Examples, Labels, read_examples
 
 __all__ = ["Examples", "LabelledBatches", "LabelledData"]
 

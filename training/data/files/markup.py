@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from pathlib import Path
 
-from gossamer.training.data.text_files import DataFile
+from gossamer.training.data.files.text_files import DataFile
 
 PAGES = (".html", ".htm", ".xhtml", ".mhtml")
 MARKUP = (*PAGES, ".xml", ".svg", ".json", ".jsonl", ".ndjson", ".csv", ".tsv")

@@ -9,8 +9,8 @@ from pathlib import Path, PurePath
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.documents import DataError
+from gossamer.training.data.files.text_files import DataFile
 from gossamer.training.data.read_report import printable_name
-from gossamer.training.data.text_files import DataFile
 
 SplitName: TypeAlias = Literal["train", "validation", "test"]
 

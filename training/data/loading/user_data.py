@@ -7,9 +7,11 @@ from functools import cached_property
 from typing import Literal
 
 from gossamer.training.data.documents import DataError, Document, document_bytes
-from gossamer.training.data.held_out import A_TENTH, Split
-from gossamer.training.data.kinds import WANTED
-from gossamer.training.data.location import DataLocation
+from gossamer.training.data.files.text_files import find_files
+from gossamer.training.data.loading.kinds import WANTED
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.reading_plan import Reader, ReadingPlan, plan_reading
+from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
 from gossamer.training.data.read_report import (
     Correction,
     ReadProgress,
@@ -17,10 +19,8 @@ from gossamer.training.data.read_report import (
     SkipReason,
     log,
 )
-from gossamer.training.data.reading_plan import Reader, ReadingPlan, plan_reading
 from gossamer.training.data.reading_rules import FIRST_RULES
-from gossamer.training.data.structured_files import StructuredFiles, format_of
-from gossamer.training.data.text_files import find_files
+from gossamer.training.data.splits.held_out import A_TENTH, Split
 
 
 class UserData:

@@ -7,7 +7,7 @@ from contextlib import suppress
 
 from blake3 import blake3
 
-from gossamer.training.data.text_files import DataFile
+from gossamer.training.data.files.text_files import DataFile
 
 HASHED_BYTES = 64 << 20
 """Data up to this size is hashed whole. Of larger data, evenly spaced blocks of this size in all are hashed."""

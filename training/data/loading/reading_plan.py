@@ -6,13 +6,13 @@ from functools import cache
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
-from gossamer.training.data.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
-from gossamer.training.data.columns import Columns
-from gossamer.training.data.markup import markup_files
-from gossamer.training.data.named_splits import NamedSplits, find_splits, without_saved_metadata
+from gossamer.training.data.files.markup import markup_files
+from gossamer.training.data.files.text_files import DataFile, TextFiles
+from gossamer.training.data.parsing.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
+from gossamer.training.data.parsing.columns import Columns
+from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, format_of
 from gossamer.training.data.reading_rules import ReadingRules
-from gossamer.training.data.structured_files import TEXT_FORMATS, StructuredFiles, format_of
-from gossamer.training.data.text_files import DataFile, TextFiles
+from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
 Reader: TypeAlias = StructuredFiles | TextFiles
 

@@ -6,9 +6,9 @@ import functools
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple, TypeAlias
 
-from gossamer.training.data.columns import IGNORE, Columns, normal_name
+from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
+from gossamer.training.data.parsing.record_values import is_media_name
 from gossamer.training.data.reading_rules import ReadingRules
-from gossamer.training.data.record_values import is_media_name
 
 NAMES = {
     "messages": ("messages", "conversations", "conversation", "chat", "contents"),

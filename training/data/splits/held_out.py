@@ -20,9 +20,9 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import DataError, Document, Text, document_bytes
-from gossamer.training.data.overlap import Overlap, TextCollector, TextIndex
+from gossamer.training.data.files.text_files import line_end
 from gossamer.training.data.read_report import ReadReport, SkipReason
-from gossamer.training.data.text_files import line_end
+from gossamer.training.data.splits.overlap import Overlap, TextCollector, TextIndex
 
 HELD_OUT_SHARE = 10
 """One in this many bytes is held out by default."""

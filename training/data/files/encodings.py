@@ -15,7 +15,7 @@ from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO, cast
 
 from gossamer.common.user_text import detect_encoding
-from gossamer.training.data.code_pages import sample_word, suspected_code_page
+from gossamer.training.data.files.code_pages import sample_word, suspected_code_page
 from gossamer.training.data.read_report import ReadProgress, SkipReason
 
 BLOCK = 1 << 20

@@ -8,9 +8,9 @@ from typing import NamedTuple
 from gossamer.common.errors import Fix
 from gossamer.common.formatting import pluralize
 from gossamer.training.data.documents import DataError, Document
+from gossamer.training.data.parsing.record_values import UnusableExample
+from gossamer.training.data.parsing.records import BadAnswer, PreferenceData, Record, RecordReader
 from gossamer.training.data.read_report import Correction, ReadReport, SkipReason, printable_name
-from gossamer.training.data.record_values import UnusableExample
-from gossamer.training.data.records import BadAnswer, PreferenceData, Record, RecordReader
 
 BROKEN_SHARE = 10
 """A file is rejected if more than one in this many examples is malformed."""

@@ -8,10 +8,9 @@ import re
 from dataclasses import dataclass, field
 from typing import Any
 
-from gossamer.training.data.columns import normal_name
 from gossamer.training.data.documents import ChatMessage, ToolCall
-from gossamer.training.data.read_report import Correction, SkipReason, printable_name
-from gossamer.training.data.record_values import (
+from gossamer.training.data.parsing.columns import normal_name
+from gossamer.training.data.parsing.record_values import (
     Findings,
     UnusableExample,
     decoded,
@@ -23,6 +22,7 @@ from gossamer.training.data.record_values import (
     is_missing,
     json_text,
 )
+from gossamer.training.data.read_report import Correction, SkipReason, printable_name
 
 ROLE_KEYS = ("role", "from", "speaker")
 CONTENT_KEYS = ("content", "value", "text", "parts", "message")

@@ -1,6 +1,6 @@
 """The text corpus of byte-level models, and its random training windows.
 
-The user's own text is split by ``training.data.held_out``. The standard library is split here, into units:
+The user's own text is split by ``training.data.splits.held_out``. The standard library is split here, into units:
 whole files, or 32 KiB parts of files above 128 KiB. Units are deduplicated and sorted by BLAKE3 hash, so the
 same text gives the same corpus regardless of paths. A unit is held out if its hash is 0 modulo 10. If none
 is, the unit with the lowest hash is held out.
@@ -21,15 +21,15 @@ from numpy.typing import NDArray
 
 from gossamer.training.data.documents import Conversation, document_bytes
 from gossamer.training.data.documents import DataError as DataError
-from gossamer.training.data.held_out import Passage
-from gossamer.training.data.location import DataLocation
-from gossamer.training.data.overlap import NO_OVERLAP, Overlap
+from gossamer.training.data.files.text_files import DataFile
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData, bounded
 from gossamer.training.data.read_report import (
     ReadReport,
     printable_name,
 )
-from gossamer.training.data.text_files import DataFile
-from gossamer.training.data.user_data import UserData, bounded
+from gossamer.training.data.splits.held_out import Passage
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 
 TEXT_BYTES_MAX = 1 << 30
 WHOLE_FILE_BYTES_MAX = 128 << 10

@@ -12,7 +12,7 @@ from pathlib import Path
 from typing import NamedTuple, TextIO
 
 from gossamer.training.data.documents import DataError, Document, Text
-from gossamer.training.data.encodings import BLOCK, READ_ERRORS, open_text, sniff_file
+from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, open_text, sniff_file
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 

@@ -7,8 +7,6 @@ import re
 from collections.abc import Mapping
 from typing import Any, TypeAlias
 
-from gossamer.training.data.chat_exports import as_chat_export
-from gossamer.training.data.columns import IGNORE, Columns, normal_name
 from gossamer.training.data.documents import (
     ChatMessage,
     Completion,
@@ -18,17 +16,11 @@ from gossamer.training.data.documents import (
     Text,
     document_bytes,
 )
-from gossamer.training.data.messages import is_message, is_message_list, parse_messages
-from gossamer.training.data.read_report import (
-    LATER_CORRECTIONS,
-    Correction,
-    ReadReport,
-    SkipReason,
-    printable_name,
-)
-from gossamer.training.data.reading_rules import ReadingRules
-from gossamer.training.data.record_formats import NAMES, Format, Layout, layout_of
-from gossamer.training.data.record_values import (
+from gossamer.training.data.parsing.chat_exports import as_chat_export
+from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
+from gossamer.training.data.parsing.messages import is_message, is_message_list, parse_messages
+from gossamer.training.data.parsing.record_formats import NAMES, Format, Layout, layout_of
+from gossamer.training.data.parsing.record_values import (
     NAME_COLUMNS,
     Findings,
     UnusableExample,
@@ -41,6 +33,14 @@ from gossamer.training.data.record_values import (
     is_missing,
     json_text,
 )
+from gossamer.training.data.read_report import (
+    LATER_CORRECTIONS,
+    Correction,
+    ReadReport,
+    SkipReason,
+    printable_name,
+)
+from gossamer.training.data.reading_rules import ReadingRules
 
 Record: TypeAlias = Mapping[str, Any]
 

@@ -6,10 +6,10 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Literal, NamedTuple
 
-from gossamer.training.data.columns import NO_COLUMNS, Columns
-from gossamer.training.data.held_out import A_TENTH, HeldKeys, HeldOutSize
+from gossamer.training.data.files.remote import RemoteData
+from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.data.reading_rules import FIRST_RULES, ReadingRules
-from gossamer.training.data.remote import RemoteData
+from gossamer.training.data.splits.held_out import A_TENTH, HeldKeys, HeldOutSize
 
 
 @dataclass(frozen=True, slots=True)

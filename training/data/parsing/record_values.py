@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 
 from gossamer.common.errors import Fix
-from gossamer.training.data.columns import EXAMPLE, normal_name
+from gossamer.training.data.parsing.columns import EXAMPLE, normal_name
 from gossamer.training.data.read_report import Correction, SkipReason, printable_name
 
 NAME_COLUMNS = [f"name your columns: --columns {EXAMPLE}", "or --columns text=COLUMN"]

@@ -22,7 +22,7 @@ from typing import NamedTuple, TypeAlias
 import numpy as np
 from numpy.typing import NDArray
 
-from gossamer.training.data.corpus import DataError
+from gossamer.training.data.batches.corpus import DataError
 
 DATA_BYTES_MAX = 1 << 30
 """Limit on the uncompressed size of a file's arrays."""

@@ -6,9 +6,9 @@ import re
 from collections.abc import Iterable
 from contextlib import suppress
 
-from gossamer.training.data.encodings import HEAD_BYTES, READ_ERRORS, open_text
-from gossamer.training.data.record_values import UnusableExample
-from gossamer.training.data.text_files import DataFile
+from gossamer.training.data.files.encodings import HEAD_BYTES, READ_ERRORS, open_text
+from gossamer.training.data.files.text_files import DataFile
+from gossamer.training.data.parsing.record_values import UnusableExample
 
 _SCRIPT = "convert it with examples/chat_export.py from Gossamer's repository"
 _BY_HAND = 'convert it to JSON Lines, with a list of "messages" from "user" and "assistant" on each line'

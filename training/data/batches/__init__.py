@@ -1,0 +1,1 @@
+"""Batches of bytes, tokens and labelled examples."""

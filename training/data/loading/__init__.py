@@ -1,0 +1,1 @@
+"""Deciding how a member's data is read, and reading it whole."""

@@ -1,0 +1,1 @@
+"""Parsing records and conversations into documents."""

@@ -1,0 +1,1 @@
+"""Dividing data into training data and held-out data."""
