@@ -37,6 +37,7 @@ METRICS = {
     "commit_s": "median seconds until a due merge is committed",
     "liveness_commits": "merges of contributions in the liveness phase",
     "finished_share": "share of running nodes that have the final merge",
+    "votes_earned": "newcomers that earned a vote with their contributions",
     "forks": "branches that arose",
     "combinations": "merges that combined two branches",
     "steps_marked": "steps before the liveness phase that left a mark in the weights",

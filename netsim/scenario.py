@@ -113,6 +113,17 @@ class ArrivalsSpec(_Section, frozen=True, kw_only=True):
     bootstrap: Literal["founder", "random"] = "founder"
 
 
+class MembersSpec(_Section, frozen=True, kw_only=True):
+    """How the swarm differs between seeds."""
+
+    fewest: Annotated[int, Meta(ge=0, le=NODES_MAX)] = 0
+    """If set, each seed has between this many machines and ``nodes``."""
+    late: Share = 0.0
+    """The probability that a machine joins during the founder's first shift instead of at its start."""
+    shared_router: Share = 0.0
+    """The probability that a machine is behind an earlier one's router. Partitions do not separate such machines."""
+
+
 class _Fault(_Section, frozen=True, kw_only=True, tag_field="kind"):
     """A fault injected at ``at_s``. A ``for_s`` of 0 makes it permanent."""
 
@@ -317,10 +328,14 @@ class LivenessSpec(_Section, frozen=True, kw_only=True):
     """The length of the phase, at the end of ``duration_s``. 0 disables it."""
     core: Annotated[float, Meta(gt=0, le=1)] = 0.7
     """The share of machines in the core. All others are switched off permanently."""
+    reunion_s_max: Seconds = 0.0
+    """How long the members may take to share a head with all their earlier steps. The times below count from then."""
     finish_after_s: Seconds = 0.0
     """If set, the members ask to finish the run this long into the phase, as with ``gossamer finish``."""
     ailing_after_s: Seconds = 0.0
     """If set, the machines outside the core stay on. This long into the phase, their disks fill up or they hang."""
+    settled_s: Seconds = 0.0
+    """If set, the seed ends once all healthy members have been finished with one model for this long."""
 
 
 class Job(_Section, frozen=True, kw_only=True):
@@ -331,6 +346,8 @@ class Job(_Section, frozen=True, kw_only=True):
     share_data: bool = False
     public: bool = False
     keeper: bool = False
+    change: dict[str, Setting] | None = None
+    """Keys of the scenario that differ for this job, as for ``--set``."""
 
 
 class ExpectSpec(_Section, frozen=True, kw_only=True):
@@ -394,6 +411,7 @@ class Scenario(_Section, frozen=True, kw_only=True):
     network: NetworkSpec = NetworkSpec()
     machines: MachinesSpec = MachinesSpec()
     learner: LearnerSpec = LearnerSpec()
+    members: MembersSpec = MembersSpec()
     arrivals: ArrivalsSpec = ArrivalsSpec()
     fault: Annotated[tuple[Fault, ...], Meta(max_length=256)] = ()
     churn: ChurnSpec = ChurnSpec()

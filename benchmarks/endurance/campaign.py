@@ -44,6 +44,7 @@ from gossamer.netsim.scenario import (
     KillTrainer,
     LearnerSpec,
     Leave,
+    MembersSpec,
     Partition,
     Pause,
     PowerCut,
@@ -63,7 +64,7 @@ SEEDS = "45000:45100"
 """Each release takes a new range, because seeds that have prompted fixes say little about the remaining bugs."""
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
-COUNTS = ("forks", "combinations", "liveness_commits", "steps_marked", *LOSSES)
+COUNTS = ("forks", "combinations", "liveness_commits", "votes_earned", "steps_marked", *LOSSES)
 KEPT_MIN = {"friends": 0.9, "strangers": 0.8}
 """The share of all marked steps that the models must hold. Strangers lose one side of every long partition."""
 
@@ -155,10 +156,11 @@ def probe(scenario: Scenario) -> list[object]:
         nodes=PROBE_NODES,
         duration_s=PROBE_S,
         fault=PROBE_FAULTS,
+        members=MembersSpec(),
         shifts=ShiftsSpec(),
         learner=LearnerSpec(),
         random_faults=RandomFaultsSpec(),
-        liveness=replace(scenario.liveness, last_s=PROBE_CALM_S),
+        liveness=replace(scenario.liveness, last_s=PROBE_CALM_S, reunion_s_max=0),
     )
     history: list[object] = []
 
@@ -196,7 +198,8 @@ def _stretched(scenario: Scenario) -> Scenario:
 
 def keys_of(scenario: Scenario, seeds: Iterable[int]) -> dict[int, str]:
     scenario = replace(scenario, about="")
-    world = blake3(probe_digest(probe, scenario) + scenario_as_toml(scenario).encode()).hexdigest()
+    probed = replace(scenario, jobs=tuple(job for job in scenario.jobs if not job.change))
+    world = blake3(probe_digest(probe, probed) + scenario_as_toml(scenario).encode()).hexdigest()
     return {seed: f"{world}/{seed}" for seed in seeds}
 
 
@@ -213,6 +216,8 @@ def coverage(outcomes: Sequence[SeedOutcome]) -> Iterator[str]:
         f"{seeds['forks']} forked, {seeds['combinations']} combined branches,"
         f" and {seeds['liveness_commits']} were still merging after their faults"
     )
+    if seeds["votes_earned"]:
+        yield f"in {seeds['votes_earned']}, a newcomer earned a vote"
     for name in ("steps_marked", *LOSSES) if seeds["steps_marked"] else ():
         total = sum(outcome.counts.get(name, 0) for outcome in outcomes)
         yield f"{total:>9,} {METRICS[name]}, in {seeds[name]} seeds"
@@ -258,10 +263,7 @@ def main() -> int:
             )
     outcomes = [outcome for key in keys.values() if (outcome := stored.get(key)) is not None]
     failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]
-    hours = scenario.duration_s * len(outcomes) / 3600
-    print(
-        f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed: {scenario.nodes} nodes, {hours:,.0f} hours"
-    )
+    print(f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed, with up to {scenario.nodes} nodes")
     print(*coverage(outcomes), sep="\n")
     shares = kept_shares(outcomes)
     for among, share in shares.items():

@@ -16,6 +16,7 @@ from gossamer.netsim.checkers.order import Agreement, Monotonic
 from gossamer.netsim.checkers.rebase import Rebase
 from gossamer.netsim.checkers.record_graph import RecordGraph
 from gossamer.netsim.checkers.reputation import HonestNotBanned
+from gossamer.netsim.checkers.shared_head import SharedHead
 from gossamer.netsim.checkers.swarm import FinalAgreement, MembershipConvergence, MergeProgress
 from gossamer.netsim.checkers.updates import ExactUpdates
 from gossamer.netsim.checkers.weights import Finite, Hashes
@@ -47,5 +48,6 @@ def build(world: WorldView, report: ReportFailure, marks: MarkRegistry | None = 
         MergeProgress(world, report),
         LostWork(world, report),
         FinalAgreement(world, report),
+        SharedHead(world, report),
         *([Marks(world, report, marks)] if marks else []),
     ]

@@ -60,6 +60,10 @@ class MachineView(Protocol):
         """The running node, if the run is in weights mode."""
 
     @property
+    def wanted(self) -> bool:
+        """Whether a node is running or about to start."""
+
+    @property
     def honest(self) -> bool:
         """Whether the machine runs unmodified code."""
 

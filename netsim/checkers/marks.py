@@ -23,7 +23,7 @@ RESTART_STEPS_MAX = 6
 
 
 class Marks(BaseChecker):
-    """Each step that the core took before the liveness phase is in its last merge, unless one of ``CAUSES`` applies.
+    """The core's last merge has all earlier steps of the liveness phase's members, unless one of ``CAUSES`` applies.
 
     In a run that combines branches, a fork is no such cause. In any other, the member must have reported the loss.
     """
@@ -155,7 +155,7 @@ class Marks(BaseChecker):
 
     def check(self, now_s: float) -> None:
         if self.world.core and not self._due.any():
-            self._due = self._registry.taken_by(*self.world.core)
+            self._due = self._registry.taken_by(*(each.number for each in self.honest() if each.wanted))
 
     def finished(self, now_s: float) -> None:
         self._excuse_restarts()
@@ -165,7 +165,7 @@ class Marks(BaseChecker):
         for cause, excused in self._excused.items():
             self._summary[f"steps_{cause}"] = float((missing & excused).sum())
             missing &= ~excused
-        for number in self.world.core:
+        for number in range(len(self.world.machines)):
             if (lost := missing & self._registry.taken_by(number)).any():
                 merged = (lost & self._merged).sum()
                 self.fail(

@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from gossamer.netsim import scenario as schema
 from gossamer.netsim.plan.jobs import with_job
+from gossamer.netsim.plan.members import after_joining, draw_late_joins, draw_routers, draw_size
 from gossamer.netsim.plan.shifts import QuietPeriod, Shift, draw_day, is_idle, quiet_periods
 from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
@@ -61,10 +62,17 @@ class SeedPlan:
     recipe: RecipeNumber | None
     job: schema.Job | None
     shifts: tuple[Shift, ...]
+    routers: tuple[int, ...]
+    """The router of each initial machine."""
+    late_joins_s: dict[int, float]
+
+    def router_of(self, machine: int) -> int:
+        return self.routers[machine] if machine < len(self.routers) else machine
 
     def quiet_periods(self, scenario: Scenario) -> Iterator[QuietPeriod]:
         calm_s, slack_s = self.calm_at_s, scenario.timer_slack_s
-        times_s = (at_s for each in self.faults for at_s in (each.at_s, each.at_s + each.for_s))
+        times_s = [at_s for each in self.faults for at_s in (each.at_s, each.at_s + each.for_s)]
+        times_s += self.late_joins_s.values()
         yield from quiet_periods(
             self.shifts, [0.0, *(min(at_s, calm_s) for at_s in times_s), calm_s], slack_s
         )
@@ -74,7 +82,7 @@ class SeedPlan:
         scenario = with_job(scenario, self.job) if self.job else scenario
         run = replace(scenario.run, recipe=self.recipe or scenario.run.recipe, outer=self._outer_of(scenario))
         run = replace(run, init=self.init or run.init, merge=self.merge or run.merge)
-        return replace(scenario, run=run)
+        return replace(scenario, run=run, nodes=len(self.routers))
 
     def _outer_of(self, scenario: Scenario) -> OuterSpec:
         outer = self.outer or scenario.run.outer
@@ -93,6 +101,7 @@ class SeedPlan:
             run["recipe"] = self.recipe
         if self.job is not None:
             run["job"] = msgspec.to_builtins(self.job)
+            run["swarm"] = {"routers": list(self.routers), "late": list(self.late_joins_s)}
         return {
             "faults": {kind: round(rate, 2) for kind, rate in self.rates.items()},
             "strikes": len(self.faults),
@@ -142,9 +151,15 @@ def link(scenario: Scenario, seed: int, source: int, target: int) -> LinkModel:
 
 
 def plan(scenario: Scenario, seed: int) -> SeedPlan:
-    calm_at_s = scenario.duration_s - scenario.liveness.last_s
     job = generator(seed, "job").choice(scenario.jobs) if scenario.jobs else None
-    shifts = tuple(_shifts(with_job(scenario, job) if job else scenario, seed, calm_at_s))
+    scenario = with_job(scenario, job) if job else scenario
+    scenario = replace(scenario, nodes=draw_size(scenario, generator(seed, "size")))
+    calm_at_s = scenario.duration_s - scenario.liveness.last_s
+    shifts = tuple(_shifts(scenario, seed, calm_at_s))
+    late_joins_s = draw_late_joins(
+        scenario, shifts[0].end_s if shifts else calm_at_s, generator(seed, "late")
+    )
+    shifts = tuple(after_joining(shifts, late_joins_s, scenario.shifts.day_s))
     scheduled = []
     for number, fault in enumerate(scenario.fault):
         rng = generator(seed, "fault", number)
@@ -174,6 +189,8 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         recipe=generator(seed, "recipe").choice(scenario.recipes) if scenario.recipes else None,
         job=job,
         shifts=shifts,
+        routers=draw_routers(scenario, generator(seed, "routers")),
+        late_joins_s=late_joins_s,
     )
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import UNSET
 from msgspec.structs import replace
 
+from gossamer.netsim.plan.registry import with_changes
 from gossamer.netsim.scenario import Job, LearnerSpec, Scenario
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
@@ -17,6 +18,7 @@ ONE_EPOCH = SharedDataSpec(epochs=1.0, size_bytes=1, listing="0" * 64, listing_b
 
 
 def with_job(scenario: Scenario, job: Job) -> Scenario:
+    scenario = with_changes(scenario, job.change or {})
     is_real = job.kind == "real"
     run = scenario.run if is_real else _written_spec(scenario, job)
     return replace(

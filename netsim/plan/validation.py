@@ -20,7 +20,7 @@ from gossamer.common.schema_errors import nearest
 from gossamer.netsim.experiments import CRITERIA, VARIANTS
 from gossamer.netsim.plan.draw import RANDOM_FAULTS
 from gossamer.netsim.plan.jobs import with_job
-from gossamer.netsim.plan.registry import ScenarioError, small_form, variant_of
+from gossamer.netsim.plan.registry import ScenarioError, small_form, variant_of, with_changes
 from gossamer.netsim.results import METRICS
 from gossamer.netsim.scenario import (
     NODES_MAX,
@@ -28,6 +28,7 @@ from gossamer.netsim.scenario import (
     BlockPair,
     ExperimentSpec,
     Fault,
+    Job,
     Join,
     Range,
     RelayPair,
@@ -74,9 +75,18 @@ def check_scenario(scenario: Scenario) -> None:
                 (f"{name}, variant {variant.name}", variant_of(experiment_form, variant.name))
                 for variant in experiment_form.experiment.variants
             ]
+    forms += [
+        (f"{scenario.name}, jobs[{number}]", _changed_for(scenario, job))
+        for number, job in enumerate(scenario.jobs)
+        if job.change
+    ]
     for name, form in forms:
         for what, why, fix in _problems(form):
             raise ScenarioError(f"cannot run the scenario {name}: {what}", why=why, fix=fix)
+
+
+def _changed_for(scenario: Scenario, job: Job) -> Scenario:
+    return msgspec.structs.replace(with_changes(scenario, job.change or {}), jobs=(job,))
 
 
 def check_memory(scenario: Scenario, *, processes: int, available_bytes: int | None = None) -> None:
@@ -253,6 +263,13 @@ def _shift_problems(scenario: Scenario) -> Iterator[Problem]:
             f"{scenario.keepers} of {scenario.nodes} nodes are keepers",
             "the founder has to train",
             f"use at most {scenario.nodes - 1}, or more nodes",
+        )
+    keepers = max([scenario.keepers, *(int(job.keeper) for job in scenario.jobs)])
+    if 0 < scenario.members.fewest <= keepers:
+        yield (
+            f"with members.fewest = {scenario.members.fewest}, all nodes of a seed may be keepers",
+            "the founder has to train",
+            f"--set members.fewest={keepers + 1}",
         )
     if _highest(shifts.window_s) > shifts.day_s or _highest(shifts.share) > 1:
         yield (

@@ -12,7 +12,8 @@ from typing import Any
 import torch
 import trio
 
-from gossamer.gossip.merge.messages import CommittedRecord
+from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
+from gossamer.gossip.merge.rules.standings import ACCEPTED_TO_VOTE, ADMISSION_ROUNDS
 from gossamer.netsim.report.learning import LearningMetrics
 from gossamer.netsim.results import Sample
 from gossamer.netsim.world.trainer import trainer_of
@@ -63,6 +64,9 @@ class SimMetrics:
     _merges: dict[int, _Merge] = field(default_factory=dict)
     _newcomers: dict[int, _Newcomer] = field(default_factory=dict)
     _liveness_commits: int = 0
+    _candidates: set[str] = field(default_factory=set)
+    """Members that have been without a vote when one more contribution would qualify them for it."""
+    _earned_votes: set[str] = field(default_factory=set)
     _mixes: int = 0
     _mixes_failed: int = 0
     _up_s: float = 0.0
@@ -125,6 +129,7 @@ class SimMetrics:
         if record.combines:
             self.record_event("commit", [], f"height {record.height}, combines two branches", None)
             return
+        self._note_votes(record)
         names = {contribution.peer for contribution in record.contributors}
         contributors = [machine.number for machine in self.world.machines if machine.peer in names]
         self.record_event("commit", contributors, f"height {record.height}, point {record.point}", None)
@@ -141,6 +146,16 @@ class SimMetrics:
             newcomer = self._newcomers.get(number)
             if newcomer is not None and newcomer.rounds is None:
                 newcomer.rounds = len(self.commits) - newcomer.commits_before
+
+    def _note_votes(self, record: MergeRecord) -> None:
+        voters = {entry.peer for entry in record.roster}
+        standings = record.review.standings if record.review else ()
+        self._candidates |= {
+            each.peer for each in standings if each.accepted >= ACCEPTED_TO_VOTE - 1
+        } - voters
+        if self.world.spec.merge.newcomers == "earned" and record.height % ADMISSION_ROUNDS == 0:
+            self._earned_votes |= self._candidates & voters
+        self._candidates -= voters
 
     def meter(self) -> None:
         """Update the peak transfer rate with the mean rate since the previous call."""
@@ -215,6 +230,7 @@ class SimMetrics:
             "commit_s": statistics.median(took_s) if took_s else math.nan,
             "liveness_commits": float(self._liveness_commits) if self.world.core else math.nan,
             "finished_share": sum(node.mode.has_final_merge() for node in nodes) / max(1, len(nodes)),
+            "votes_earned": float(len(self._earned_votes)) if self.world.spec.merge.newcomers else math.nan,
             "join_rounds_max": float(max(self._join_rounds(), default=0)),
             "bytes_per_node": sum(machine.bytes_sent for machine in self.world.machines) * now_s / node_s,
             "bytes_per_s_peak": self._bytes_per_s_peak,

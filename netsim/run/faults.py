@@ -104,6 +104,8 @@ class FaultInjector:
             (arrivals.later_at_s + arrivals.later_over_s * number / max(1, late), early + number)
             for number in range(late)
         ]
+        if late_joins_s := self._plan.late_joins_s:
+            times = sorted((late_joins_s.get(number, at_s), number) for at_s, number in times)
         for at_s, number in times:
             if at_s > trio.current_time():
                 await trio.sleep_until(at_s)
@@ -170,9 +172,10 @@ class FaultInjector:
         self._switch_on(self._add_machine() if replaced else machine, rng)
 
     async def _end(self, machine: SimMachine, how: str) -> None:
-        if how == "leave":
+        """A suspended machine can neither merge nor write a checkpoint, so it has no clean stop and is killed."""
+        if how == "leave" and not machine.compute.is_suspended:
             await self._world.leave(machine.number)
-        elif how == "kill":
+        elif how in ("leave", "kill"):
             self._world.kill(machine.number)
         else:
             self._world.power_cut(machine.number)
@@ -252,7 +255,7 @@ class FaultInjector:
                 for machine in targets:
                     self._world.network.break_all(machine.peer)
             case Suspend():
-                await self._suspend(targets, for_s)
+                await self._suspend([machine for machine in targets if not machine.stopping], for_s)
             case Slow():
                 await self._degrade(fault, targets, [sample_range(rng, fault.times)] * len(targets), for_s)
             case Throttle() | SlowUplink():
@@ -332,12 +335,14 @@ class FaultInjector:
 
     def _parts(self, fault: Partition, targets: list[SimMachine], rng: random.Random) -> PartOf:
         """Assign every peer to a side, including later joiners, which would otherwise relay between the sides."""
+        routers = {machine.peer: self._plan.router_of(machine.number) for machine in self._world.machines}
         if fault.machines or fault.count or fault.share:
-            cut_off = {machine.peer for machine in targets}
+            down = {routers[machine.peer] for machine in targets}
+            cut_off = {peer for peer, router in routers.items() if router in down}
             return lambda peer: int(peer not in cut_off)
-        machines = list(self._world.machines)
-        rng.shuffle(machines)
-        parts = {machine.peer: index % fault.parts for index, machine in enumerate(machines)}
+        order = sorted(set(routers.values()))
+        rng.shuffle(order)
+        parts = {peer: order.index(router) % fault.parts for peer, router in routers.items()}
         return lambda peer: parts.get(peer, zlib.crc32(peer.encode()) % fault.parts)
 
     async def _partition(

@@ -26,6 +26,7 @@ from gossamer.netsim.plan import draw
 from gossamer.netsim.report.metrics import SimMetrics
 from gossamer.netsim.results import Event, Failure, Sample, SeedResult
 from gossamer.netsim.run.faults import FaultInjector
+from gossamer.netsim.run.liveness import LivenessPhase
 from gossamer.netsim.scenario import ExpectSpec, Scenario
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling, fast_sleep, sim_clock
@@ -291,48 +292,11 @@ class _Run:
                 await faults.run()
                 await trio.sleep_forever()
             if self._scenario.liveness.last_s and end_s > self._plan.calm_at_s:
-                self._start_liveness_phase(world)
-                if self._scenario.liveness.finish_after_s:
-                    nursery.start_soon(self._finish, world)
-                if self._scenario.liveness.ailing_after_s:
-                    nursery.start_soon(self._ail, world)
-                await trio.sleep_until(end_s)
+                liveness = LivenessPhase(world, self._scenario, self._seed, self._record_event)
+                self._core = liveness.core
+                with trio.move_on_at(end_s):
+                    await liveness.run(nursery)
             nursery.cancel_scope.cancel()
-
-    def _start_liveness_phase(self, world: World) -> None:
-        """Heal the network, start the core machines and kill all others, unless they are to ail."""
-        self._core = world.core = draw.core(
-            self._scenario, self._seed, [machine.number for machine in world.machines if machine.honest]
-        )
-        self._record_event("phase", world.core, "liveness: faults are over, this core stays", None)
-        world.network.heal()
-        for machine in world.machines:
-            if machine.number not in world.core and not (
-                machine.honest and self._scenario.liveness.ailing_after_s
-            ):
-                world.kill(machine.number)
-            elif not machine.wanted:
-                world.switch_on(machine.number, bootstrap=None if machine.starts_s else world.core[:3])
-        world.fault_free_since_s = trio.current_time()
-
-    async def _ail(self, world: World) -> None:
-        """Give the machines outside the core faults that never end."""
-        await trio.sleep(self._scenario.liveness.ailing_after_s)
-        world.fault_free_since_s = None
-        for machine in (each for each in world.up() if each.number not in world.core):
-            kind = draw.generator(self._seed, "ailment", machine.number).choice(("disk-full", "suspend"))
-            self._record_event(kind, [machine.number], "for good", None)
-            if kind == "suspend":
-                machine.compute.suspend()
-            else:
-                machine.disk.capacity_bytes = 0
-
-    async def _finish(self, world: World) -> None:
-        await trio.sleep(self._scenario.liveness.finish_after_s)
-        self._record_event("phase", world.core, "the members ask to finish", None)
-        for number in world.core:
-            if (node := world.machines[number].weights_node) and not node.mode.has_final_merge():
-                node.mode.request_finish(cancel=False)
 
     async def _monitor(self, metrics: SimMetrics, all_checkers: Sequence[checkers.Checker]) -> None:
         next_sample_s = 0.0

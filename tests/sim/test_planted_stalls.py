@@ -14,6 +14,7 @@ CALM = replace(
     load_scenario("users-swarm-test"),
     jobs=(scenario.Job(share_data=True),),
     machines=scenario.MachinesSpec(step_s=8),
+    members=scenario.MembersSpec(),
     shifts=scenario.ShiftsSpec(),
     random_faults=scenario.RandomFaultsSpec(),
     fault=(),
@@ -21,8 +22,8 @@ CALM = replace(
 ONE_OF_TWO_AILS = replace(
     CALM,
     nodes=2,
-    duration_s=420,
-    liveness=replace(CALM.liveness, last_s=350, ailing_after_s=20, finish_after_s=30),
+    duration_s=480,
+    liveness=replace(CALM.liveness, last_s=410, ailing_after_s=20, finish_after_s=30),
 )
 FRIEND_FINISHES_OFFLINE = replace(
     CALM,

@@ -1,0 +1,100 @@
+"""Swarms that differ between seeds, and the checks of members outside the core."""
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from gossamer.netsim import scenario
+from gossamer.netsim.checkers import shared_head
+from gossamer.netsim.plan import draw
+from gossamer.netsim.plan.registry import ScenarioError, load_scenario, with_changes
+from gossamer.netsim.plan.validation import check_scenario
+from gossamer.netsim.results import Event, Sample
+from gossamer.netsim.run.runner import run_seed
+from tests.netsim.checked_world import caught, merging_every, simulate
+
+USERS = load_scenario("users-swarm-test")
+CALM = replace(
+    USERS,
+    nodes=2,
+    duration_s=100,
+    jobs=(scenario.Job(share_data=True),),
+    machines=scenario.MachinesSpec(step_s=4),
+    members=scenario.MembersSpec(),
+    shifts=scenario.ShiftsSpec(),
+    random_faults=scenario.RandomFaultsSpec(),
+    liveness=scenario.LivenessSpec(),
+    fault=(),
+    expect=(),
+)
+
+
+def lines_of(world, kind, seed=0):
+    lines = []
+    assert run_seed(world, seed, emit=lines.append).failures == []
+    return [line for line in lines if isinstance(line, kind)]
+
+
+def test_seeds_have_every_size_and_late_members_join_while_the_founder_works():
+    plans = [draw.plan(USERS, seed) for seed in range(60)]
+    swarms = [plan.apply_to(USERS) for plan in plans]
+    assert {swarm.nodes for swarm in swarms} == set(range(2, 9))
+    assert 0 < sum(swarm.scale.enlarges for swarm in swarms) < 20
+    assert any(plan.job.keeper and plan.routers[-1] == 0 and plan.late_joins_s for plan in plans)
+    for plan in plans:
+        assert all(0 < at_s < plan.shifts[0].end_s for at_s in plan.late_joins_s.values())
+        assert all(shift.start_s >= plan.late_joins_s.get(shift.machine, 0) for shift in plan.shifts)
+
+
+@pytest.mark.parametrize(
+    ("changes", "named"),
+    [({"members.fewest": 1}, "keepers"), ({"jobs.0.change.duration_s": 10}, r"jobs\[0\]")],
+)
+def test_swarms_that_cannot_run_are_refused(changes, named):
+    with pytest.raises(ScenarioError, match=named):
+        check_scenario(with_changes(USERS, changes))
+
+
+def test_a_late_member_starts_at_its_time():
+    world = replace(CALM, duration_s=20, members=scenario.MembersSpec(late=1))
+    starts_s = [event.at_s for event in lines_of(world, Event) if event.what == "start"]
+    assert starts_s == [0, draw.plan(world, 0).late_joins_s[1]]
+
+
+def test_a_partition_cuts_off_all_machines_behind_a_router():
+    outage = scenario.Partition(at_s=20, machines=("founder",))
+    world = replace(CALM, nodes=3, members=scenario.MembersSpec(shared_router=0.5), fault=(outage,))
+    seed = next(seed for seed in range(100) if draw.plan(world, seed).routers == (0, 1, 0))
+    assert lines_of(replace(world, timer_slack_s=0), Sample, seed)[-1].seen == [2, 1, 2]
+
+
+def test_a_suspended_machine_is_killed_instead_of_stopped():
+    faults = scenario.Suspend(at_s=5, machines=(1,)), scenario.Leave(at_s=10, machines=(1,))
+    events = lines_of(replace(CALM, duration_s=20, fault=faults), Event)
+    assert [event.detail for event in events if event.what == "stop"] == ["killed"]
+
+
+def test_a_seed_ends_once_it_has_settled_and_counts_the_steps_of_all_members():
+    liveness = scenario.LivenessSpec(last_s=950, core=0.5, ailing_after_s=500, settled_s=10)
+    finish = scenario.Finish(at_s=45, machines=("all",))
+    world = replace(CALM, duration_s=1000, liveness=liveness, fault=(finish,))
+    result = run_seed(world, 0, emit=lambda line: None)
+    assert result.failures == []
+    assert result.summary["finished_share"] == 1
+    assert result.virtual_s < 300
+    assert result.summary["steps_marked"] > 1.5 * 45 / 4
+
+
+def test_a_member_outside_the_core_must_share_its_head(monkeypatch):
+    monkeypatch.setattr(shared_head, "APART_S_MAX", 10.0)
+
+    async def script(world):
+        await world.start_all()
+        world.core = (0, 1)
+        await trio.sleep(15)
+        world.network.split(lambda peer: peer == world.machines[2].peer)
+        await trio.sleep(45)
+
+    failures = simulate(script, machines=3, spec=merging_every(5))
+    assert "shared-head" in caught(failures)
+    assert failures[0].at_s > 25
