@@ -119,7 +119,7 @@ class MembersSpec(_Section, frozen=True, kw_only=True):
     fewest: Annotated[int, Meta(ge=0, le=NODES_MAX)] = 0
     """If set, each seed has between this many machines and ``nodes``."""
     late: Share = 0.0
-    """The probability that a machine joins during the founder's first shift instead of at its start."""
+    """The probability that a machine outside the founder's home joins only during the founder's first shift."""
     shared_router: Share = 0.0
     """The probability that a machine is behind an earlier one's router. Partitions do not separate such machines."""
 

@@ -156,8 +156,9 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
     scenario = replace(scenario, nodes=draw_size(scenario, generator(seed, "size")))
     calm_at_s = scenario.duration_s - scenario.liveness.last_s
     shifts = tuple(_shifts(scenario, seed, calm_at_s))
+    routers = draw_routers(scenario, generator(seed, "routers"))
     late_joins_s = draw_late_joins(
-        scenario, shifts[0].end_s if shifts else calm_at_s, generator(seed, "late")
+        scenario, routers, shifts[0].end_s if shifts else calm_at_s, generator(seed, "late")
     )
     shifts = tuple(after_joining(shifts, late_joins_s, scenario.shifts.day_s))
     scheduled = []
@@ -189,7 +190,7 @@ def plan(scenario: Scenario, seed: int) -> SeedPlan:
         recipe=generator(seed, "recipe").choice(scenario.recipes) if scenario.recipes else None,
         job=job,
         shifts=shifts,
-        routers=draw_routers(scenario, generator(seed, "routers")),
+        routers=routers,
         late_joins_s=late_joins_s,
     )
 

@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import random
-from collections.abc import Iterable, Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import replace
 
 from gossamer.netsim.plan.shifts import Shift
 from gossamer.netsim.scenario import Scenario
 
-JOINING_SHARES = (0.2, 0.8)
+JOINING_SHARES = (0.15, 0.5)
 """Late members join in this part of the founder's first shift, because joining needs a member that is online."""
 
 
@@ -30,12 +30,14 @@ def draw_routers(scenario: Scenario, rng: random.Random) -> tuple[int, ...]:
     return tuple(routers)
 
 
-def draw_late_joins(scenario: Scenario, founder_until_s: float, rng: random.Random) -> dict[int, float]:
-    """Return when each late member starts."""
+def draw_late_joins(
+    scenario: Scenario, routers: Sequence[int], founder_until_s: float, rng: random.Random
+) -> dict[int, float]:
+    """Return when each late member starts. The machines behind the founder's router start with it."""
     return {
         number: rng.uniform(*JOINING_SHARES) * founder_until_s
         for number in range(1, scenario.nodes)
-        if rng.random() < scenario.members.late
+        if rng.random() < scenario.members.late and routers[number] != routers[0]
     }
 
 
