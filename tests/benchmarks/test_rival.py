@@ -7,6 +7,7 @@ from benchmarks.throughput import rival
 from benchmarks.throughput.random_llama import TINY_LLAMA, write_llama
 
 
+@pytest.mark.usefixtures("preloaded")
 def test_both_trainers_start_with_the_same_loss(tmp_path):
     write_llama(base := tmp_path / "base", TINY_LLAMA)
     weights = {name: each.clone() for name, each in load_file(base / "model.safetensors").items()}

@@ -128,6 +128,7 @@ def test_steps_with_non_finite_gradients_have_no_weight_and_are_reported(faults,
     assert f"faulty kernel on {NAME}" in warning["why"]
 
 
+@pytest.mark.usefixtures("preloaded")
 async def test_a_node_stops_if_its_gradients_stay_non_finite(
     stand_in, lora_run, tmp_path, monkeypatch, log_entries
 ):

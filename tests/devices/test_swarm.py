@@ -106,6 +106,7 @@ def test_a_swarm_with_a_crash_exports_the_cpus_model(accelerator, lora_run, tmp_
 @pytest.fixture(autouse=True)
 def _stand_in_trainer(monkeypatch, request):
     if request.config.getoption("--stand-in"):
+        request.getfixturevalue("preloaded")
         monkeypatch.setattr("gossamer.node.daemon.trainer_process.MODULE", "tests.devices.stand_in_trainer")
 
 

@@ -4,6 +4,7 @@ import contextlib
 import json
 import os
 import re
+import subprocess
 from pathlib import Path
 
 import pytest
@@ -11,7 +12,7 @@ import pytest
 from gossamer.common.processes import module_environment
 from tests.loop.watching import LOOPBACK, WAIT_S
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 NOTEBOOK = json.loads((Path(__file__).parents[2] / "examples" / "notebook.ipynb").read_text("utf-8"))
 CELLS = {cell["id"]: "".join(cell["source"]) for cell in NOTEBOOK["cells"] if cell["cell_type"] == "code"}
@@ -45,7 +46,8 @@ def accuracy_in(shown):
 
 
 @pytest.mark.timeout(600)
-def test_the_notebook_starts_a_run_resumes_it_in_a_new_kernel_and_joins_it(homes):
+def test_the_notebook_starts_a_run_resumes_it_in_a_new_kernel_and_joins_it(homes, monkeypatch):
+    monkeypatch.setattr("jupyter_client.launcher.Popen", subprocess.Popen)  # Kernels are preloaded too.
     with notebook(homes[0]) as founder:
         shown = founder(*list(CELLS)[1:])
     assert "<Swarm points: open, step 500 of 1,000, 0 other members" in shown

@@ -11,8 +11,9 @@ import pytest
 
 from gossamer.common.processes import module_environment
 from gossamer.node.home.folder import Home
+from tests.preloaded.client import descendants
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 PROGRAM = "tests.loop.ranks_program"
 TORCHRUN = [
@@ -28,7 +29,7 @@ def run_programs(folder, scenario, *commands):
     environment |= {"OMP_NUM_THREADS": "1", "GLOO_SOCKET_IFNAME": "lo0" if sys.platform == "darwin" else "lo"}
     with (folder / "output").open("wb") as output:
         processes = [
-            psutil.Popen(
+            subprocess.Popen(
                 [sys.executable, "-m", *command, scenario, str(folder)],
                 cwd=Path(__file__).parents[2],
                 env=environment,
@@ -39,7 +40,7 @@ def run_programs(folder, scenario, *commands):
         ]
     try:
         for process in processes:
-            with contextlib.suppress(psutil.TimeoutExpired):
+            with contextlib.suppress(subprocess.TimeoutExpired):
                 process.wait(WAIT_S)
             assert process.returncode == 0, (folder / "output").read_text()
     finally:
@@ -51,9 +52,10 @@ def run_programs(folder, scenario, *commands):
 
 def kill_all(processes, folder):
     for process in processes:
-        with contextlib.suppress(psutil.NoSuchProcess):
-            for each in [*process.children(recursive=True), process]:
-                each.kill()
+        if process.poll() is None:
+            for each in [*descendants(process.pid), process]:
+                with contextlib.suppress(psutil.NoSuchProcess):
+                    each.kill()
     for name in ("job", "plain"):
         if (folder / name).exists() and (pid := Home.at(folder / name).lock_holder()):
             psutil.Process(int(pid)).kill()

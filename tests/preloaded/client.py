@@ -13,11 +13,15 @@ import subprocess
 import sys
 import tempfile
 import threading
+from itertools import takewhile
 from pathlib import Path
 from subprocess import Popen
 
 import msgspec
+import psutil
 
+PYTHON = sys.executable
+"""Some tests replace ``sys.executable`` with a broken program, which must really start."""
 REQUEST_BYTES_MAX = 1 << 17
 COMMAND_LINE_ROOM = " " * 4096
 """An argument of the server, which leaves room for the command lines of its processes."""
@@ -85,19 +89,20 @@ def popen_through(address_for):
 
 
 class ForkedProcess(Popen):
-    """Other commands than ``python -P -m gossamer...`` start as usual."""
+    """Only ``python -m MODULE`` and ``python FILE.py`` are forked, and only if they do not log their imports."""
 
     _monitor = None
 
     def _execute_child(self, *arguments):
         options = inspect.signature(super()._execute_child).bind(*arguments).arguments
         namespace, command = _split_namespace(self.args)
-        if options["preexec_fn"] or not " ".join(command).startswith(f"{sys.executable} -P -m gossamer"):
+        environment = dict(os.environ if options["env"] is None else options["env"])
+        if options["preexec_fn"] or "PYTHONPROFILEIMPORTTIME" in environment or not _can_fork(command):
             super()._execute_child(*arguments)
             return
         request = Request(
             command=command,
-            environment=dict(os.environ if options["env"] is None else options["env"]),
+            environment=environment,
             folder=os.path.abspath(options["cwd"] or "."),
             new_session=options["start_new_session"],
             caller=os.getpid(),
@@ -137,6 +142,35 @@ class ForkedProcess(Popen):
                     self._monitor.shutdown(socket.SHUT_WR)
                     self._monitor.recv(1)  # The monitor ends once it has reaped the process.
         return self.returncode
+
+
+def split_flags(command):
+    """Return the interpreter's flags that the server can imitate, and the arguments after them."""
+    flags = list(takewhile(("-P", "-u").__contains__, command[1:]))
+    return flags, command[1 + len(flags) :]
+
+
+def _can_fork(command):
+    if command[:1] != [PYTHON]:
+        return False
+    _, (program, *_) = split_flags(command)
+    return program == "-m" or program.endswith(".py")
+
+
+def monitor_title(caller):
+    return f"monitor-for-{caller}"
+
+
+def descendants(pid):
+    """Return the processes below ``pid``, parents first, including those that a server has forked for it."""
+    children = []
+    for process in psutil.process_iter(["ppid", "cmdline"]):
+        if process.info["ppid"] == pid:
+            children.append(process)
+        elif monitor_title(pid) in (process.info["cmdline"] or ()):
+            with contextlib.suppress(psutil.NoSuchProcess):
+                children += process.children()
+    return [each for child in children for each in (child, *descendants(child.pid))]
 
 
 def _split_namespace(arguments):

@@ -1,4 +1,4 @@
-"""Imports Gossamer and its libraries once, and forks a process for each ``python -m`` command that it is sent.
+"""Imports Gossamer and its libraries once, and forks a process for each Python command that it is sent.
 
 A monitor process stands in for the caller as the command's parent. It reports the pid and the exit code, and ends when
 the caller does. The server ends when its standard input is closed.
@@ -9,6 +9,7 @@ import contextlib
 import ctypes
 import gc
 import importlib.util
+import inspect
 import os
 import runpy
 import select
@@ -17,15 +18,17 @@ import socket
 import subprocess
 import sys
 import threading
+import weakref
 from pathlib import Path
 
 import msgspec
 import typer
 
-from tests.preloaded.client import REQUEST_BYTES_MAX, Request, popen_through
+from tests.preloaded.client import REQUEST_BYTES_MAX, Request, monitor_title, popen_through, split_flags
 
 MODULES = (
     "gossamer.cli.main",
+    "gossamer.cli.commands.launch",
     "gossamer.node.daemon.node_daemon",
     "gossamer.node.trainer.builtin",
     "transformers.models.llama.modeling_llama",
@@ -39,7 +42,11 @@ def preload():
     gc.disable()
     for module in MODULES:
         importlib.import_module(module)
-    typer.main.get_command(sys.modules["gossamer.cli.main"].app)  # It imports more on first use.
+    parser = typer.main.get_command(sys.modules["gossamer.cli.main"].app)
+    parser.make_context("gossamer", ["version"])  # Parsing imports more on first use.
+    inspect.stack()  # torchrun calls this, and the first call resolves the path of every module.
+    for finalizer in list(weakref.finalize._registry):
+        finalizer.atexit = False  # Otherwise every process would unregister torch's operators when it exits.
     gc.freeze()
     gc.enable()
 
@@ -109,20 +116,35 @@ def take_over_surroundings(request, descriptors):
     signal.signal(signal.SIGINT, signal.default_int_handler)
     show_command_line(request.command)
     show_as_parent(request.caller)
-    sys.stdout.reconfigure(line_buffering="PYTHONUNBUFFERED" in os.environ)
 
 
-def run(command):
-    """Do what the interpreter would do at startup, and run the module."""
-    sys.orig_argv = command
-    sys.argv = command[command.index("-m") + 1 :]
+def start_up(flags, program):
+    """Do what the interpreter would do before it runs ``program``, which is ``-m`` or a file."""
+    sys.stdout.reconfigure(line_buffering="-u" in flags or "PYTHONUNBUFFERED" in os.environ)
     sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.modules.pop("sitecustomize", None)
     if importlib.util.find_spec("sitecustomize"):
         importlib.import_module("sitecustomize")
-    sys.modules.pop(sys.argv[0], None)
+    if "-P" not in flags:
+        sys.path.insert(0, os.path.abspath(os.path.dirname(program)))
+
+
+def run_program(program, arguments):
+    if program == "-m":
+        sys.argv = arguments
+        sys.modules.pop(arguments[0], None)
+        runpy.run_module(arguments[0], run_name="__main__", alter_sys=True)
+    else:
+        sys.argv = [program, *arguments]
+        runpy.run_path(program, run_name="__main__")
+
+
+def run(command):
+    sys.orig_argv = command
+    flags, (program, *arguments) = split_flags(command)
+    start_up(flags, program)
     try:
-        runpy.run_module(sys.argv[0], run_name="__main__", alter_sys=True)
+        run_program(program, arguments)
     except SystemExit as end:
         if isinstance(end.code, str):
             raise
@@ -142,11 +164,13 @@ def exit_quickly(code):
 def main():
     listener = socket.socket(fileno=int(sys.argv[1]))
     address = listener.getsockname()
-    preload()
+    # This comes first, because torchrun imports the class by name.
     subprocess.Popen = popen_through(lambda environment: address)
+    preload()
     with serve(listener) as connection:
         message, descriptors, _, _ = socket.recv_fds(connection, REQUEST_BYTES_MAX, 4)
         request = msgspec.json.decode(message, type=Request)
+        show_command_line([monitor_title(request.caller)])
         pid = os.fork()
         if pid == 0:
             take_over_surroundings(request, descriptors)

@@ -5,6 +5,7 @@ from collections.abc import Sequence
 import psutil
 
 from gossamer.node.status import NodeStatus
+from tests.preloaded.client import descendants
 
 
 def states_agree(statuses: Sequence[NodeStatus]) -> bool:
@@ -18,3 +19,10 @@ def is_alive(process):
         return process.is_running() and process.status() != psutil.STATUS_ZOMBIE
     except psutil.NoSuchProcess:
         return False
+
+
+def trainers_of(pid):
+    """Return the live trainer processes of the node with ``pid``, the leading rank first."""
+    return [
+        each for each in descendants(pid) if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()
+    ]

@@ -20,9 +20,19 @@ from gossamer.node.home.folder import Home
 from tests.process.lifecycle import home_with_key, running, status_when
 from tests.process.swarm import SPEC, gossamer
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 DAY_S = 86_400.0
+WHOLE = "-m", "gossamer"
+WITHOUT_TRAINING = (
+    "-c",
+    """
+from gossamer.cli.checks.registry import CHECKS
+del CHECKS["accelerator"], CHECKS["fine-tuning"]
+import gossamer.__main__
+""",
+)
+"""Each of those two checks starts a process that imports torch."""
 
 
 def examined(ran: subprocess.CompletedProcess[str]) -> dict[str, Finding]:
@@ -52,33 +62,35 @@ def home(tmp_path: Path) -> Home:
     return home
 
 
-def doctor_in(home: Home) -> str:
+def doctor_in(home: Home, program: tuple[str, str]) -> str:
     """Return the shell command that runs the doctor on ``home``."""
-    return shlex.join(
-        [sys.executable, "-P", "-m", "gossamer", "doctor", "--json", "--home", str(home.data_folder)]
-    )
+    return shlex.join([sys.executable, "-P", *program, "doctor", "--json", "--home", str(home.data_folder)])
 
 
 @pytest.mark.parametrize(
-    ("mount", "found", "fix"),
+    ("mount", "found", "fix", "program"),
     [
         (
             "cp -a {home} {home}.copy; mount -t tmpfs -o size=256k none {home}; cp -a {home}.copy/. {home};"
             " head -c 1M /dev/zero > {home}/ballast || true",
             "No space left on device",
             "df -h {home}",
+            WHOLE,
         ),
         (
             "mount --bind {home} {home}; mount -o remount,bind,ro {home}",
             "Read-only file system",
             "findmnt -T {home}",
+            WITHOUT_TRAINING,
         ),
     ],
     ids=["full", "read-only"],
 )
-def test_full_or_read_only_disk_fails(home: Home, mount: str, found: str, fix: str) -> None:
+def test_full_or_read_only_disk_fails(
+    home: Home, mount: str, found: str, fix: str, program: tuple[str, str]
+) -> None:
     quoted = shlex.quote(str(home.data_folder))
-    ran = in_a_mount_namespace(f"{mount.format(home=quoted)}; {doctor_in(home)}")
+    ran = in_a_mount_namespace(f"{mount.format(home=quoted)}; {doctor_in(home, program)}")
     assert ran.returncode == ExitCode.CHECK_FAILED, ran.stderr
     findings = examined(ran)
     assert {name for name, finding in findings.items() if finding.level == "fail"} == {"disk"}
@@ -93,7 +105,7 @@ def test_user_modules_with_the_same_names_do_no_harm(home: Home, tmp_path: Path)
     for name in ("training.py", "node.py", "cli/__init__.py"):
         (elsewhere / name).write_text("raise SystemExit('not this one')\n")
     path = os.pathsep.join([str(elsewhere), os.environ.get("PYTHONPATH", "")])
-    ran = in_a_mount_namespace(f"PYTHONPATH={shlex.quote(path)} {doctor_in(home)}")
+    ran = in_a_mount_namespace(f"PYTHONPATH={shlex.quote(path)} {doctor_in(home, WITHOUT_TRAINING)}")
     assert examined(ran)["modules"].level == "ok", ran.stderr
 
 

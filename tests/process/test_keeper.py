@@ -3,18 +3,17 @@
 import json
 import time
 
-import psutil
 import pytest
 import trio
 
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.training.spec.recipe_rules import LATEST
-from tests.process.observations import is_alive
+from tests.process.observations import trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, WAIT_S_MAX, gossamer, until
 from tests.training.tiny_models import save_model
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 SPEC = f"""
 name = "shifts"
@@ -44,10 +43,7 @@ async def status_when(node, condition):
 
 
 def has_trainer(node):
-    return any(
-        is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()
-        for each in psutil.Process(node.process.pid).children()
-    )
+    return bool(trainers_of(node.process.pid))
 
 
 @pytest.mark.timeout(900)

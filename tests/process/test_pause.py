@@ -2,15 +2,14 @@
 
 import json
 
-import psutil
 import pytest
 import trio
 
-from tests.process.observations import is_alive
+from tests.process.observations import is_alive, trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, gossamer, until
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 
 async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_path):
@@ -21,13 +20,9 @@ async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_p
     async def command(*arguments):
         return await trio.to_thread.run_sync(gossamer, *arguments, "--home", node.home.data_folder)
 
-    def ranks():
-        found = psutil.Process(node.process.pid).children(recursive=True)
-        return [each for each in found if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()]
-
     with node.running("--run", str(spec), "--device", "cpu,cpu", "--listen", "/ip4/127.0.0.1/tcp/0"):
         await until([node], lambda statuses: statuses[0].step > 5)
-        leader, follower = ranks()
+        leader, follower = trainers_of(node.process.pid)
         answer = json.loads((await command("pause", "--for", "2h", "--json")).stdout)
         assert not is_alive(leader)
         assert 7200 - WAIT_S_MAX < answer["pause"]["resumes_in_s"] <= 7200
@@ -38,7 +33,7 @@ async def test_a_node_with_two_ranks_pauses_resumes_and_stops_while_paused(tmp_p
         assert (refused.returncode, "gossamer resume" in refused.stderr) == (1, True)
 
         assert "resumed" in (await command("resume")).stdout
-        assert len(ranks()) == 2
+        assert len(trainers_of(node.process.pid)) == 2
         (resumed,) = await until([node], lambda statuses: statuses[0].step > paused.step)
         assert (resumed.phase, resumed.pause, resumed.problems) == ("training", None, [])
 

@@ -19,7 +19,7 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec
 from tests.devices.runs import FP32, make_run, relative_error
-from tests.process.observations import is_alive
+from tests.process.observations import is_alive, trainers_of
 from tests.process.single_node import SingleNode
 from tests.process.swarm import SPEC, WAIT_S_MAX, until
 
@@ -218,27 +218,22 @@ def test_a_process_in_which_nccl_has_failed_does_not_train(build, monkeypatch):
         build(parse_run_spec(GPT.format(train="batch = 2")), "auto")
 
 
-@pytest.mark.usefixtures("fresh_interpreters")
 async def test_a_node_restarts_its_ranks_and_leaves_none_behind(tmp_path):
     node, spec = SingleNode(tmp_path, "node"), tmp_path / "run.toml"
     spec.write_text(SPEC)
     node.home.config_file.write_text("lan = false\nupnp = false\n")
 
-    def ranks():
-        found = psutil.Process(node.process.pid).children(recursive=True)
-        return [each for each in found if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()]
-
     with node.running("--run", str(spec), "--device", "cpu,cpu", "--listen", "/ip4/127.0.0.1/tcp/0"):
         (before,) = await until([node], lambda statuses: statuses[0].last_merge is not None)
         assert before.device == "2 x cpu"
-        leader, follower = ranks()
+        leader, follower = trainers_of(node.process.pid)
         follower.kill()
         await trio.to_thread.run_sync(leader.wait, WAIT_S_MAX)
         await node.refresh()
         height = node.status.last_merge.height + 1
         await until([node], lambda statuses: statuses[0].last_merge.height >= height)
         assert "process for cpu died (signal 9)" in (node.home.logs_folder / "node.log").read_text()
-        restarted = ranks()
+        restarted = trainers_of(node.process.pid)
         assert len(restarted) == 2
     with trio.fail_after(WAIT_S_MAX):
         while any(map(is_alive, restarted)):

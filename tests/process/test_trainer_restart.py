@@ -4,17 +4,14 @@ import psutil
 import pytest
 import trio
 
-from tests.process.observations import is_alive
+from tests.process.observations import trainers_of
 from tests.process.swarm import small_swarm, until
 
 pytestmark = pytest.mark.system
 
 
 def trainer_of(status):
-    children = psutil.Process(status.pid).children()
-    (trainer,) = (
-        each for each in children if is_alive(each) and "gossamer.node.trainer.main" in each.cmdline()
-    )
+    (trainer,) = trainers_of(status.pid)
     return trainer
 
 

@@ -4,6 +4,7 @@ import json
 from functools import partial
 from pathlib import Path
 
+import pytest
 import torch
 import trio
 from safetensors.torch import load_file
@@ -39,6 +40,8 @@ schedule.preset = "final-only"
 """
 
 
+@pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 async def test_finished_run_says_that_changed_data_is_not_trained(home, tmp_path, log_entries):
     async def notices(place):
         data.write_text("".join(f"Box {number} is in the {place}.\n" for number in range(300)))

@@ -23,7 +23,7 @@ from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, merged_together, report_same_merge, until
 from tests.training.publish.gguf_models import save_model
 
-pytestmark = pytest.mark.system
+pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
 AGE = UPDATES_RETAINED_MAX
 """In a younger run of a small model, the friend would replay all updates instead of downloading the state."""
@@ -86,7 +86,7 @@ def resident_bytes(node):
     return [each.memory_info().rss for each in (process, *process.children())]
 
 
-async def test_a_late_friend_resumes_its_download_and_contributes(spaces):
+async def test_a_late_friend_resumes_its_download_and_contributes(spaces, request):
     both = ada, bo = member("ada", spaces[0]), member("bo", spaces[1])
     with ada.running(*RUN, *LENGTH, *MEMBER):
         await status_when(ada, height)
@@ -110,6 +110,7 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces):
         assert costs["download"] == state + Path("days.txt").stat().st_size
         assert "fetching the model" not in (bo.home.logs_folder / "node.log").read_text()
 
+        request.getfixturevalue("fresh_interpreters")  # The memory of the next node is reported.
         with bo.running():
             resumed = await status_when(bo, lambda now: now.arrival)
             back = height(await status_when(ada, height))

@@ -76,6 +76,7 @@ def test_without_cpuinfo_torch_is_asked(tmp_path: Path, monkeypatch: pytest.Monk
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 @pytest.mark.parametrize(("device", "works"), [("cpu", True), ("meta", False)])
 def test_4_bits_are_allowed_if_the_kernels_pass_their_check(device: str, works: bool) -> None:
     assert capabilities.passes_4bit_check(torch.device(device)) == works

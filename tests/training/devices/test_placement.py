@@ -64,6 +64,7 @@ def test_the_query_reports_each_usable_gpu(monkeypatch, capsys):
 
 
 @pytest.mark.system
+@pytest.mark.usefixtures("preloaded")
 def test_the_query_runs_in_a_process_of_its_own(monkeypatch):
     gpus = placement.usable_gpus()
     monkeypatch.setattr(placement, "usable_gpus", lambda: ["cuda:0"])
