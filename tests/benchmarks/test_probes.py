@@ -7,12 +7,17 @@ import re
 import shutil
 import subprocess
 import sys
+import tempfile
+import textwrap
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from benchmarks.endurance import campaign
 from gossamer.netsim.plan.registry import load_scenario
+
+pytestmark = pytest.mark.usefixtures("preloaded")
 
 ROOT = Path(__file__).parents[2]
 SUBJECT = """
@@ -32,6 +37,12 @@ scenario = replace(scenario, jobs=scenario.jobs[:1], machines=replace(scenario.m
 print(campaign.keys_of(scenario, [0])[0])
 print(quality.digest(quality.trial_of(quality.TABLES[0], quality.BEST_MUON, 1), "swarm"))
 """
+SHORTER_PROBE = """
+PROBE_S = 480.0
+PROBE_MERGES = 4
+PROBE_FAULTS = tuple(fault for fault in PROBE_FAULTS if fault.at_s < 200)
+"""
+"""It keeps a pause, a departure and a crash."""
 PRINT_OTHER_KEYS = """
 from benchmarks.one_byte import learning as one_byte_learning
 from benchmarks.quality.worth import rows, swarms, workloads
@@ -42,14 +53,18 @@ print(probe_digest(one_byte_learning.probe_tuning, "bytes", 4).hex())
 
 
 def printed(program, *folders, **environment):
+    """Return the words that ``program`` prints. Its probes run in a fresh process, which imports from ``folders``."""
     path = {"PYTHONPATH": os.pathsep.join(map(str, folders)), "PYTHONDONTWRITEBYTECODE": "1"}
-    done = subprocess.run(
-        [sys.executable, "-P", "-c", program],
-        env=os.environ | path | environment,
-        capture_output=True,
-        text=True,
-        check=False,
-    )
+    with tempfile.TemporaryDirectory() as folder:
+        file = Path(folder, "program.py")
+        file.write_text('if __name__ == "__main__":\n' + textwrap.indent(program, "    "))
+        done = subprocess.run(
+            [sys.executable, "-P", file],
+            env=os.environ | path | environment,
+            capture_output=True,
+            text=True,
+            check=False,
+        )
     assert done.returncode == 0, done.stderr[-2000:]
     return done.stdout.split()
 
@@ -85,9 +100,13 @@ def test_campaign_key_depends_on_the_scenario_but_not_on_its_description():
     assert campaign.keys_of(replace(scenario, nodes=9), [0])[0] != keys[0]
 
 
-def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path):
+@pytest.mark.parametrize(
+    "changes", [SHORTER_PROBE, pytest.param("", marks=pytest.mark.slow)], ids=["short", "whole"]
+)
+def test_real_keys_survive_a_refactoring_and_change_with_protocol_and_optimizer(tmp_path, changes):
     for package in ("gossamer", "benchmarks"):
         shutil.copytree(ROOT / package, tmp_path / package, ignore=shutil.ignore_patterns("node_modules"))
+    substitute(tmp_path / "benchmarks/endurance/campaign.py", r"\Z", changes)
     members, muon = (
         tmp_path / "gossamer/gossip/membership/members.py",
         tmp_path / "gossamer/training/inner/muon.py",

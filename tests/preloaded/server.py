@@ -121,6 +121,7 @@ def take_over_surroundings(request, descriptors):
 def start_up(flags, program):
     """Do what the interpreter would do before it runs ``program``, which is ``-m`` or a file."""
     sys.stdout.reconfigure(line_buffering="-u" in flags or "PYTHONUNBUFFERED" in os.environ)
+    sys.dont_write_bytecode = bool(os.environ.get("PYTHONDONTWRITEBYTECODE"))
     sys.path[:0] = filter(None, os.environ.get("PYTHONPATH", "").split(os.pathsep))
     sys.modules.pop("sitecustomize", None)
     if importlib.util.find_spec("sitecustomize"):

@@ -4,6 +4,7 @@ import contextlib
 import io
 import os
 import runpy
+import subprocess
 import sys
 import time
 from pathlib import Path
@@ -15,13 +16,17 @@ from trl import DPOTrainer, GRPOTrainer  # noqa: F401
 import gossamer.transformers
 from gossamer.cli.main import main
 from gossamer.node.trainer.endpoint import REPORT_S
+from tests.preloaded.client import popen_through
 
 WAIT_S = 120
 STEPS = 20
 
 
-def run(program, folder, settings, joined, *arguments):
-    """Run a program whose callback waits at the barrier ``joined``, so that both members start at step 0."""
+def run(program, folder, settings, joined, server, *arguments):
+    """Run a program whose callback waits at the barrier ``joined``, so that both members start at step 0.
+
+    Its node comes from the fork server at the address ``server``, if there is one.
+    """
 
     class Together(gossamer.transformers.SwarmCallback):
         def on_train_begin(self, *args, **objects):
@@ -29,6 +34,8 @@ def run(program, folder, settings, joined, *arguments):
             joined.wait(WAIT_S)
 
     gossamer.transformers.SwarmCallback = Together
+    if server:
+        subprocess.Popen = popen_through(lambda environment: server)
     os.chdir(folder)
     os.environ.update({f"GOSSAMER_{name}": value for name, value in settings.items()})
     program(*arguments)

@@ -6,6 +6,7 @@ import multiprocessing
 import os
 import re
 import signal
+import sys
 import time
 from pathlib import Path
 
@@ -27,7 +28,13 @@ LOOPBACK = {"LISTEN": "/ip4/127.0.0.1/tcp/0", "LAN": "false", "UPNP": "false", "
 
 
 @pytest.fixture(scope="module")
-def forking(tmp_path_factory):
+def server(fork_servers):
+    """These nodes load no model, so they can share the server of other modules."""
+    return fork_servers.address_for(dict(os.environ)) if sys.platform == "linux" else None
+
+
+@pytest.fixture(scope="module")
+def forking(server, tmp_path_factory):
     """Importing TRL takes longer than a program runs, so it is done once for all of them."""
     context = multiprocessing.get_context("forkserver")
     context.set_forkserver_preload([members.__name__])
@@ -40,7 +47,7 @@ def forking(tmp_path_factory):
 
 
 @pytest.fixture
-def run_pair(forking, tmp_path):
+def run_pair(forking, server, tmp_path):
     """Run a program as the founder and as its friend, each with its own arguments, and return their folders."""
     folders, programs = [tmp_path / "ada", tmp_path / "bo"], []
     joined = forking.Barrier(2)
@@ -49,7 +56,7 @@ def run_pair(forking, tmp_path):
         folder.mkdir()
         settings = LOOPBACK | {"HOME": str(folder / "home"), "WAIT_FOR": "2"}
         programs.append(
-            forking.Process(target=members.run, args=(program, folder, settings, joined, *arguments))
+            forking.Process(target=members.run, args=(program, folder, settings, joined, server, *arguments))
         )
         programs[-1].start()
 

@@ -72,13 +72,13 @@ def test_adamw_matches_torch() -> None:
     assert all(vector.shape == bound.live.shape for vector in bound.optimizer.state.values())
 
 
-@pytest.mark.parametrize("kind", ["AdamWSpec", "MuonSpec"])
 @pytest.mark.system
-def test_a_step_does_not_import_torchs_compiler(kind: str) -> None:
+def test_a_step_does_not_import_torchs_compiler() -> None:
     program = (
-        f"import sys; from gossamer.training.spec.sections import {kind};"
+        "import sys; from gossamer.training.spec.sections import AdamWSpec, MuonSpec;"
         "from tests.training.inner.bound_optimizers import Bound;"
-        f"Bound({kind}()).optimizer.take_step(0.1); print('torch._dynamo' in sys.modules)"
+        "Bound(AdamWSpec()).optimizer.take_step(0.1); Bound(MuonSpec()).optimizer.take_step(0.1);"
+        "print('torch._dynamo' in sys.modules)"
     )
     shown = subprocess.run([sys.executable, "-c", program], capture_output=True, text=True, check=True)
     assert shown.stdout == "False\n"
