@@ -14,6 +14,9 @@ READY := $(VENV)/.ready
 DOCS_VENV ?= .venv-docs
 WHEELS_VENV := .venv-wheels
 PIP := $(BIN)/python -m pip install --quiet --disable-pip-version-check --no-compile
+# Python compiles the few modules that are needed from these folders on first use.
+RARELY_IMPORTED := tests?|SelfTest|_internal|transformers/models|fontTools|pygments/lexers|sympy/(physics|stats|parsing)
+ONLY_FOR_DEVELOPMENT := mypyc?|debugpy|IPython|jedi|prompt_toolkit|wcwidth|pytorch_lightning|trl
 # One thread per process, because the tests already run in parallel.
 PYTEST := OMP_NUM_THREADS=1 $(BIN)/python -m pytest -q
 WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/training/one_byte/test_devices.py
@@ -161,5 +164,5 @@ $(READY): pyproject.toml constraints.txt scripts/preflight.sh scripts/requiremen
 	$(BIN)/python scripts/requirements.py dev > $(VENV)/requirements.txt
 	$(PIP) --no-warn-conflicts -c constraints.txt -r $(VENV)/requirements.txt
 	$(PIP) --no-deps -c constraints.txt libp2p -e .
-	$(BIN)/python -m compileall -qq -j 0 -x '/(tests?|SelfTest|_internal|transformers/models)/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
+	$(BIN)/python -m compileall -qq -j 0 -x '/($(RARELY_IMPORTED)|$(ONLY_FOR_DEVELOPMENT))/' $(VENV)/lib gossamer/common cli gossip netsim node p2p training || true
 	touch $@
