@@ -64,7 +64,9 @@ def sending_noise(factor: float) -> Corrupt:
     return corrupt
 
 
-def boasting_with_zeros(node: WeightsNode) -> None:
+def boasting(node: WeightsNode) -> None:
+    """Train honestly, but claim a huge number of tokens for each contribution."""
+
     async def contribute(
         honest: Callable[[bytes, Sequence[int], Precision], Awaitable[Contribution | None]],
         parent: bytes,
@@ -74,8 +76,12 @@ def boasting_with_zeros(node: WeightsNode) -> None:
         contribution = await honest(parent, moved, precision)
         return contribution and replace(contribution, weight=MANY_TOKENS)
 
-    scaling(0.0)(node)
     override(node.mode.merge_host.contributions.contribute, contribute)
+
+
+def boasting_with_zeros(node: WeightsNode) -> None:
+    scaling(0.0)(node)
+    boasting(node)
 
 
 def reversing_within_limits(node: WeightsNode) -> None:

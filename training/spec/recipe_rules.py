@@ -48,8 +48,10 @@ class RecipeRules:
     """Whole and sharded data share their refusals and their held-out rule, which keeps overlapping records together."""
     extends_epochs: bool = True
     """A swarm may read more of its shared data than one machine would."""
+    ends_by_merged_work: bool = True
+    """Epochs of shared data are counted in the chain's tokens, instead of the reading that heartbeats report."""
     reading_lead_among_strangers: int = 8
-    """A stranger's reading counts toward the epochs with at most this many times the median speed."""
+    """Otherwise a stranger's reading counts toward the epochs with at most this many times the median speed."""
     has_mixtures: bool = True
     has_shares: bool = True
     """The run waits for each member's share of the data."""
@@ -96,6 +98,7 @@ _FIFTH = RecipeRules()
 _FOURTH = replace(
     _FIFTH,
     draws_portably=False,
+    ends_by_merged_work=False,
     credits_all_steps=False,
 )
 _THIRD = replace(

@@ -50,6 +50,7 @@ from gossamer.node.weights.pacing.pauses import (
     counted_heartbeats,
     paused_members,
 )
+from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.pacing.schedule import Finished, MemberProgress, NodeSchedule
 from gossamer.node.weights.pacing.shares import SharePace
 from gossamer.node.weights.pacing.stored_shares import StoredShares
@@ -88,7 +89,7 @@ class AdaptivePace:
         self.shares = SharePace(node.spec, self._absent.shares)
         self._disk = DiskPace(node.spec, shape, node.write_budget)
         self._delay_warnings = DelayWarnings(self._name_of)
-        self.epoch_limit = trainer.reader and EpochLimit.of(node.spec, trainer.reader.count)
+        self.epoch_limit: EpochLimit | ReportedEpochs | None = None
         self._paced_s = -math.inf
         """When the last step began, if this node is pausing for slower members."""
         self._skipped = 0
@@ -304,16 +305,44 @@ class AdaptivePace:
                 self._interval_steps = self._step_at(point) - self._step_at(self._last_point)
             self._last_point = point
         step = self._step_at(point) - self._slack_steps(swarm)
-        if not self.epoch_limit and (reader := self._trainer.reader):  # The node may have started paused.
-            self.epoch_limit = EpochLimit.of(self._node.spec, reader.count)
-        if self.epoch_limit:
-            proven = merger.proven_newcomers
-            readings = readings_of(self._contact, self._trainer.reader, self._node.steps_per_s, proven)
-            self.epoch_limit.update(readings, reached_step=step, now_s=trio.current_time(), newcomers=proven)
-            step = self.epoch_limit.step
+        step = max(step, self._count_epochs(merger, self._slack_steps(swarm)))
         deadline = self._schedule.deadline
         deadline.update(max(step, swarm.progress.step - self._slack_steps(swarm)), trio.current_time())
         self._skipped = max(self._skipped, int(max(step, deadline.step) - self._trainer.step))
+
+    def _count_epochs(self, merger: Merger, slack_steps: float) -> float:
+        """Return the step that a limit on the epochs of shared data imposes, or 0."""
+        spec = self._node.spec
+        reader = self._trainer.reader  # A paused node has none.
+        if not self.epoch_limit and reader and spec.shared_data and spec.shared_data.epochs:
+            self.epoch_limit = (
+                EpochLimit(spec, spec.shared_data, reader.count, self._contact.local)
+                if spec.rules.ends_by_merged_work
+                else ReportedEpochs(spec, spec.shared_data, reader.count)
+            )
+        if isinstance(self.epoch_limit, EpochLimit):
+            point = merger.chain.current_round.point
+            is_reached = point <= self._schedule.points_passed
+            self.epoch_limit.update(
+                merger.chain,
+                head_step=self._step_at(point) - slack_steps if is_reached else None,
+                steps_per_token=self._steps_per_token(),
+                now_s=trio.current_time(),
+            )
+        elif self.epoch_limit:
+            proven = merger.proven_newcomers
+            self.epoch_limit.update(
+                readings_of(self._contact, reader, self._node.steps_per_s, proven),
+                reached_step=self._step_at(self._schedule.points_passed) - slack_steps,
+                now_s=trio.current_time(),
+                newcomers=proven,
+            )
+        return self.epoch_limit.step if self.epoch_limit else 0.0
+
+    def _steps_per_token(self) -> float:
+        """Steps differ in their trained tokens. One is left out, so that a few short ones do not end the run early."""
+        trainer = self._trainer
+        return max(0, trainer.step - trainer.idle_steps - 1) / trainer.tokens if trainer.tokens else 0.0
 
     def _wait_s(self, swarm: SwarmPace, merger: Merger, merges: AdoptedMerges) -> float:
         """Return the time until the next merge is due, as far as is known now."""

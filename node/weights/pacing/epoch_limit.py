@@ -1,76 +1,137 @@
-"""Ends a run with shared data once its members together have read ``data.shared.epochs``. No I/O.
+"""Ends a run with shared data once its merges hold ``data.shared.epochs`` of training. No I/O.
 
-The number of members of such a run is unknown in advance. Each member therefore converts what all of them read
-into steps of the schedule, and skips ahead if that is further than its own steps. The run's progress remains the median
-of the members' reports, and the learning rate follows it. With ``swarm_epochs_max``, a sequence counts for less
-while more members train.
-
-Only members of full weight are counted, and none for more than a multiple of the voters' median speed. Otherwise one
-false report could end the run.
+The number of members of such a run is unknown in advance. Each member therefore converts the tokens in its chain
+into steps of the schedule, and skips ahead if that is further than its own steps. Other members' work that is never
+merged does not count. A member that is cut off still reaches the end by its own steps.
 """
 
 from __future__ import annotations
 
 import statistics
-from collections.abc import Collection, Iterable
+from collections import Counter, deque
+from collections.abc import Mapping, Sequence
+from dataclasses import replace
+from typing import NamedTuple
 
-from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
-from gossamer.node.weights.pacing.shares import Reading
-from gossamer.p2p.transport import PeerId
+from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rules.record import MergeRound
+from gossamer.node.time_remaining import sequences_per_step
+from gossamer.node.weighting import weighting_of
+from gossamer.training.outer.unequal_steps import LEAD_AMONG_STRANGERS
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
-LEAD_AMONG_FRIENDS = 100
-"""A friend counts with at most this many times the median speed."""
+RECENT_MERGES = 5
+"""The merges from which the swarm's speed is estimated. Their median ignores a member's return with much work."""
+
+
+class Gain(NamedTuple):
+    """What the chain has gained at one time, in tokens per epoch of the limit, and how long that took."""
+
+    tokens: float
+    seconds: float
 
 
 class EpochLimit:
-    """One member's count of the reading. ``sequences`` is the size of an epoch."""
+    """One member's count of the merged work. ``sequences`` is the size of an epoch."""
 
-    def __init__(self, spec: RunSpec, shared: SharedDataSpec, sequences: int) -> None:
-        self._batch = sequences_per_step(spec)
+    def __init__(self, spec: RunSpec, shared: SharedDataSpec, sequences: int, local: str) -> None:
+        self._local = local
         self._shared = shared
-        self._sequences = sequences
-        self._lead_max = (
-            spec.rules.reading_lead_among_strangers if spec.merge.newcomers else LEAD_AMONG_FRIENDS
-        )
         self._total = spec.train.steps
-        self._counted: dict[PeerId, float] = {}
-        """For each member, the sequences that it had read when first seen, plus those counted since."""
-        self._updated_s = 0.0
+        self._steps_per_epoch = sequences / sequences_per_step(spec)
+        self._among_strangers = bool(spec.merge.newcomers)
+        self._weighting = weighting_of(spec)
+        if self._among_strangers:
+            self._weighting = replace(self._weighting, lead_max=LEAD_AMONG_STRANGERS)
+        self._counted: MergeRound | None = None
+        """The round after the last record that has been counted."""
+        self._counted_s = 0.0
+        self._first_step = 0.0
+        """The part of the schedule that is known from merge points, because this node has not seen its records."""
+        self._tokens = 0.0
+        self._credits: deque[Mapping[str, float]] = deque(maxlen=RECENT_MERGES)
+        self._gains: deque[Gain] = deque(maxlen=RECENT_MERGES)
+        self._voters_tokens: dict[str, float] = {}
+        """The size of each voter's latest contribution."""
         self.step = 0.0
-        """The step of the schedule that the reading amounts to."""
+        """The step of the schedule that the work amounts to, including an estimate of the next merge."""
         self.steps_per_s = 0.0
 
-    @classmethod
-    def of(cls, spec: RunSpec, sequences: int) -> EpochLimit | None:
-        shared = spec.shared_data
-        return cls(spec, shared, sequences) if shared and shared.epochs else None
-
     def update(
-        self,
-        readings: Iterable[Reading],
-        *,
-        reached_step: float,
-        now_s: float,
-        newcomers: Collection[str] = (),
+        self, chain: MergeChain, *, head_step: float | None, steps_per_token: float, now_s: float
     ) -> None:
-        """Count what has been read since the last call. The run is known to be at ``reached_step`` or later."""
-        readings = list(readings)
-        training = [each for each in readings if each.steps_per_s > STEPS_PER_S_MIN]
-        speeds = [each.steps_per_s for each in training]
-        of_voters = [each.steps_per_s for each in training if each.peer not in newcomers]
-        speed_max = self._lead_max * statistics.median_low(of_voters or speeds or [0.0])
-        allowed = speed_max * self._batch * (now_s - self._updated_s)
-        counted, added = {}, 0.0
-        for peer, claim, steps_per_s, age_s in readings:
-            read = claim.read + min(steps_per_s, speed_max) * self._batch * age_s
-            before = self._counted.get(peer, read)
-            counted[peer] = min(max(before, read), before + allowed)
-            added += counted[peer] - before
-        self._counted, self._updated_s = counted, now_s
-        speeds = [min(speed, speed_max) for speed in speeds]
-        epochs = self._shared.epochs_for(sum(speeds) / max(speeds) if speeds else 1.0)
-        steps_per_sequence = self._total / (epochs * self._sequences)
-        self.step = min(self._total, max(self.step + added * steps_per_sequence, reached_step))
-        self.steps_per_s = sum(speeds) * self._batch * steps_per_sequence
+        """Count the new records. ``head_step`` is the step of the head's merge point, once this node has reached it."""
+        scale = steps_per_token * self._total / self._steps_per_epoch
+        counted = self._counted.parent if self._counted else b""
+        if counted and scale and (merges := _merges_since(counted, chain)):
+            self._add_merges(merges, now_s - self._counted_s)
+            self._advance_to(chain.current_round, now_s)
+        elif counted != chain.head and head_step is not None:
+            self._bridge_gap(chain.current_round, head_step, scale)
+            self._advance_to(chain.current_round, now_s)
+        usual = statistics.median_low([gain.tokens for gain in self._gains] or [0.0])
+        speed = statistics.median_low([gain.tokens / gain.seconds for gain in self._gains] or [0.0])
+        expected = min(usual, speed * (now_s - self._counted_s))
+        self.step = min(self._total, self._first_step + scale * (self._tokens + expected))
+        self.steps_per_s = scale * speed
+
+    def _advance_to(self, round_: MergeRound, now_s: float) -> None:
+        self._counted = round_
+        self._counted_s = now_s
+
+    def _add_merges(self, merges: Sequence[tuple[MergeRecord, MergeRound]], seconds: float) -> None:
+        gained = 0.0
+        for record, round_ in merges:
+            self._credits.append(self._credit(record, round_))
+            gained += sum(self._credits[-1].values()) / self._epochs()
+        self._tokens += gained
+        # A node that catches up receives records faster than they were made, but has contributed to none of them.
+        if self._local in self._credits[-1] and seconds:
+            self._gains.append(Gain(gained, seconds))
+
+    def _bridge_gap(self, round_: MergeRound, head_step: float, scale: float) -> None:
+        """Continue from a head without its records. A stranger's branch may claim any work, so only its point counts."""
+        if self._counted and not (self._counted.is_genesis or self._among_strangers):
+            self._tokens += (_kept_tokens(round_) - _kept_tokens(self._counted)) / self._epochs()
+        if not scale or head_step > self._first_step + scale * self._tokens:
+            self._first_step = max(0.0, head_step)
+            self._tokens = 0.0
+
+    def _credit(self, record: MergeRecord, round_: MergeRound) -> Mapping[str, float]:
+        """Voters that sit out a merge still limit a stranger's count, or one merge without them could end the run."""
+        credited = self._weighting.credited(record, round_.members, round_.standings)
+        trained = {peer: tokens for peer, tokens in credited.items() if tokens > 1}
+        if not self._among_strangers:
+            return trained
+        latest = self._voters_tokens | trained
+        self._voters_tokens = {each.peer: latest[each.peer] for each in record.roster if each.peer in latest}
+        usual = statistics.median_low(self._voters_tokens.values() or trained.values() or [0.0])
+        return {peer: min(tokens, LEAD_AMONG_STRANGERS * usual) for peer, tokens in trained.items()}
+
+    def _epochs(self) -> float:
+        """Return the limit for the present swarm. With ``swarm_epochs_max``, it is higher while more members train."""
+        recent: Counter[str] = Counter()
+        for credit in self._credits:
+            recent.update(credit)
+        return self._shared.epochs_for(recent.total() / max(recent.values()) if recent else 1.0)
+
+
+def _merges_since(ancestor: bytes, chain: MergeChain) -> list[tuple[MergeRecord, MergeRound]]:
+    """Return the records after ``ancestor`` with their rounds, or none if one is missing or combines branches."""
+    merges = []
+    digest = chain.head
+    while digest != ancestor:
+        committed = chain.get(digest)
+        if committed is None or committed.record.combines:
+            return []
+        digest = committed.record.parent
+        if (round_ := chain.round_after(digest)) is None:
+            return []
+        merges.append((committed.record, round_))
+    return merges[::-1]
+
+
+def _kept_tokens(round_: MergeRound) -> int:
+    return sum(entry.tokens - entry.dropped for entry in round_.work)

@@ -10,11 +10,12 @@ import trio
 from gossamer.gossip.membership.messages import DataClaim
 from gossamer.gossip.reputation import ROUTINE
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
+from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.node.weights.pacing.epoch_limit import EpochLimit
+from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.pacing.shares import Reading
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
@@ -117,9 +118,36 @@ def test_a_swarm_reads_more_in_proportion_to_its_added_speed(speeds, most, epoch
     assert 0.97 <= len(seen) / SEQUENCES / epochs <= 1.1
 
 
-def test_all_the_reading_of_a_fast_stranger_counts():
-    seen = read_in(for_strangers(spec_with(1)), [3, 0.5, 0.5])
-    assert 0.98 <= len(seen) / SEQUENCES <= 1.1
+@pytest.mark.parametrize(("recipe", "counted"), [(4, 6), (LATEST, 4)])
+def test_a_stranger_with_six_times_the_speed_counts_as_far_as_it_is_believed(recipe, counted):
+    seen = read_in(for_strangers(spec_with(1, recipe=recipe)), [3, 0.5, 0.5])
+    assert 0.98 <= len(seen) / SEQUENCES * (counted + 2) / 8 <= 1.1
+
+
+@pytest.mark.parametrize("fault", ["full disk", "cut off"])
+def test_a_member_makes_up_for_the_steps_that_its_friend_cannot_merge(fault):
+    async def script(world):
+        node, _ = await world.start_all()
+        await trio.sleep(20)
+        if fault == "full disk":
+            world.machines[1].disk.capacity_bytes = 0
+        else:
+            world.network.split(lambda peer: peer == node.contact.local)
+        await node.mode.wait_finished()
+        merged = sum(entry.tokens for entry in node.mode.merger.chain.current_round.work)
+        assert 0.97 <= merged / SEQUENCES <= 1.05
+        return [node]
+
+    read_in(spec_with(1), [1.5, 1.5], script)
+
+
+def test_false_token_counts_shorten_a_public_run_only_within_limits():
+    async def script(world):
+        world.machines[3].corrupt = adversaries.boasting
+        return (await world.start_all())[:3]
+
+    seen = read_in(for_strangers(spec_with(1)), [1] * 4, script)
+    assert len(seen) / SEQUENCES == pytest.approx(4 / 7, rel=0.1)
 
 
 @pytest.mark.parametrize(("recipe", "batches"), [(3, 8 / 3), (LATEST, 4 / 3)])
@@ -197,9 +225,10 @@ def test_the_time_remaining_counts_all_members():
     read_in(spec_with(1), [1] * 4, script)
 
 
-@pytest.mark.parametrize(("recipe", "lead"), [(3, 4), (LATEST, 8)])
+@pytest.mark.parametrize(("recipe", "lead"), [(3, 4), (4, 8)])
 def test_a_false_report_counts_for_a_bounded_speed(recipe, lead):
-    limit = EpochLimit.of(for_strangers(spec_with(1, recipe=recipe)), SEQUENCES)
+    spec = for_strangers(spec_with(1, recipe=recipe))
+    limit = ReportedEpochs(spec, spec.shared_data, SEQUENCES)
 
     def reading(peer, read, steps_per_s):
         return Reading(
