@@ -92,7 +92,7 @@ class EpochLimit:
             self._gains.append(Gain(gained, seconds))
 
     def _bridge_gap(self, round_: MergeRound, head_step: float, scale: float) -> None:
-        """Continue from a head without its records. A stranger's branch may claim any work, so only its point counts."""
+        """Skip to a head without its records. Strangers may claim any work, so only the point counts for them."""
         if self._counted and not (self._counted.is_genesis or self._among_strangers):
             self._tokens += (_kept_tokens(round_) - _kept_tokens(self._counted)) / self._epochs()
         if not scale or head_step > self._first_step + scale * self._tokens:
