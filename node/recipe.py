@@ -38,6 +38,8 @@ class Recipe(MergeRules):
             ranks_by_work=spec.rules.ranks_by_work,
             favors_final_merge=spec.rules.favors_final_merge,
             combines_branches=spec.combines_branches,
+            decides_forks_by_heads=spec.rules.decides_forks_by_heads,
+            distrusts_branches=spec.distrusts_branches,
             adapts_momentum=spec.adapts_momentum,
             weighting=outer.weighting,
         )

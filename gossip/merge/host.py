@@ -200,8 +200,11 @@ class BranchHost(Protocol):
     def former_voters(self) -> Collection[PeerId]:
         """Return the voters that a minority has left out of this node's branch, and that have not returned."""
 
-    async def obtain(self, results: Sequence[BlobRef], holders: Sequence[PeerId]) -> None:
-        """Fetch and pin results. Raises ResultRefused if they are invalid, and otherwise GossamerError or OSError."""
+    def believes(self, branch: BranchHead, followers: Collection[PeerId]) -> bool:
+        """Return False if ``branch`` is to be dropped unseen, because its counts may be forged."""
+
+    async def obtain(self, results: Sequence[BlobRef], partition: int, holders: Sequence[PeerId]) -> None:
+        """Fetch and pin one of ``results``. Raises ResultRefused if it is invalid, else GossamerError or OSError."""
 
     async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> Kept | None:
         """Return what to keep of this node's branch and the stored ``branch``, or None if it cannot evaluate them."""
@@ -259,8 +262,11 @@ class FullParticipation:
 class Witnesses(Protocol):
     """The members that follow the merges without training, and pass them on to members that were away."""
 
+    def not_training(self) -> frozenset[PeerId]:
+        """Return all that are known, except this node."""
+
     def witnesses(self) -> frozenset[PeerId]:
-        """Return those that are alive, except this node."""
+        """Return those of them that are alive and on this node's branch."""
 
     def stale(self) -> frozenset[PeerId]:
         """Return the members that say that they may lack the latest merges."""
@@ -270,6 +276,9 @@ class Witnesses(Protocol):
 
 
 class NoWitnesses:
+    def not_training(self) -> frozenset[PeerId]:
+        return frozenset()
+
     def witnesses(self) -> frozenset[PeerId]:
         return frozenset()
 

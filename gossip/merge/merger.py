@@ -20,8 +20,10 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard, RobustGuard
 from gossamer.gossip.merge.history.catch_up import MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
+from gossamer.gossip.merge.history.split_warning import SplitWarning
 from gossamer.gossip.merge.host import (
     BlobPush,
     BranchHost,
@@ -45,7 +47,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.paxos.departures import Departures
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
-from gossamer.gossip.merge.paxos.waiting import quorum_wait_text, rejoin_wait_text
+from gossamer.gossip.merge.paxos.waiting import quorum_wait_text
 from gossamer.gossip.merge.rounds.adopter import Adopter
 from gossamer.gossip.merge.rounds.attempt import AttemptRunner
 from gossamer.gossip.merge.rounds.attendance import Attendance
@@ -92,7 +94,7 @@ class Merger:
 
     ``is_near(point, proposer)`` returns whether the run is near enough to that merge point for ``proposer`` to call it.
     ``announce()`` publishes a heartbeat with ``departures.announced`` and returns its status. ``pusher`` is given
-    if all members accept pushed blobs.
+    if all members accept pushed blobs. ``uplink()`` returns the upload rate in bytes per second, if it is known.
     """
 
     def __init__(
@@ -110,6 +112,7 @@ class Merger:
         participation: ContributionPolicy | None = None,
         pusher: BlobPush | None = None,
         standby: Witnesses | None = None,
+        uplink: Callable[[], float | None] = lambda: None,
     ) -> None:
         limits = limits_for_model(swarm.limits, sum(shape.weights))
         self.participation = participation or FullParticipation()
@@ -138,6 +141,13 @@ class Merger:
         self._is_closed = False
         self.rivals = rivals
         self.non_voters = NonVoters()
+        followers = Followers(
+            chain,
+            shape.rules,
+            local=self._local,
+            former_voters=branches.former_voters,
+            abstaining=lambda: self.departures.abstaining() | witnesses.stale() | self.non_voters.stuck,
+        )
         self._catch_up = MergeCatchUp(
             swarm,
             chain=self.chain,
@@ -146,8 +156,8 @@ class Merger:
             rivals=self.rivals,
             non_voters=self.non_voters,
             switch=self._switch,
-            former_voters=branches.former_voters,
-            abstaining=lambda: self.departures.abstaining() | witnesses.stale(),
+            followers=followers,
+            standby=witnesses.not_training,
         )
         self._push: MergePush | None = None
         if pusher is not None:
@@ -194,7 +204,7 @@ class Merger:
                 objected=self.objected,
                 verdict_on=self.combiner.verdict_on,
             )
-        self.attendance = Attendance(context, self.guard)
+        self.attendance = Attendance(context, self.guard, uplink)
         self.rejoiner = Rejoiner(context, announce=announce, timeout_s=self.attendance.absent_after_s)
         timeout_s = self._timeouts.transfer_s_max
         self._handover = Handover(swarm, sources=sources, ask=self._request, timeout_s=timeout_s)
@@ -242,6 +252,7 @@ class Merger:
             ask=self._request,
             changed=self._changed,
         )
+        self._splits = SplitWarning(swarm, chain, rivals)
         self.watchdog = Watchdog(context, self._rotation, self._turns, self.step, self._adopter)
 
     # --- interface to the node --------------------------------------------------------------------------------
@@ -301,21 +312,31 @@ class Merger:
     @property
     def warning(self) -> str:
         """Like ``problem``, but failed attempts are normal until the merge is overdue."""
-        return self.member.problem or self._adopter.problem or self.combiner.problem or self.watchdog.problem
+        own = self.member.problem or self._adopter.problem or self.combiner.problem
+        return own or self._splits.problem or self.watchdog.problem
 
     @property
     def waiting(self) -> str:
         """User-facing text that names the members that the next merge waits for; empty if there are none."""
-        round_, now_s = self.chain.current_round, trio.current_time()
         if self.departures.own is not None:
-            left_s = self.rejoiner.deadline_s - now_s
-            awaited = self.departures.must_confirm(round_)
-            return rejoin_wait_text(awaited, waited_s=self.rejoiner.timeout_s - left_s, left_s=left_s)
+            return self.rejoiner.waiting
+        attendance = self.attendance
+        if self._turns.is_urgent or not attendance.may_be_cut_off():
+            return self._quorum_wait_text(attendance.absent_after_s)
+        text = self._quorum_wait_text(attendance.fork_after_s)
+        return text and f"{text}    If they will not return: gossamer merge now"
+
+    @property
+    def is_blocked(self) -> bool:
+        """True if even a merge that is requested has to wait for other members."""
+        if self.departures.own is not None:
+            return self.rejoiner.is_blocked
+        return bool(self._quorum_wait_text(self.attendance.absent_after_s))
+
+    def _quorum_wait_text(self, timeout_s: float) -> str:
         if self._adopter.lacks_weights:
             return ""  # This node will not merge without the others, however long it waits.
-        voters, alive = round_.voters(self.departures.departed(round_)), self.attendance.alive()
-        silent_s = {peer: self.attendance.silent_s(peer) for peer in voters - alive}
-        return quorum_wait_text(round_.height, len(voters & alive), silent_s, self.attendance.absent_after_s)
+        return quorum_wait_text(self.chain.current_round.height, *self.attendance.turnout(), timeout_s)
 
     @property
     def others_have_left(self) -> bool:
@@ -349,6 +370,7 @@ class Merger:
         self._changed.notify()
 
     def heads_changed(self, peer: PeerId, head: bytes, height: int, participants: int) -> None:
+        self._splits.heard(peer, head)
         if height > 0:
             self._catch_up.hint(peer, head, participants)
 
@@ -433,6 +455,10 @@ class Merger:
     # --- requests ---------------------------------------------------------------------------------------------
 
     def _sitting_out(self) -> frozenset[PeerId]:
+        if self.watchdog.was_held:
+            return (
+                self.chain.current_round.members
+            )  # The outage may have kept any of them out of a binding record.
         return self.participation.slow_members().union(self.rivals.members(), self.non_voters.lapses)
 
     async def _request(self, peer: PeerId, request: GossipMessage, timeout_s: float) -> MergeReply:
@@ -509,7 +535,7 @@ class Merger:
         if head != self.head or self.head_record is None or not self._shape.updates:
             return False
         signers = {PeerId(each.peer) for each in self.head_record.acknowledgements} - {self._local}
-        wait_s = self.attendance.absent_after_s
+        wait_s = self.attendance.fork_after_s if signers else self.attendance.absent_after_s
         if signers and self.merges_behind > 1:
             # This node may be the one that is offline. A branch would cost the others a download of the state.
             wait_s = max(wait_s, sum(self._shape.states) / self._limits.merge_bytes_per_s_min)

@@ -23,6 +23,8 @@ REJOIN_PROTOCOL = ProtocolName("/gossamer/rejoin/1")
 _PARTICIPANTS_MAX = DEFAULT_LIMITS.merge_participants_max
 _PARTITIONS_MAX = DEFAULT_LIMITS.merge_fragments_max
 HOLDERS_MAX = 16
+LEFT_OUT_MEMBERS_MAX = 64
+"""Twice the number of members that can merge at once."""
 WORK_MEMBERS_MAX, WORK_TOKENS_MAX = 128, 2**45
 """Their product is small enough that the weights of two branches add up exactly in fp64."""
 
@@ -190,6 +192,10 @@ class MergeRecord(GossipMessage, frozen=True, kw_only=True, dict=True):
     work: Annotated[list[MemberWork], Meta(min_length=1, max_length=WORK_MEMBERS_MAX)] | UnsetType = UNSET
     """Sorted by peer. Present only in runs that combine branches."""
     combines: Combination | UnsetType = UNSET
+    left_out: Annotated[list[PeerText], Meta(min_length=1, max_length=LEFT_OUT_MEMBERS_MAX)] | UnsetType = (
+        UNSET
+    )
+    """From recipe 5, the members without which a minority has gone on, and that have not returned; oldest first."""
     dispersion: Dispersion | UnsetType = UNSET
     """The median of what the owners found. It sets the outer momentum of the next merge."""
 

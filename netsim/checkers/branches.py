@@ -18,13 +18,15 @@ from gossamer.training.outer.partitions import Partitions
 from gossamer.training.spec.schedules import Schedule
 
 WORSE_FACTOR = 1.05
+STRANGERS_RATIO_MAX = 4
 
 
 class Combinations(BaseChecker):
     """A combination is the mean of two committed heads, each weighted by the tokens that the other lacks.
 
     Tokens are recounted from the contributions, so no branch can count twice. A branch may be dropped only if it
-    clearly raises some member's loss. This checker also fills the ``graph``.
+    clearly raises some member's loss. Strangers cap a rival's weight, and may drop any branch, which ``marks`` counts.
+    This checker also fills the ``graph``.
     """
 
     name = "combinations"
@@ -68,12 +70,26 @@ class Combinations(BaseChecker):
     ) -> str:
         heads = record.parent, combination.branch.record
         own, other = (self._graph.records[head] for head in heads)
+        among_strangers = self.world.spec.distrusts_branches
+        if among_strangers and combination.kept == "own":
+            is_unchanged = (record.height - 1, record.point, record.results) == (
+                own.height,
+                own.point,
+                own.results,
+            )
+            return (
+                ""
+                if is_unchanged and self._graph.is_refusal(record)
+                else "takes over a part of a refused branch"
+            )
         if (record.height, record.point) != (
             max(own.height, other.height) + 1,
             self._point_of(own, other, combination),
         ):
             return "does not continue the height and the merge point of both branches"
         leads = self._graph.lead(*heads), self._graph.lead(*reversed(heads))
+        if among_strangers and leads[1] and leads[1] >= STRANGERS_RATIO_MAX * leads[0]:
+            leads = 1, STRANGERS_RATIO_MAX
         keeps_own = combination.kept == "own" or (combination.kept == "both" and not leads[1])
         is_mean = combination.kept == "both" and all(leads)
         if not is_mean and record.results != (own if keeps_own else other).results:
@@ -87,12 +103,15 @@ class Combinations(BaseChecker):
             self.ref_of(part.tobytes()) for part in split_partitions(partitions, mean)
         ]:
             return f"is not the mean of its branches, which have {leads[0]} and {leads[1]} tokens"
-        if combination.kept != "both" and not self._is_worse(mean, than=ours if keeps_own else theirs):
+        needs_harm = combination.kept != "both" and not among_strangers
+        if needs_harm and not self._is_worse(mean, than=ours if keeps_own else theirs):
             return "drops a branch that does no harm"
         return ""
 
     def _point_of(self, own: MergeRecord, other: MergeRecord, combination: Combination) -> int:
         """From recipe 4, a minority that has ended early, or a branch that is dropped, does not end the run."""
+        if self.world.spec.distrusts_branches and combination.kept == "both" and other.point >= own.point:
+            return own.point
         points = len(Schedule.of(self.world.spec).merge_points)
         going, ended = sorted((own, other), key=lambda record: record.point)
         if not (self.world.spec.rules.ranks_by_work and going.point < points <= ended.point):
@@ -123,7 +142,8 @@ class Combinations(BaseChecker):
 class ForkChoice(BaseChecker):
     """A member leaves its branch only for a reason that all records confirm.
 
-    If the run combines branches, the new head has all tokens of the old one. Otherwise it ranks higher,
+    If the run combines branches, the new head has all tokens of the old one, or strangers have refused that.
+    Otherwise it ranks higher,
     or the member *yields*: more members are on the other branch, and they cannot verify the member's own. Before
     recipe 4, a finished head ranks first. A head is given up only if no healthy member in reach holds its weights.
     """
@@ -180,6 +200,8 @@ class ForkChoice(BaseChecker):
         )
         if was_finished and not is_finished:
             return "and with it a finished model for an unfinished one"
+        if self.world.spec.distrusts_branches and graph.has_refused(new, old):
+            return ""
         if self.world.spec.combines_branches:
             return f"which lacks {lost} of its tokens" if (lost := graph.lead(old, new)) else ""
         if (is_finished, after.participants_total, old) > (was_finished, before.participants_total, new):

@@ -40,6 +40,8 @@ class RecordGraph:
     def _count(self, record: MergeRecord) -> Counter[str]:
         """Only a record that builds on one of Byzantine members is taken at its word."""
         sources = {record.parent, record.combines.branch.record} if record.combines else {record.parent}
+        if self.is_refusal(record):
+            return self.tokens[record.parent]
         if record.height > 1 and not sources <= self.records.keys():
             return claimed_tokens(record)
         if record.combines:
@@ -48,6 +50,20 @@ class RecordGraph:
         cap = int(self._lead_max * statistics.median(trained or [1]))
         return self.tokens[record.parent] + Counter(
             {each.peer: min(each.weight, cap) for each in record.contributors}
+        )
+
+    def is_refusal(self, record: MergeRecord) -> bool:
+        """Return whether ``record`` drops a branch without taking over its counts."""
+        parent = self.records.get(record.parent)
+        return bool(
+            parent and record.combines and record.combines.kept == "own" and record.work == parent.work
+        )
+
+    def has_refused(self, head: bytes, branch: bytes) -> bool:
+        records = (self.records[name] for name in self._ancestry(head))
+        return any(
+            each.combines and each.combines.branch.record == branch and self.is_refusal(each)
+            for each in records
         )
 
     def lead(self, head: bytes, over: bytes) -> int:

@@ -229,6 +229,7 @@ class WeightsMode:
             announce=self._announce,
             participation=self.closing,
             standby=self.standby,
+            uplink=node.blob_server.uplink_bytes_per_s,
             pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.recipe.adaptive else None,
         )
         self.slow_link = SlowLink(self._contact.swarm, self.merger, host, self.pace)

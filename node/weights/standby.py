@@ -134,6 +134,9 @@ class StandbyMembers:
 
     # --- returning --------------------------------------------------------------------------------------------
 
+    def not_training(self) -> frozenset[PeerId]:
+        return frozenset(self._standby)
+
     def witnesses(self) -> frozenset[PeerId]:
         return frozenset(filter(self._fresh_heartbeat, self._standby)) - self._rivals.members()
 

@@ -1,6 +1,6 @@
 """Keeps a volunteer from training in vain.
 
-A public run keeps only one of two branches, and its founder trains whenever it is online. So a volunteer waits:
+A public run may drop a branch, and its founder trains whenever it is online. So a volunteer waits:
 
 * While it is *alone*, because it would take the only copy of its work with it. It still serves the last merge.
 * While it is *stale*: it was away, and has not yet met a member that is not stale. The run may have gone on without

@@ -389,7 +389,7 @@ def lost_goodbye_assumed() -> contextlib.AbstractContextManager[object]:
 
 def branch_left_out() -> contextlib.AbstractContextManager[object]:
     """A combination claims to hold both branches, but repeats the weights of its parent."""
-    return patch.object(combiner, "averaging_weights", lambda *_: (1, 0))
+    return patch.object(work, "averaging_weights", lambda *_: (1, 0))
 
 
 def harmless_branch_dropped() -> contextlib.AbstractContextManager[object]:
@@ -403,7 +403,7 @@ def shares_count_from_genesis() -> contextlib.AbstractContextManager[object]:
     def weights(own: work.Work, other: work.Work, kept: str) -> tuple[int, int]:
         return work.lead(own, ()), work.lead(other, ())
 
-    return patch.object(combiner, "averaging_weights", weights)
+    return patch.object(work, "averaging_weights", weights)
 
 
 def branch_absorbed_twice() -> contextlib.AbstractContextManager[object]:

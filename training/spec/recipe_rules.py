@@ -76,6 +76,8 @@ class RecipeRules:
     omits_unused_momentum: bool = True
     rewards_agreement: bool = True
     combines_branches: bool = True
+    decides_forks_by_heads: bool = True
+    """The heads of two branches decide which side combines them, and strangers combine branches too."""
     paces_merges_by_writes: bool = True
     fits_merges_to_length: bool = True
     """A run may have any number of merge points, and their default interval grows with its length."""
@@ -99,6 +101,7 @@ _FOURTH = replace(
     _FIFTH,
     draws_portably=False,
     ends_by_merged_work=False,
+    decides_forks_by_heads=False,
     credits_all_steps=False,
 )
 _THIRD = replace(

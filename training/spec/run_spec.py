@@ -210,8 +210,14 @@ class RunSpec(Section, frozen=True):
 
     @property
     def combines_branches(self) -> bool:
-        """False among strangers: a branch has passed none of the defenses, and its tokens are only a claim."""
-        return self.rules.combines_branches and not self.merge.newcomers
+        return self.rules.decides_forks_by_heads or (
+            self.rules.combines_branches and not self.merge.newcomers
+        )
+
+    @property
+    def distrusts_branches(self) -> bool:
+        """True among strangers: a branch has passed none of the defenses, and its tokens are only a claim."""
+        return bool(self.merge.newcomers)
 
     @property
     def counts_steps_equally(self) -> bool:

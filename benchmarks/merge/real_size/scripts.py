@@ -7,8 +7,8 @@ from collections.abc import Awaitable, Callable
 
 import trio
 
-from benchmarks.merge.real_size.cases import MILLIONS, UP_MBIT, Case
-from benchmarks.merge.real_size.swarm import Swarm, node_of, until
+from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP_MBIT, Case
+from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
 
@@ -18,6 +18,8 @@ RECEIVED_BYTES_PER_VALUE_MAX = 4300 / MILLIONS
 """A member may download about one and a half states before it is in a merge."""
 GAP_INTERVALS_MAX = 4
 STOP_S_MAX = 150
+STATES_SENT_MAX = 1.4
+"""A repair may upload a branch once, a few partitions twice, and the next contribution."""
 UPLINK_ERROR_MAX = 0.25
 INTERRUPTED_SHARE = 0.75
 """A download is interrupted so late that starting it again would exceed the limit on received bytes."""
@@ -89,10 +91,44 @@ async def reboot(swarm: Swarm) -> None:
 
 
 async def outage(swarm: Swarm) -> None:
-    """A member's line fails for awayN."""
+    """A member's line fails for awayN. It must train on, and return without a fork."""
     await _run_until_mid_merge(swarm)
+    mode = node_of(swarm.last).mode
+    step = mode.trainer.step
     await swarm.disconnect()
+    tokens = mode.trainer.tokens
+    swarm.figures["steps while offline"] = mode.trainer.step - step
     await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.merge_s)
+    await _expect_merged(swarm, tokens)
+    has_forked = any(each.record.combines for each in mode.merger.chain.records())
+    swarm.require(not has_forked, "the run forked")
+
+
+async def fork(swarm: Swarm) -> None:
+    """A member's line fails, and it merges alone. The repair must upload its branch about once."""
+    case = swarm.case
+    await _run_until_mid_merge(swarm)
+    mode = node_of(swarm.last).mode
+    with swarm.cut_off():
+        await mode.merge_now(SETUP_TIMEOUT_S)
+    tokens = mode.trainer.tokens
+    await _expect_in_merge(swarm, 3 * case.upload_s(STATE_BYTES_PER_VALUE) + 3 * case.merge_s)
+    swarm.figures["states sent"] = swarm.seen.sent(swarm.last) / case.state_bytes
+    swarm.require(swarm.figures["states sent"] <= STATES_SENT_MAX, "the branch was uploaded several times")
+    await _expect_merged(swarm, tokens)
+
+
+async def abandoned(swarm: Swarm) -> None:
+    """All others are gone for good. After awayN, the last member must merge all its steps as it stops."""
+    await _run_until_mid_merge(swarm)
+    mode = node_of(swarm.last).mode
+    with swarm.cut_off():
+        await trio.sleep(swarm.case.away)
+        seen = swarm.observe()
+        await swarm.world.leave(swarm.last.number)
+    swarm.figures["s to stop"] = seen.elapsed_s
+    swarm.require(seen.elapsed_s <= STOP_S_MAX, "the stop took too long")
+    swarm.require(mode.merge_host.progress.merged == mode.trainer.tokens, "steps were left unmerged")
 
 
 async def pause(swarm: Swarm) -> None:
@@ -140,7 +176,21 @@ async def finish(swarm: Swarm) -> None:
 
 SCRIPTS = {
     script.__name__: script
-    for script in (steady, join, killed, night, slow, relayed, reboot, outage, pause, stop, finish)
+    for script in (
+        steady,
+        join,
+        killed,
+        night,
+        slow,
+        relayed,
+        reboot,
+        outage,
+        fork,
+        abandoned,
+        pause,
+        stop,
+        finish,
+    )
 }
 
 
@@ -198,6 +248,16 @@ async def _expect_in_merge(swarm: Swarm, limit_s: float) -> None:
     swarm.require(not waiting and seen.elapsed_s <= limit_s, "a member was not in a merge in time")
     bytes_max = RECEIVED_BYTES_PER_VALUE_MAX * case.values
     swarm.require(max(received.values()) <= bytes_max, f"a member received over {bytes_max / 1e9:.1f} GB")
+
+
+async def _expect_merged(swarm: Swarm, tokens: int) -> None:
+    """The last member's first ``tokens`` must reach the model, and no member may lose any."""
+    progress = node_of(swarm.last).mode.merge_host.progress
+    is_merged = await until(lambda: progress.merged >= tokens, 3 * swarm.case.merge_s)
+    swarm.figures["min until its steps are merged"] = swarm.seen.elapsed_s / 60
+    lost = sum(node_of(each).mode.merge_host.progress.discarded.total() for each in swarm.machines)
+    swarm.figures["tokens lost"] = lost
+    swarm.require(is_merged and not lost, "steps were lost")
 
 
 async def _expect_problem(swarm: Swarm, word: str) -> None:

@@ -136,9 +136,16 @@ class Swarm:
 
     async def disconnect(self) -> None:
         """Cut the last member's line for the case's ``away`` seconds."""
+        with self.cut_off():
+            await self._stay_away()
+
+    @contextlib.contextmanager
+    def cut_off(self) -> Iterator[None]:
         self.world.network.split(lambda peer: peer == self.last.peer)
-        await self._stay_away()
+        self.world.fault_free_since_s = None
+        yield
         self.world.network.heal()
+        self.world.fault_free_since_s = trio.current_time()
 
     async def reboot(self) -> None:
         self.world.kill(self.last.number)

@@ -3,17 +3,17 @@
 A branch is verified before any of it is used, but two kinds cannot be proven. A newcomer, or a node that was away for
 longer than records are retained, has to trust the oldest record that it gets. And some records were decided by a
 minority that declared the other members absent. A single Byzantine member could forge either kind, so a node moves to
-such a branch only if most other members follow it.
+such a branch only if most other members follow it, or if its side is the one to combine the branches.
 
-If the run combines branches, any other one becomes a rival (``rounds.combiner``). If it does not, the smaller
-side *yields*: it gives up its own branch, although that ranks higher.
+Any other branch becomes a rival (``rounds.combiner``). In older runs that do not combine branches, the smaller
+side *yields* instead: it gives up its own branch, although that ranks higher.
 """
 
 from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Awaitable, Callable, Collection, Mapping
+from collections.abc import Awaitable, Callable, Collection
 
 import trio
 
@@ -21,13 +21,14 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.branch_fetcher import AskForRecord, BranchFetcher
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.followers import Branch, Followers, Heads, followers_of
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.gossip.merge.rules.combination import check_branch_head
-from gossamer.gossip.merge.rules.fork_choice import Side, contains, supersedes
-from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused, record_hash
+from gossamer.gossip.merge.rules.combination import check_branch_head, refuses
+from gossamer.gossip.merge.rules.fork_choice import contains, decides_over, supersedes, voters_at
+from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_committed, check_without_parent, has_majority
 from gossamer.p2p.transport import PeerId
 
@@ -40,16 +41,12 @@ AWAY_PERIODS = 2.0
 YIELD_WAIT_S = 5.0
 """The other side may count differently and be coming over. Without this wait, the two sides would trade branches."""
 
-Branch = list[CommittedRecord]
-Heads = Mapping[PeerId, bytes]
-
 
 class MergeCatchUp:
     """Examines branches, one at a time.
 
     ``switch(branch, followers, head)`` moves to ``branch``, unless the chain has left ``head`` for another record.
-    ``abstaining()`` returns departed and stale members, whose heads count neither for nor against a branch, and
-    ``former_voters()`` those that a minority has left out of this node's branch.
+    ``standby()`` returns the members that do not train, and so cannot evaluate a branch.
     """
 
     def __init__(
@@ -62,11 +59,11 @@ class MergeCatchUp:
         non_voters: NonVoters,
         ask: AskForRecord,
         switch: Callable[[Branch, Collection[PeerId], bytes], Awaitable[None]],
-        abstaining: Callable[[], Collection[PeerId]],
-        former_voters: Callable[[], Collection[PeerId]],
+        followers: Followers,
+        standby: Callable[[], Collection[PeerId]],
     ) -> None:
-        self._abstaining = abstaining
-        self._former_voters = former_voters
+        self._followers = followers
+        self._standby = standby
         self._swarm = swarm
         self._chain = chain
         self._shape = shape
@@ -131,37 +128,48 @@ class MergeCatchUp:
         heads = {**self._swarm.heads(), peer: head}  # Read now, since heads advance during the fetch.
         if (newest := await self._fetcher.fetch_one(peer, head)) is None:
             return
-        theirs, rules = _head_of(newest), self._shape.rules
-        if not contains(self._own, theirs, rules):
-            self._rivals.is_fetching = self._others_lead(heads) > 0 or self._may_have_missed_merges(peer)
+        theirs = _head_of(newest)
+        rules = self._shape.rules
+        if self._replaces_own([newest]) or not self._rivals.is_settled(theirs):
+            self._rivals.is_fetching = self._followers.others_lead(heads) > 0 or self._may_have_missed_merges(
+                peer
+            )
             await self._approach(peer, newest, heads)
         elif rules.combines_branches or rules.ranks_as_finished(self._own.point) > rules.ranks_as_finished(
             theirs.point
         ):
             self._refused.append((peer, head))
-        elif self._others_lead(heads) > 1:
+        elif self._followers.others_lead(heads) > 1:
             await self._consider_yielding(peer, newest, heads)
 
     async def _approach(self, peer: PeerId, newest: CommittedRecord, heads: Heads) -> None:
-        """Move to a branch that supersedes this node's, if it can be trusted. Otherwise note who is on it."""
-        theirs, rules = _head_of(newest), self._shape.rules
+        """Move to a branch that replaces this node's, if it can be trusted. Otherwise note who is on it."""
+        rules = self._shape.rules
         branch = await self._fetch(peer, newest, self._limits.merge_records_kept)
         heads = {**self._swarm.heads(), **heads}  # After a partition, members appear one by one.
-        if supersedes(theirs, self._own, rules):
+        if self._replaces_own(branch):
             # The fork's record is needed for a proof, and to count what is lost if records do not count work.
             if not (rules.combines_branches and self._is_trusted(peer, branch, heads)):
                 branch = await self._fetch_to_fork(peer, newest)
             is_verified = await self._verify(branch, is_trusted=self._is_trusted(peer, branch, heads))
-            if is_verified and supersedes(theirs, self._own, rules):
+            if is_verified and self._replaces_own(branch):
                 return await self._move_to(branch, heads)
-        if contains(self._own, theirs, rules) or self._chain.current_round.is_genesis:
+        if self._rivals.is_settled(_head_of(newest)) or self._chain.current_round.is_genesis:
             return None
         if rules.combines_branches:
-            return self._note_rivals(branch, heads)
+            return self._note_rivals(peer, branch, heads)
         return self._non_voters.failed(peer, "branch", trio.current_time())
 
+    def _replaces_own(self, branch: Branch) -> bool:
+        """Return whether ``branch`` has all of this node's work, or has refused it."""
+        theirs = _head_of(branch[-1])
+        rules = self._shape.rules
+        if refuses(branch, self._chain.head, rules):
+            return True
+        return supersedes(theirs, self._own, rules) and not self._rivals.is_settled(theirs)
+
     async def _move_to(self, branch: Branch, heads: Heads) -> None:
-        await self._switch(branch, _followers_of(branch, heads), self._chain.head)
+        await self._switch(branch, followers_of(branch, heads), self._chain.head)
         self._fetcher.clear()
 
     @property
@@ -205,79 +213,67 @@ class MergeCatchUp:
         behind = branch[-1].record.height - self._own.height
         return max(behind, len(branch)) >= self._limits.merge_records_kept
 
-    # --- counting followers -----------------------------------------------------------------------------------
+    # --- trusting ---------------------------------------------------------------------------------------------
 
     def _is_trusted(self, peer: PeerId, branch: Branch, heads: Heads) -> bool:
-        """Return whether more members are on ``branch`` than on this node's chain (for a newcomer: on any other)."""
-        heads = self._with_say(heads, branch) | {peer: heads[peer]}
-        followers = len(_followers_of(branch, heads))
-        if self._chain.current_round.is_genesis:
-            return 2 * followers > sum(head != self._chain.head for head in heads.values())
-        return followers > len(self._own_followers(heads)) or self._may_have_missed_merges(peer)
+        return (
+            self._followers.vouch_for(peer, branch, heads)
+            or self._may_have_missed_merges(peer)
+            or (self._shape.rules.decides_forks_by_heads and self._defers_to(peer, branch, heads))
+        )
 
     def _may_have_missed_merges(self, peer: PeerId) -> bool:
         """Return whether this node has no grounds to doubt that ``peer`` went on without it.
 
         Members that return together are at the same old head, which is no evidence against a later one. This applies
-        only to runs that would otherwise combine the branch, and so trust their members with that already.
+        only among friends, who would otherwise combine the branch, and so trust each other with that already.
         """
         rules, round_ = self._shape.rules, self._chain.current_round
-        if not rules.combines_branches or round_.is_genesis:
+        if not rules.combines_branches or rules.distrusts_branches or round_.is_genesis:
             return False
         was_away = trio.current_time() - self._chain.extended_s > AWAY_PERIODS * rules.period_s
         return was_away or self._swarm.local not in round_.members or peer in self._rivals.deferred_to()
 
-    def _own_followers(self, heads: Heads) -> dict[PeerId, CommittedRecord]:
-        return {peer: committed for peer, head in heads.items() if (committed := self._chain.get(head))}
+    def _defers_to(self, peer: PeerId, branch: Branch, heads: Heads) -> bool:
+        """Return whether the side of ``branch`` decides over this node's.
 
-    def _others_lead(self, heads: Heads) -> int:
-        """Return how many more of the other members have a head that this node lacks than are on its chain."""
-        heads = self._with_say(heads)
-        return sum(not self._chain.holds(head) for head in heads.values()) - len(self._own_followers(heads))
-
-    def _with_say(self, heads: Heads, branch: Branch | None = None) -> dict[PeerId, bytes]:
-        """Leave out members that abstain or are stuck, and newcomers, a crowd of which could vouch for a forgery.
-
-        The voters at the fork count, because each side of a network partition has since removed the other.
+        A stranger could forge a head that does. So a member that this side has left out must vouch for it, or the
+        majority that would vouch for any unproven branch.
         """
-        abstaining, voters = (
-            self._non_voters.stuck.union(self._abstaining()),
-            self._chain.current_round.members,
-        )
-        present = {peer: head for peer, head in heads.items() if peer not in abstaining}
-        if not self._shape.rules.earns_vote or voters.isdisjoint(present):
-            return present
-        voters = voters.union(self._former_voters())
-        if branch and (at_fork := self._chain.round_after(branch[0].record.parent)):
-            voters |= at_fork.members
-        return {peer: head for peer, head in present.items() if peer in voters}
+        own = self._chain.head_record
+        if own is None or not decides_over(branch[-1].record, own.record):
+            return False
+        if not self._shape.rules.distrusts_branches:
+            return True
+        left_out = self._chain.current_round.left_out
+        return any(
+            each in left_out for each in followers_of(branch[-1:], heads)
+        ) or self._followers.vouch_for(peer, branch, heads)
 
     # --- runs that combine branches ---------------------------------------------------------------------------
 
-    def _note_rivals(self, branch: Branch, heads: Heads) -> None:
-        newest, rules = branch[-1], self._shape.rules
+    def _note_rivals(self, peer: PeerId, branch: Branch, heads: Heads) -> None:
+        newest = branch[-1]
+        rules = self._shape.rules
         if (round_ := self._chain.round_after(newest.record.parent)) is not None:
             check_committed(newest, round_, self._shape, self._swarm.signer)
         else:
             check_without_parent(newest, self._swarm.run, self._shape, self._swarm.signer)
         theirs = MergeRound.after(newest.record)
         check_branch_head(theirs.head, self._shape)
-        # A member at a common ancestor is on neither side.
-        partners = [
-            peer
-            for peer, committed in self._own_followers(heads).items()
-            if not contains(theirs.head, _head_of(committed), rules)
-        ]
         since_fork = [each for each in branch if not contains(self._own, _head_of(each), rules)]
-        own = Side(self._own, self._chain.current_round.members, [self._swarm.local, *partners])
-        other = Side(theirs.head, theirs.members, _followers_of(since_fork, heads))
+        followers = followers_of(since_fork, heads)
+        able = set[str](followers).difference(self._non_voters.stuck)
+        if rules.decides_forks_by_heads:
+            able &= voters_at(newest.record).difference(self._standby())
+            decides = self._defers_to(peer, branch, heads)
+            is_certain = True
+        else:
+            decides = self._followers.are_stronger(followers, theirs, heads)
+            is_certain = any(each.record.combines for each in since_fork)
         # A side whose branch already contains this one has nothing to combine.
-        decides = other.decides_over(own) and not supersedes(theirs.head, self._own, rules)
-        can_merge = not self._non_voters.stuck.issuperset(other.followers)
-        has_combined = any(each.record.combines for each in since_fork)
-        self._rivals.note_rivals(
-            other.followers, theirs.head, decides=decides and can_merge, has_combined=has_combined
-        )
+        decides &= bool(able) and not supersedes(theirs.head, self._own, rules)
+        self._rivals.note_rivals(followers, theirs.head, decides=decides, is_certain=is_certain)
 
     # --- other runs -------------------------------------------------------------------------------------------
 
@@ -290,43 +286,13 @@ class MergeCatchUp:
         may_be_ancestor = all(newest.record.height < each.record.height for each in self._chain.records())
         if may_be_ancestor and not (is_growing or self._shape.rules.is_last_point(newest.record.point)):
             return
-        if self._should_yield(branch, heads) and await self._verify(branch, is_trusted=True):
+        if self._followers.should_yield(branch, heads) and await self._verify(branch, is_trusted=True):
             await trio.sleep(YIELD_WAIT_S)
             arrived = {member: head for member, head in self._swarm.heads().items() if self._chain.get(head)}
             heads = {**heads, **arrived}
-            if self._should_yield(branch, heads):
+            if self._followers.should_yield(branch, heads):
                 await self._move_to(branch, heads)
-
-    def _should_yield(self, branch: Branch, heads: Heads) -> bool:
-        own, rules = self._chain.records(), self._shape.rules
-        if not own:
-            return False  # The branch was given up meanwhile, so this node catches up as a newcomer does.
-        if rules.ranks_as_finished(own[-1].record.point) and not rules.ranks_as_finished(
-            branch[-1].record.point
-        ):
-            return False
-        heads = self._with_say(heads, branch)
-        # The last contributors count even if they are offline, or a few latecomers could erase a large swarm's work.
-        supporters = max(1 + len(self._own_followers(heads)), len(own[-1].record.contributors))
-        return len(_followers_of(branch, heads)) > supporters and not self._is_provable(
-            branch[0].record.parent
-        )
-
-    def _is_provable(self, fork: bytes) -> bool:
-        """Return whether majorities have decided all of this node's records since ``fork``, so that others follow."""
-        for committed in reversed(self._chain.records()):
-            round_ = self._chain.round_after(committed.record.parent)
-            if round_ is None or not has_majority(committed, round_):
-                return False
-            if committed.record.parent == fork:
-                return True
-        return False
 
 
 def _head_of(committed: CommittedRecord) -> BranchHead:
     return MergeRound.after(committed.record).head
-
-
-def _followers_of(branch: Branch, heads: Heads) -> list[PeerId]:
-    digests = {record_hash(committed.record) for committed in branch}
-    return [peer for peer, head in heads.items() if head in digests]

@@ -11,6 +11,7 @@ from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import BranchHead
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
+from gossamer.gossip.merge.rules.combination import refuses
 from gossamer.gossip.merge.rules.fork_choice import contains
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
@@ -18,7 +19,7 @@ from gossamer.p2p.transport import PeerId
 HOLD_S, HOLD_BYTES_PER_S = 120.0, 1 << 16
 """A merge is held back for at most this time, plus that of sending the weights at this rate."""
 LONG_HOLD_FACTOR = 8
-"""A side that has combined an outdated head is only slow. It gets more time, or it would always be too late."""
+"""A side that is certain to combine the branches gets more time, or a slow one would always be too late."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -26,8 +27,8 @@ class _Rival:
     head: BranchHead
     decides: bool
     """True if its side combines the branches."""
-    has_combined: bool
-    """True if its side has done so since the fork."""
+    is_certain: bool
+    """False if its side may count the followers differently, and be waiting for this one."""
 
 
 class Rivals:
@@ -46,21 +47,25 @@ class Rivals:
         self.found = ChangeNotifier()
 
     def note_rivals(
-        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, has_combined: bool
+        self, peers: Collection[PeerId], head: BranchHead, *, decides: bool, is_certain: bool
     ) -> None:
-        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, has_combined))
+        self._rivals = self._current() | dict.fromkeys(peers, _Rival(head, decides, is_certain))
         self.found.notify()
+
+    def is_settled(self, head: BranchHead) -> bool:
+        """Return whether this node's branch contains ``head``, or has refused it."""
+        if contains(self._chain.current_round.head, head, self._rules):
+            return True
+        return self._rules.distrusts_branches and refuses(self._chain.records(), head.record, self._rules)
 
     def _current(self) -> dict[PeerId, _Rival]:
         """Forget the members that have left or come over, and those whose branch has been combined."""
         if self._rivals:
-            heads, own = self._swarm.heads(), self._chain.current_round.head
+            heads = self._swarm.heads()
             self._rivals = {
                 peer: rival
                 for peer, rival in self._rivals.items()
-                if peer in heads
-                and self._chain.get(heads[peer]) is None
-                and not contains(own, rival.head, self._rules)
+                if peer in heads and self._chain.get(heads[peer]) is None and not self.is_settled(rival.head)
             }
         return self._rivals
 
@@ -87,5 +92,5 @@ class Rivals:
             return False
         if self._held[0] != self._chain.head:
             self._held = self._chain.head, trio.current_time()
-        was_late = any(rival.decides and rival.has_combined for rival in self._current().values())
-        return trio.current_time() < self._held[1] + self._hold_s * (LONG_HOLD_FACTOR if was_late else 1)
+        is_certain = any(rival.decides and rival.is_certain for rival in self._current().values())
+        return trio.current_time() < self._held[1] + self._hold_s * (LONG_HOLD_FACTOR if is_certain else 1)

@@ -59,6 +59,7 @@ from gossamer.gossip.merge.rules.record import (
     check_sums,
     electorate,
     input_bytes,
+    next_left_out,
     next_review,
     next_roster,
     next_work,
@@ -384,7 +385,7 @@ class Proposal:
         self, contributors: list[SignedContribution], results: Sequence[BlobRef], *, updates: list[BlobRef]
     ) -> MergeRecord:
         peers = [contribution.peer for contribution in contributors]
-        return MergeRecord(
+        record = MergeRecord(
             run=self.round.run,
             parent=self.round.parent,
             height=self.round.height,
@@ -399,6 +400,7 @@ class Proposal:
             participants_total=participants_after(self.round, self._point, contributors, self._shape.rules),
             work=next_work(self.round, contributors, self._shape.rules),
         )
+        return replace(record, left_out=next_left_out(record, self.round, self._shape.rules))
 
     def _propose_sums(self, sums: PlanSums) -> list[ProposerEffect]:
         new_results = sums.results()

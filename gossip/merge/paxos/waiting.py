@@ -26,7 +26,7 @@ def quorum_wait_text(height: int, present: int, silent_s: Mapping[PeerId, float]
     if left_s <= 0 or (longest_s := max(silent_s.values())) < REPORTED_AFTER_S:
         return ""
     return (
-        f"merge {height} is waiting for {_names(silent_s)} (no heartbeat for {_duration(longest_s)}): a quorum needs"
+        f"merge {height} is waiting for {names_of(silent_s)} (no heartbeat for {_duration(longest_s)}): a quorum needs"
         f" more than half of {present + len(silent_s)} members. Training continues, and merges resume within"
         f" {_duration(left_s)}. List the members: gossamer peers"
     )
@@ -37,7 +37,7 @@ def rejoin_wait_text(awaited: Collection[PeerId], *, waited_s: float, left_s: fl
     if not awaited or waited_s < REPORTED_AFTER_S:
         return ""
     return (
-        f"this node is waiting for {_names(awaited)} to confirm its return, because merges may have continued without"
+        f"this node is waiting for {names_of(awaited)} to confirm its return, because merges may have continued without"
         f" it. Training continues, and it takes part in merges again within {_duration(left_s)}. List the members:"
         " gossamer peers"
     )
@@ -51,7 +51,7 @@ def alone_wait_text(left_s: float) -> str:
     )
 
 
-def _names(peers: Collection[PeerId]) -> str:
+def names_of(peers: Collection[PeerId]) -> str:
     named = ", ".join(peer[-8:] for peer in sorted(peers)[:NAMED_MAX])
     return named if len(peers) <= NAMED_MAX else f"{named} and {len(peers) - NAMED_MAX} more"
 

@@ -3,19 +3,23 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection
+from collections.abc import Callable, Collection
 
 import trio
 
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard
+from gossamer.gossip.merge.paxos.waiting import seconds_until_quorum
 from gossamer.gossip.merge.rules.record import ROSTER_ROUNDS, can_decide
-from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
+from gossamer.gossip.merge.timeouts import ABSENT_PERIODS, fork_after_s
 from gossamer.p2p.transport import PeerId
 
 
 class Attendance:
-    def __init__(self, context: MergeContext, guard: Guard) -> None:
+    """``uplink()`` returns this node's upload rate in bytes per second, if it is known."""
+
+    def __init__(self, context: MergeContext, guard: Guard, uplink: Callable[[], float | None]) -> None:
+        self._uplink = uplink
         self._swarm = context.swarm
         self._shape = context.shape
         self._chain = context.chain
@@ -29,6 +33,25 @@ class Attendance:
 
     def start(self) -> None:
         self._started_s = trio.current_time()
+
+    @property
+    def fork_after_s(self) -> float:
+        return max(self.absent_after_s, fork_after_s(self._shape, self._uplink()))
+
+    def turnout(self) -> tuple[int, dict[PeerId, float]]:
+        """Return the number of live voters, and for how long each of the others has been silent."""
+        round_ = self._chain.current_round
+        voters = round_.voters(self._departures.departed(round_))
+        alive = self.alive()
+        return len(voters & alive), {peer: self.silent_s(peer) for peer in voters - alive}
+
+    def may_be_cut_off(self) -> bool:
+        """Return whether the silent voters may be merging elsewhere, and are still worth waiting for."""
+        if (wait_s := self.fork_after_s) == self.absent_after_s:
+            return False  # No proposal can leave them out sooner.
+        present, silent_s = self.turnout()
+        expected = silent_s.keys() - self._guard.expelled(silent_s) - self._departures.abstaining()
+        return seconds_until_quorum(present, [wait_s - silent_s[peer] for peer in expected]) > 0
 
     def is_established(self, peer: str) -> bool:
         """Return False for a newcomer that has yet to earn its vote, unless no voter is left to act in its place."""

@@ -7,6 +7,7 @@ background, while merges go on. The round itself then only needs the average.
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 
 import trio
 
@@ -14,10 +15,11 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.host import BranchHost, ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept
-from gossamer.gossip.merge.rules.combination import Combined, keeps_finished_model
-from gossamer.gossip.merge.rules.fork_choice import contains
+from gossamer.gossip.merge.rules.combination import Combined, branch_weights, keeps_finished_model
+from gossamer.gossip.merge.rules.credibility import known_members
 from gossamer.gossip.merge.rules.record import MergeRound, require
-from gossamer.gossip.merge.rules.work import averaging_weights
+from gossamer.gossip.merge.transfer.branch_download import download_branch
+from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
@@ -25,6 +27,9 @@ POLL_S = 1.0
 SETTLE_S = 5.0
 """The time that both sides get to see all of each other's members, and to finish a merge that has begun."""
 VERDICTS_MAX = 16
+PAUSE_S = 30.0
+PAUSE_DOUBLINGS_MAX = 7
+"""A stranger's next branch waits twice as long each time, up to an hour. Each costs a download and the momentum."""
 
 
 class Combiner:
@@ -41,6 +46,9 @@ class Combiner:
         self._verdicts: dict[bytes, Kept | None] = {}
         """What this node would keep, for the last few rival heads. None if it cannot evaluate them."""
         self._examining = trio.Lock()
+        self._has_restarted = False
+        self._pauses: dict[str, tuple[int, float]] = {}
+        """For each stranger whose branch was combined, how often its pause has doubled, and when it ends."""
         self.problem = ""
 
     @property
@@ -48,7 +56,7 @@ class Combiner:
         if self._ready is None:
             return False
         round_ = self._chain.current_round
-        is_new = not contains(round_.head, self._ready.branch, self._rules)
+        is_new = not self._rivals.is_settled(self._ready.branch)
         return (
             is_new
             and keeps_finished_model(self._ready, round_, self._rules)
@@ -74,36 +82,104 @@ class Combiner:
                 await self._rivals.found.wait()
             await trio.sleep(SETTLE_S)
             for branch, followers in self._rivals.to_combine():
-                if await self._offer(branch, followers):
+                if self._is_due(followers) and await self._offer(branch, followers):
+                    self._pause(followers)
                     break
+
+    def _is_due(self, followers: Sequence[PeerId]) -> bool:
+        if not self._rules.distrusts_branches:
+            return True
+        if self._swarm.local not in self._chain.current_round.members and self._partners():
+            return False  # The voters decide.
+        ends_s = [self._pauses.get(name, (0, 0.0))[1] for name in self._names_of(followers)]
+        return min(ends_s) <= trio.current_time()
+
+    def _pause(self, followers: Sequence[PeerId]) -> None:
+        for name in self._names_of(followers):
+            doublings, _ = self._pauses.pop(name, (0, 0.0))
+            end_s = trio.current_time() + PAUSE_S * 2**doublings
+            self._pauses[name] = min(doublings + 1, PAUSE_DOUBLINGS_MAX), end_s
+            if len(self._pauses) > self._swarm.limits.members_max:
+                del self._pauses[next(iter(self._pauses))]
+
+    def _names_of(self, followers: Sequence[PeerId]) -> list[str]:
+        """Identities are free, so all unknown members share one name."""
+        head = self._chain.head_record
+        known = known_members(head.record) if head else set()
+        return sorted(known.intersection(followers)) or [""]
+
+    def _partners(self) -> list[PeerId]:
+        """Return the other live voters on this side."""
+        voters = self._chain.current_round.members - self._rivals.members() - {self._swarm.local}
+        return [peer for peer in self._swarm.alive() if peer in voters]
 
     async def _offer(self, branch: BranchHead, followers: Sequence[PeerId]) -> bool:
         """Prepare the combination with ``branch``, and wait until it is obsolete. Return whether it was committed."""
-        try:
-            await self._examine(branch, followers)
-        except (GossamerError, OSError) as error:
-            self._report(error)
-            if isinstance(error, ResultRefused):
-                for peer in followers:
-                    self._swarm.report(peer, error.code, error.what)
+        if not await self._prepare(branch, followers):
             return False
-        self._ready, self.problem = Combination(branch=branch, kept=self.verdict_on(branch) or "both"), ""
+        self.problem = ""
+        kept = self.verdict_on(branch)
+        if kept is None and self._rules.distrusts_branches:
+            return False  # A member that trains has to evaluate it.
+        self._ready = Combination(branch=branch, kept=kept or "both")
         self._changed.notify()
         while self.is_ready:
             with trio.move_on_after(POLL_S):
                 await self._chain.extended.wait()
         self._ready = None
-        return contains(self._chain.current_round.head, branch, self._rules)
+        return self._rivals.is_settled(branch)
+
+    async def _prepare(self, branch: BranchHead, followers: Sequence[PeerId]) -> bool:
+        """Examine ``branch``. Return False if that fails, or if a later head of it should be examined instead."""
+        is_examined = False
+        async with trio.open_nursery() as nursery:
+            if self._rules.decides_forks_by_heads and not self._has_restarted:
+                nursery.start_soon(self._cancel_if_outdated, branch, followers, nursery.cancel_scope)
+            self._has_restarted = False
+            try:
+                await self._examine(branch, followers)
+                is_examined = True
+            except (GossamerError, OSError) as error:
+                self._report(error)
+                if isinstance(error, ResultRefused):
+                    for peer in followers:
+                        self._swarm.report(peer, error.code, error.what)
+            nursery.cancel_scope.cancel()
+        return is_examined
+
+    async def _cancel_if_outdated(
+        self, branch: BranchHead, followers: Sequence[PeerId], scope: trio.CancelScope
+    ) -> None:
+        """The other side completes a merge that it has begun before it holds back, which can take minutes."""
+        while not any(
+            head.height > branch.height and set(peers).intersection(followers)
+            for head, peers in self._rivals.to_combine()
+        ):
+            await self._rivals.found.wait()
+        self._has_restarted = True
+        scope.cancel()
 
     async def _examine(self, branch: BranchHead, holders: Sequence[PeerId]) -> None:
-        """Store the weights of ``branch`` and reach a verdict on them. Raises GossamerError or OSError."""
+        """Reach a verdict on ``branch``, and store its weights if they are needed. Raises GossamerError or OSError."""
         async with self._examining:
-            await self._host.obtain(branch.results, holders)
-            if branch.record not in self._verdicts:
-                weights = averaging_weights(self._chain.current_round.work, branch.work, "both")
-                self._verdicts[branch.record] = await self._host.compare(branch, weights)
-                if len(self._verdicts) > VERDICTS_MAX:
-                    del self._verdicts[next(iter(self._verdicts))]
+            kept = self._verdicts.get(branch.record)
+            if kept is None and not self._host.believes(branch, self._rivals.members().intersection(holders)):
+                kept = "own"
+            if kept != "own":
+                await self._download(branch.results, holders, self._partners())
+            # Strangers need a verdict, and a member that could not evaluate may since have resumed training.
+            if kept is None and (self._rules.distrusts_branches or branch.record not in self._verdicts):
+                weights = branch_weights(self._chain.current_round.work, branch.work, "both", self._rules)
+                kept = await self._host.compare(branch, weights)
+            self._verdicts[branch.record] = kept
+            if len(self._verdicts) > VERDICTS_MAX:
+                del self._verdicts[next(iter(self._verdicts))]
+
+    async def _download(
+        self, results: Sequence[BlobRef], holders: Sequence[PeerId], partners: Sequence[PeerId] = ()
+    ) -> None:
+        obtain = partial(self._host.obtain, results)
+        await download_branch(results, obtain, local=self._swarm.local, partners=partners, holders=holders)
 
     async def proposal(self, round_: MergeRound) -> Combined | None:
         """Return the combination to propose in ``round_``, if one is ready."""
@@ -120,25 +196,29 @@ class Combiner:
         """Compute and store the results of a proposed combination. Raises RecordRefused if they differ."""
         record = request.record
         assert record.combines
+        branch = record.combines.branch
+        sources = [*holders, *sorted(self._rivals.members())]
         try:
-            await self._examine(record.combines.branch, [*holders, *sorted(self._rivals.members())])
+            await self._examine(branch, sources)
+            if record.combines.kept != "own" and self._verdicts[branch.record] == "own":
+                await self._download(branch.results, sources)  # The other voters may overrule this one.
             combined = await self._combine(round_, record.combines)
         except GossamerError:
             if record.ballot == request.ballot:
                 raise
             # The record may be binding, and its acceptors have to keep only its results, not the rival's.
-            return await self._host.obtain(record.results, holders)
+            return await self._download(record.results, holders)
         require(
             combined.results == record.results, "equivocation", "a combination that is not the branches' mean"
         )
 
     async def _combine(self, round_: MergeRound, combination: Combination) -> Combined:
         branch = combination.branch
-        own, other = averaging_weights(round_.work, branch.work, combination.kept)
+        own, other = branch_weights(round_.work, branch.work, combination.kept, self._rules)
         if own and other:
             return Combined(combination, await self._host.average(round_.parent, branch, (own, other)))
         results = list(round_.results if own else branch.results)
-        await self._host.obtain(results, self._swarm.alive())
+        await self._download(results, self._swarm.alive())
         return Combined(combination, results)
 
     def _report(self, error: GossamerError | OSError) -> None:

@@ -19,6 +19,7 @@ import trio
 from gossamer.common.errors import GossamerError, ProtocolUnsupported
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.messages import REJOIN_PROTOCOL, Rejoin, VotingStatus, WrongParent
+from gossamer.gossip.merge.paxos.waiting import rejoin_wait_text
 from gossamer.p2p.transport import PeerId
 
 POLL_S = 0.25
@@ -27,6 +28,8 @@ RETRY_S = 2.0
 ATTEMPT_TIMEOUT_S = 5.0
 TIMEOUT_S_MAX = 90.0
 """The longest wait for confirmations, however long a run waits for crashed members."""
+QUIET_SHARE = 1 / 3
+"""The part of that wait in which a node may still be dialing the others."""
 
 
 class Rejoiner:
@@ -54,6 +57,22 @@ class Rejoiner:
                 else:
                     await trio.sleep(POLL_S)
         self.deadline_s = math.inf
+
+    @property
+    def is_blocked(self) -> bool:
+        return bool(self._wait_text())
+
+    @property
+    def waiting(self) -> str:
+        """User-facing text on the wait. A healthy return has none, although finding the others takes a while."""
+        awaited = self._departures.must_confirm(self._chain.current_round)
+        is_early = self.deadline_s - trio.current_time() > (1 - QUIET_SHARE) * self.timeout_s
+        return "" if is_early or awaited <= self._swarm.heads().keys() else self._wait_text()
+
+    def _wait_text(self) -> str:
+        left_s = self.deadline_s - trio.current_time()
+        awaited = self._departures.must_confirm(self._chain.current_round)
+        return rejoin_wait_text(awaited, waited_s=self.timeout_s - left_s, left_s=left_s)
 
     def cancel(self) -> None:
         """Give up, because the node is stopping again."""

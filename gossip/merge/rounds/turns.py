@@ -164,7 +164,17 @@ class ProposerTurns:
         if self._combiner.is_ready and self._step.adopted != self._chain.head:
             return False  # The mean needs the last merge's weights.
         # A member that is stopping cannot wait for the others.
-        return self._rotation.is_unscheduled or not (self._rivals.holds_back() or self._may_miss_founders())
+        return self._rotation.is_unscheduled or not (self.holds_back() or self._may_miss_founders())
+
+    @property
+    def is_urgent(self) -> bool:
+        """True if the merge was requested or is the last one, so that it is worth a fork."""
+        point = self._rotation.point(self._chain.current_round)
+        return self._rotation.is_unscheduled or self._shape.rules.is_last_point(point)
+
+    def holds_back(self) -> bool:
+        """Return whether merges wait in order to heal a fork, or to avoid one."""
+        return self._rivals.holds_back() or (not self.is_urgent and self._attendance.may_be_cut_off())
 
     def _would_hold_up_others(self) -> bool:
         """A member that cannot store its vote seldom tries, so that the others get their turns and notice it."""

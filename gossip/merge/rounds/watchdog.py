@@ -45,6 +45,10 @@ class Watchdog:
         self._host = context.host
         self._probed_s = math.inf
         """Since when this node has been waiting for its own workers."""
+        self._held_s = -math.inf
+        """When this node last held its merges back on purpose."""
+        self.was_held = False
+        """True if it has done so in the current round."""
         self._left_out: dict[PeerId, str] = {}
         """The live members without which merges have gone on, and the codes of their failures."""
 
@@ -52,6 +56,9 @@ class Watchdog:
         """Requests may take as long as their transfers, so their timeouts would reveal a hung member only late."""
         while True:
             await trio.sleep(POLL_S)
+            if self._rotation.is_wanted and not self._adopter.is_behind and self._turns.holds_back():
+                self._held_s = trio.current_time()
+                self.was_held = True
             if not self._step.has_contributed and self._step.adopted == self._chain.head:
                 self._rotation.forget_call(trio.current_time() - OVERDUE_S + 2 * POLL_S)
             if (
@@ -71,7 +78,7 @@ class Watchdog:
             or self._turns.is_problem_routine
         ):
             return False
-        waited_s = trio.current_time() - self._rotation.began_s
+        waited_s = trio.current_time() - max(self._rotation.began_s, self._held_s)
         return waited_s > OVERDUE_S and waited_s > OVERDUE_TURNS * self._timeouts.silence_s(
             self._rotation.model_bytes
         )
@@ -88,6 +95,7 @@ class Watchdog:
 
     def decided(self, record: MergeRecord) -> None:
         """Call this before the lapses of the round are forgotten."""
+        self.was_held = False
         alive = set(self._swarm.alive()) - {self._swarm.local}
         for peer, lapse in self._non_voters.lapses.items():
             if peer in record.absent and peer in alive and peer not in self._left_out:

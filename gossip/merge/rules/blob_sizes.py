@@ -45,6 +45,10 @@ class MergeRules:
     """True if, of two branches, the one whose final merge has more contributors wins."""
     combines_branches: bool = False
     """True if branches that meet are averaged. Otherwise one of them is dropped."""
+    decides_forks_by_heads: bool = False
+    """True if ``fork_choice.decides_over`` selects the side that combines them. Otherwise members count followers."""
+    distrusts_branches: bool = False
+    """True if a rival branch may be forged, so that its weight is capped and its counts are checked."""
     adapts_momentum: bool = False
     """True if owners report the dispersion of their inputs."""
     weighting: Weighting = field(default_factory=Weighting)

@@ -2,15 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import (
     Ballot,
     BranchHead,
     Combination,
+    CommittedRecord,
+    Kept,
     MergeRecord,
     RosterEntry,
 )
@@ -20,6 +23,7 @@ from gossamer.gossip.merge.rules.fork_choice import contains
 from gossamer.gossip.merge.rules.record import (
     MergeRound,
     check_ascending,
+    next_left_out,
     next_review,
     require,
 )
@@ -27,6 +31,8 @@ from gossamer.gossip.messages import BlobRef
 
 COMBINED_COUNT_MAX = 1 << 48
 """Limit on the height and total of a combined branch, so that a forged one cannot exhaust these counters."""
+WEIGHT_RATIO_MAX = 4
+"""Among strangers, a rival weighs at most this many times the deciding branch, as a fast member does in a merge."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -46,15 +52,16 @@ def combining_record(
     founders: Collection[str],
     absent: Sequence[str],
 ) -> MergeRecord:
-    """Return the record of a combination. It outranks both heads, and its height goes back for neither side.
+    """Return the record of a combination. It continues the counts of both heads.
 
     No member contributes to it, so none leaves the roster. ``founders`` are as in ``next_roster``.
     """
-    branch, kept = combined.combination.branch, combined.combination.kept
+    kept = combined.combination.kept
+    branch = round_.head if is_refusal(combined.combination, rules) else combined.combination.branch
     last_height = {} if round_.voters(absent) else dict.fromkeys(founders, round_.height - 1)
     last_height |= {entry.peer: entry.last_height for entry in round_.roster}
     roster = [RosterEntry(peer=peer, last_height=height) for peer, height in sorted(last_height.items())]
-    return MergeRecord(
+    record = MergeRecord(
         run=round_.run,
         parent=round_.parent,
         height=max(round_.height, branch.height + 1),
@@ -71,14 +78,37 @@ def combining_record(
         work=work.combined(round_.work, branch.work, kept),
         combines=combined.combination,
     )
+    return replace(record, left_out=next_left_out(record, round_, rules))
+
+
+def is_refusal(combination: Combination, rules: MergeRules) -> bool:
+    """Return whether ``combination`` drops a branch that may be forged, and so takes over none of its counts."""
+    return rules.distrusts_branches and combination.kept == "own"
+
+
+def refuses(records: Iterable[CommittedRecord], head: bytes, rules: MergeRules) -> bool:
+    """Return whether one of ``records`` is the refusal of ``head``. Their counts do not show that."""
+    combinations = (committed.record.combines for committed in records)
+    return any(each and each.branch.record == head and is_refusal(each, rules) for each in combinations)
+
+
+def branch_weights(own: work.Work, other: work.Work, kept: Kept, rules: MergeRules) -> tuple[int, int]:
+    """Return what the deciding branch and its rival weigh in their combination."""
+    ours, theirs = work.averaging_weights(own, other, kept)
+    if rules.distrusts_branches and kept == "both" and theirs >= WEIGHT_RATIO_MAX * ours:
+        return 1, WEIGHT_RATIO_MAX
+    return ours, theirs
 
 
 def combined_point(own: BranchHead, combination: Combination, rules: MergeRules) -> int:
     """Return the later point of the two branches, unless it would end a run that should go on.
 
     An end holds if its branch is kept, and has done the planned work or has half of the members that trained apart.
+    Among strangers, a rival's point counts only if its branch replaces the own one.
     """
     earlier, later = sorted((own, combination.branch), key=lambda head: head.point)
+    if rules.distrusts_branches and combination.kept != "other" and later is not own:
+        return own.point
     if not rules.ranks_by_work or rules.is_last_point(earlier.point) == rules.is_last_point(later.point):
         return later.point
     is_kept = combination.kept in ("both", "own" if later is own else "other")

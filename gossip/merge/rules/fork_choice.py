@@ -2,13 +2,10 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection
-from dataclasses import dataclass
-
-from gossamer.gossip.merge.messages import BranchHead
+from gossamer.gossip.merge.messages import BranchHead, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
-from gossamer.gossip.merge.rules.work import lead, side_by_side
-from gossamer.p2p.transport import PeerId
+from gossamer.gossip.merge.rules.record import record_hash
+from gossamer.gossip.merge.rules.work import Work, lead, side_by_side
 
 
 def outranks(participants: int, head: bytes, over_participants: int, over_head: bytes) -> bool:
@@ -36,25 +33,32 @@ def contains(head: BranchHead, other: BranchHead, rules: MergeRules) -> bool:
     return head.record == other.record or supersedes(head, other, rules)
 
 
-@dataclass(frozen=True, slots=True)
-class Side:
-    """A branch, and the live members that are on it."""
+def decides_over(head: MergeRecord, other: MergeRecord) -> bool:
+    """Return whether the side at ``head`` combines the two branches. Of two different heads, exactly one does.
 
-    head: BranchHead
-    roster: frozenset[PeerId]
-    followers: Collection[PeerId]
+    It is the side with more voters that the other has left out, which is the majority at the fork if there was one.
+    Next comes the side with more voters. These numbers do not grow with the branches, which matters because each side
+    sees the other's head late.
+    """
+    strength = _strength(head, other)
+    other_strength = _strength(other, head)
+    if strength != other_strength:
+        return strength > other_strength
+    if leads_first(other.work or (), head.work or ()):
+        return False
+    return leads_first(head.work or (), other.work or ()) or record_hash(head) < record_hash(other)
 
-    def decides_over(self, other: Side) -> bool:
-        """Return whether this side is the one to combine the two branches.
 
-        The larger side does, so that a minority cannot impose a result. The tie-break must not change while both
-        branches grow, as their rank would: each side sees the other's head late, and would consider itself ahead.
-        """
-        if self._strength() != other._strength():
-            return self._strength() > other._strength()
-        pairs = list(side_by_side(self.head.work, other.head.work))
-        return [own.tokens for own, _ in pairs] > [theirs.tokens for _, theirs in pairs]
+def voters_at(head: MergeRecord) -> set[str]:
+    return {entry.peer for entry in head.roster}.difference(head.absent)
 
-    def _strength(self) -> tuple[bool, int]:
-        """A side without a voter would have to wait for timeouts, and may have no data to evaluate with."""
-        return not self.roster.isdisjoint(self.followers), len(self.followers)
+
+def _strength(head: MergeRecord, other: MergeRecord) -> tuple[int, int]:
+    voters = voters_at(head)
+    return len(voters.intersection(other.left_out or ())), len(voters)
+
+
+def leads_first(work: Work, other: Work) -> bool:
+    """Return whether ``work`` leads in the first entry that differs. That stays so while both branches grow."""
+    pairs = list(side_by_side(work, other))
+    return [own.tokens for own, _ in pairs] > [theirs.tokens for _, theirs in pairs]

@@ -24,6 +24,7 @@ from gossamer.common.cbor import encode
 from gossamer.common.errors import GossamerError
 from gossamer.common.size_policy import SizePolicy
 from gossamer.gossip.merge.messages import (
+    LEFT_OUT_MEMBERS_MAX,
     Acknowledgement,
     AcknowledgementClaim,
     Ballot,
@@ -100,6 +101,7 @@ class MergeRound:
     standings: tuple[Standing, ...] = ()
     rollback_height: int = 0
     work: tuple[MemberWork, ...] = ()
+    left_out: tuple[str, ...] = ()
 
     @classmethod
     def genesis(cls, run: bytes) -> MergeRound:
@@ -118,6 +120,7 @@ class MergeRound:
             tuple(record.review.standings) if record.review else (),
             record.review.rollback_height if record.review else 0,
             tuple(record.work or ()),
+            tuple(record.left_out or ()),
         )
 
     @cached_property
@@ -227,6 +230,25 @@ def next_roster(
         for peer, height in sorted(last_height.items())
         if round_.height - height <= ROSTER_ROUNDS or (rules and rules.robust and peer not in absent)
     ]
+
+
+def next_left_out(record: MergeRecord, round_: MergeRound, rules: MergeRules) -> list[str] | UnsetType:
+    """Return the ``left_out`` of ``record``: the members that may be on a branch with a better claim to the run.
+
+    These are the absent voters, if the others are no majority. If none remains, the newcomers that have contributed
+    recently count too, because they may elect themselves elsewhere.
+    """
+    if not rules.decides_forks_by_heads:
+        return UNSET
+    peers = list(round_.left_out)
+    remaining = round_.voters(record.absent)
+    if not remaining:
+        recent = [each for each in round_.standings if round_.height - each.last_height <= ROSTER_ROUNDS]
+        peers += [each.peer for each in recent if each.streak]
+    if len(remaining) < quorum(round_.members):
+        peers += record.absent
+    present = {each.peer for each in record.contributors}.union(electorate(record, round_) - remaining)
+    return [peer for peer in dict.fromkeys(peers) if peer not in present][-LEFT_OUT_MEMBERS_MAX:] or UNSET
 
 
 def next_review(

@@ -21,6 +21,7 @@ from gossamer.gossip.merge.rules.record import (
     has_sums,
     inputs_to,
     median_dispersion,
+    next_left_out,
     next_review,
     next_roster,
     next_work,
@@ -65,6 +66,8 @@ def check_record(record: MergeRecord, round_: MergeRound, shape: MergeShape, sig
     founders = [entry.peer for entry in record.roster]
     expected_roster = next_roster(round_, contributors, founders, record.absent, shape.rules)
     require(record.roster == expected_roster, "malformed", "a record with a wrong roster")
+    expected_left_out = next_left_out(record, round_, shape.rules)
+    require(record.left_out == expected_left_out, "malformed", "a record that misstates who was left out")
     check_contributions(record.run, record.parent, record.contributors, record.moved, shape, signer)
     if record.review is not UNSET:
         _check_review(record, record.review, round_, shape, signer)

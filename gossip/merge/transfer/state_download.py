@@ -120,7 +120,7 @@ class StateDownload:
         route = [target]
         while not self._store.holds(route[-1].results[partition]):
             parent = self._chain.get(route[-1].parent)
-            if parent is None or not route[-1].updates:
+            if parent is None or not (route[-1].updates or route[-1].results == parent.record.results):
                 return []
             update = update_of(route[-1], partition)
             if update is not None and len(route) > self._updates_retained and not self._store.holds(update):

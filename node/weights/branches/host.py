@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import math
 from collections.abc import Callable, Collection, Sequence
 from functools import partial
 
@@ -12,6 +13,8 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord, Kept, MergeRecord
+from gossamer.gossip.merge.rules.combination import WEIGHT_RATIO_MAX
+from gossamer.gossip.merge.rules.credibility import is_credible
 from gossamer.gossip.merge.rules.work import Work, side_by_side, work_of
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.mode import Mode
@@ -22,9 +25,11 @@ from gossamer.node.status import KeptBranch
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.branches.lineage import Lineage
 from gossamer.node.weights.branches.means import BranchMeans
+from gossamer.node.weights.branches.verdicts import choose, choose_among_strangers
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.pacing.data_sharing import DataSharing
+from gossamer.node.weights.volunteering import AWAY_S
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import ReadingState
 from gossamer.training.outer.averaging import weights_hash
@@ -33,6 +38,10 @@ _LINEAGE = StoredFile("merges/lineage", Lineage, SEALED_JSON)
 SAVED_EVERY = 32
 """The merges between two writes of the lineage. After a crash, the retained records supply the rest."""
 LOADING_S_MAX, POLL_S = 60.0, 0.1
+RETURN_S = 3600.0
+"""A voter that was away has this long to find the others again, and to download their branch."""
+AWAY_INTERVALS = 8
+"""A gap between two merges is an absence only if it is this many times the previous gap."""
 
 log = structlog.get_logger()
 
@@ -70,6 +79,11 @@ class NodeBranchHost:
         self.saved = KeptBranches()
         self._lineage = Lineage()
         self._unsaved = 0
+        self._wall_time_s = node.runtime.wall_time_s
+        self._away_at_s = math.inf
+        """The time from which this node counts as away, unless its head changes before."""
+        self._moved_s = self._wall_time_s()
+        self._returned_s = -math.inf
         self._reading: ReadingState | None = None
         """What had been read at the last record. The next one holds all of that, but not the latest steps."""
 
@@ -79,6 +93,8 @@ class NodeBranchHost:
         self._host.progress.branch_dropped(self.saved.tokens_dropped)
         self._lineage = await _LINEAGE.load(self._disk) or Lineage()
         self._reading = self._lineage.head.reading
+        if self._chain.head_record is not None:
+            self._away_at_s = -math.inf
         self._follow_chain()
 
     async def persist(self) -> None:
@@ -123,8 +139,41 @@ class NodeBranchHost:
     def former_voters(self) -> Collection[PeerId]:
         return list(map(PeerId, self._lineage.former_voters))
 
+    def believes(self, branch: BranchHead, followers: Collection[PeerId]) -> bool:
+        if not self._spec.distrusts_branches or self._has_no_measure():
+            return True
+        return is_credible(branch, followers, [committed.record for committed in self._chain.records()])
+
+    def _has_no_measure(self) -> bool:
+        """Return whether this node's branch says nothing about how much the others can have trained.
+
+        That is so if it was away, or if there is only one voter that trains, which may be the slowest member by far.
+        """
+        round_ = self._chain.current_round
+        now_s = self._wall_time_s()
+        was_away = now_s > self._away_at_s or now_s < self._returned_s + RETURN_S
+        return was_away or len(round_.members.intersection(entry.peer for entry in round_.work)) <= 1
+
+    def _note_move(self) -> None:
+        now_s = self._wall_time_s()
+        if now_s > self._away_at_s:
+            self._returned_s = now_s
+        self._away_at_s = now_s + max(AWAY_S, AWAY_INTERVALS * (now_s - self._moved_s))
+        self._moved_s = now_s
+
     async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> Kept | None:
-        return await self._means.compare(branch, weights, same_data=self._has_same_data(branch.work))
+        own, other = weights
+        if not self._spec.distrusts_branches:
+            rule = partial(choose, other_is_longer=other > own, same_data=self._has_same_data(branch.work))
+            return await self._means.compare(branch, weights, rule)
+        may_replace = other > own and self._has_no_measure()
+        rule = partial(
+            choose_among_strangers, may_replace=may_replace, is_capped=other >= WEIGHT_RATIO_MAX * own
+        )
+        kept = await self._means.compare(branch, weights, rule)
+        if kept is None and not (self._recorder.can_measure or self._trainer.is_released):
+            return "both" if self._has_no_measure() else "own"  # This node has no held-out data.
+        return kept
 
     def _has_same_data(self, work: Work) -> bool:
         """Return whether all members that have trained since the fork with ``work`` hold this node's data."""
@@ -134,6 +183,7 @@ class NodeBranchHost:
 
     async def before_moving(self, branch: Sequence[CommittedRecord], followers: Collection[PeerId]) -> None:
         self._follow_chain()
+        self._note_move()
         if (own := self._chain.head_record) is None:
             return
         tokens = self._tokens_lost(own.record, branch, followers)
@@ -183,7 +233,7 @@ class NodeBranchHost:
     ) -> int:
         if own.work:
             before, after = work_of(own.work, self._local), work_of(branch[-1].record.work or (), self._local)
-            return max(0, after.dropped - before.dropped)
+            return max(0, after.dropped - before.dropped, before.tokens - after.tokens)
         if branch[0].record.parent == self._chain.head:
             return 0
         return self._lineage.tokens_lost(self._chain.records(), branch, followers, self._local)
@@ -222,9 +272,13 @@ class NodeBranchHost:
         return outcome
 
     def _reason(self) -> str:
-        if self._spec.combines_branches:
-            return "averaging it with the other members' branch would clearly have harmed the model"
-        return "runs for strangers, and those from before recipe 3, keep only one of two branches"
+        if not self._spec.combines_branches:
+            return "this run's recipe keeps only one of two branches"
+        if self._spec.distrusts_branches:
+            return (
+                "a run for strangers keeps a branch only if the voters can confirm that it improves the model"
+            )
+        return "averaging it with the other members' branch would clearly have harmed the model"
 
     async def _save_weights(self, tokens: int) -> KeptBranch:
         run, record = partial(self._trainer.in_background, cost_s=0.0), self._host.head.hex()

@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
-from typing import NamedTuple
 
 import structlog
 import torch
@@ -19,8 +18,8 @@ from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
+from gossamer.node.weights.branches.verdicts import BranchLosses
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
-from gossamer.node.weights.merging.backstop import is_clearly_worse
 from gossamer.node.weights.merging.host import RESULT_TIMEOUT_S, NodeMergeHost
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import memory_of
@@ -38,9 +37,6 @@ because one branch may have trained a thousand times as long as the other.
 
 log = structlog.get_logger()
 
-RUINED_FACTOR = 2.0
-"""Long training on other data may raise a member's loss above that of the initial model, but not by this factor."""
-
 
 class BranchMeans:
     def __init__(
@@ -53,15 +49,15 @@ class BranchMeans:
         self._partitions = host.values.partitions
         self._pin_owners: list[str] = []
 
-    async def obtain(self, results: Sequence[BlobRef], holders: Sequence[PeerId]) -> None:
+    async def obtain(self, results: Sequence[BlobRef], partition: int, holders: Sequence[PeerId]) -> None:
         owner = await self._pin_owner(b"".join(ref.root[:4] for ref in results))
         others = [peer for peer in dict.fromkeys(holders) if peer != self._host.local]
-        for partition, ref in enumerate(results):
-            await self._host.blobs.fetch(
-                ref, others, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
-            )
-            self._store.pin(ref, owner)
-            await self._read(partition, ref)
+        ref = results[partition]
+        await self._host.blobs.fetch(
+            ref, others, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
+        )
+        self._store.pin(ref, owner)
+        await self._read(partition, ref)
 
     async def average(self, parent: bytes, branch: BranchHead, weights: tuple[int, int]) -> list[BlobRef]:
         """The results hold no momentum, because neither branch's applies to the mean."""
@@ -75,7 +71,9 @@ class BranchMeans:
             results.append(await self._store.put(blob, owner=owner))
         return results
 
-    async def compare(self, branch: BranchHead, weights: tuple[int, int], *, same_data: bool) -> Kept | None:
+    async def compare(
+        self, branch: BranchHead, weights: tuple[int, int], choose: Callable[[BranchLosses], Kept]
+    ) -> Kept | None:
         own = self._own_state()
         if await self._has_diverged(own, branch):
             return "own"
@@ -95,7 +93,7 @@ class BranchMeans:
             other=round(other, 3),
             mean=round(mean, 3),
         )
-        return choose(losses, other_is_longer=weights[1] > weights[0], same_data=same_data)
+        return choose(losses)
 
     async def release(self, *, keep: int = 0) -> None:
         while len(self._pin_owners) > keep:
@@ -152,33 +150,3 @@ class BranchMeans:
                 totals += await self._trainer.in_background(partial(squared_norms, partition, theirs))
         own_rms, other_rms = (totals / self._trainer.layout.total).sqrt().tolist()
         return bool(other_rms > NORM_FACTOR_MAX * max(own_rms, RMS_FLOOR))
-
-
-class BranchLosses(NamedTuple):
-    own: float
-    other: float
-    mean: float
-    initial: float | None
-    """The loss before any training, if it was measured."""
-
-
-def choose(losses: BranchLosses, *, other_is_longer: bool, same_data: bool) -> Kept:
-    """A member measures on its own data, which favors its own branch unless both were trained on the ``same_data``."""
-    longer: Kept = "other" if other_is_longer else "own"
-    better: Kept = "other" if losses.other < losses.own else "own"
-    if _is_harmful(losses, other_is_longer=other_is_longer):
-        return "own"
-    if is_clearly_worse(losses.mean, max(losses.own, losses.other)):
-        return better if same_data else longer
-    # A shorter branch may be the better one just because the run overfits, which is no reason to drop training.
-    if same_data and better == longer and is_clearly_worse(losses.mean, min(losses.own, losses.other)):
-        return better
-    return "both"
-
-
-def _is_harmful(losses: BranchLosses, *, other_is_longer: bool) -> bool:
-    """Return whether the other branch, alone or averaged, is worse than no training at all."""
-    if losses.initial is None:
-        return False
-    limit = max(losses.own, losses.initial) * (RUINED_FACTOR if other_is_longer else 1.0)
-    return is_clearly_worse(min(losses.mean, losses.other), limit)

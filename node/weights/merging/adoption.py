@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash, restored_height
-from gossamer.gossip.merge.rules.work import dropped_tokens, work_of
+from gossamer.gossip.merge.rules.work import dropped_tokens, lead, work_of
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.weights.merging.values import MergeValues, OriginReader, PendingContribution
@@ -53,6 +53,8 @@ def continues(before: MergeRecord, after: MergeRecord) -> bool:
     """
     if not (before.work and after.work) or (after.review and after.review.rollback_height > before.height):
         return False
+    if lead(before.work, after.work):
+        return False  # Strangers have refused the branch.
     is_all_kept = dropped_tokens(after.work) == dropped_tokens(before.work)
     is_own_kept = bool(
         after.combines and after.combines.kept == "own" and after.parent == record_hash(before)
@@ -62,7 +64,9 @@ def continues(before: MergeRecord, after: MergeRecord) -> bool:
 
 def has_contributed(before: MergeRecord, after: MergeRecord, local: str) -> bool:
     """Return whether records show a contribution of this node between ``before`` and ``after``."""
-    return work_of(after.work or (), local) != work_of(before.work or (), local)
+    earlier = work_of(before.work or (), local)
+    later = work_of(after.work or (), local)
+    return later != earlier and later.tokens >= earlier.tokens
 
 
 def carry_over(state: ModelOuterState, before: ModelOuterState, moved: Sequence[int]) -> AdoptionPlan:

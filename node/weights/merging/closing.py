@@ -15,6 +15,7 @@ from msgspec import UNSET
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rounds.outer_step import ADOPTED_WAIT_S
 from gossamer.gossip.merge.rules.blob_sizes import Precision
+from gossamer.gossip.merge.timeouts import ASSUMED_UPLINK_BYTES_PER_S
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -32,7 +33,6 @@ LEAVING_FINE_S = 30.0
 """The same limit for a member that leaves, however briefly it has been running."""
 EXACT_BYTES = 256 << 10
 """An exact merge this small is always quick. Its compressed blobs are too small to measure a connection with."""
-ASSUMED_UPLINK_BYTES_PER_S = 2.5e6
 LEAVING_S_MIN, LEAVING_S_MAX, LEAVING_SLACK = 15.0, 300.0, 4.0
 POLL_S = 0.05
 
@@ -140,7 +140,7 @@ class ClosingMerges:
 
     def _is_hopeless(self, merger: Merger, leave_by_s: float) -> bool:
         """A member that left in the middle of its merge would make the others repeat it."""
-        if merger.waiting or merger.member.problem:
+        if merger.is_blocked or merger.member.problem:
             return True
         if merger.in_progress:
             return False

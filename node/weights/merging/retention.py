@@ -55,7 +55,8 @@ class ResultRetention:
         self._values = values
         self._initial = initial
         self._recovery = RecoveryState(store, values.shape)
-        self._adopted_s = 0.0
+        self._adopted_s: deque[float] = deque(maxlen=2)
+        """When the last two merges were adopted, newest first."""
         self._merges_since_catch_up = RECENT_MERGES
         self._pinned_results: deque[tuple[str, Sequence[BlobRef]]] = deque()
         """The pin owner and the results of each retained merge, oldest first."""
@@ -104,7 +105,7 @@ class ResultRetention:
         ``inputs`` stay as long as the updates, for members that check the sums.
         """
         self._initial = None  # It is twice the size of the model, and useless after the first merge.
-        self._adopted_s = trio.current_time()
+        self._adopted_s.appendleft(trio.current_time())
         self._merges_since_catch_up += 1
         self._pinned_results.append(
             (self._pin(f"anchor/{record_hash.hex()}", record.results), record.results)
@@ -151,9 +152,15 @@ class ResultRetention:
         results = [owner for owner, _ in self._pinned_results]
         updates = list(self._pinned_updates)
         pause_s = max(CATCH_UP_PAUSE_S, CATCH_UP_PAUSE_SHARE * interval_s)
-        since_adoption_s = min(pause_s, trio.current_time() - self._adopted_s)
+        # A request counts only if its update was already old. The next merge may be due right after an adoption.
+        serves_old_updates = any(
+            self._store.in_demand(
+                *updates[: -RECENT_MERGES - age], within_s=min(pause_s, trio.current_time() - at_s)
+            )
+            for age, at_s in enumerate(self._adopted_s)
+        )
         serves_results = self._store.in_demand(READERS, *results, within_s=pause_s)
-        if serves_results or self._store.in_demand(*updates[:-RECENT_MERGES], within_s=since_adoption_s):
+        if serves_results or serves_old_updates:
             self._merges_since_catch_up = 0
             return True
         is_ending = self._merges_since_catch_up < RECENT_MERGES

@@ -201,10 +201,17 @@ class MergeTracker:
         return host.progress.settled + tokens_of(host.local, records)
 
     async def _log_waits(self) -> None:
+        """A wait may last for half an hour, so each reminder comes twice as late."""
         while True:
-            if text := self.waiting:
-                log.warning("waiting", text=text)
-            await trio.sleep(WAIT_LOGGED_EVERY_S if text else WAIT_POLL_S)
+            due_s = trio.current_time()
+            pause_s = WAIT_LOGGED_EVERY_S
+            while text := self.waiting:
+                if trio.current_time() >= due_s:
+                    log.warning("waiting", text=text)
+                    due_s += pause_s
+                    pause_s *= 2
+                await trio.sleep(WAIT_LOGGED_EVERY_S)
+            await trio.sleep(WAIT_POLL_S)
 
     async def _recover_global_weights(self) -> None:
         """Restore the last commit's global weights after a restart, and rebase if the checkpoint predates them."""

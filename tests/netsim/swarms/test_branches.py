@@ -38,6 +38,7 @@ outer = {{ momentum = 0.0, wire = "fp32", variance_correction = false }}
 """)
 RELEASED = replace(SPEC, recipe=2)
 STRANGERS = replace(SPEC, merge=replace(SPEC.merge, newcomers="earned"))
+RELEASED_STRANGERS = replace(STRANGERS, recipe=4)
 SHORT_MEMORY = dataclasses.replace(DEFAULT_LIMITS, merge_records_kept=8, merge_records_kept_max=8)
 MARK, LANES, BATCH = 1e-4, 8, SPEC.train.batch
 ADA, BO, CY = range(3)
@@ -217,6 +218,7 @@ def test_a_stranger_that_has_finished_alone_returns_to_the_others():
         assert [mode.has_final_merge() for mode in friends.modes] == [True, False, False]
         world.network.heal()
         world.core, checker = (ADA, BO, CY), FinalAgreement(world, lambda *failure: failures.append(failure))
+        checker.attach(world.machines[BO], world.machines[BO].node)
         with trio.fail_after(400):
             while friends.modes[ADA].merge_host.head != friends.modes[BO].merge_host.head:
                 checker.sample(trio.current_time())
@@ -259,7 +261,7 @@ def test_one_member_yields_to_two_however_old_the_fork_is():
 
 
 @pytest.mark.parametrize("count", [1, 2])
-def test_a_run_for_strangers_heals_without_averaging_unchecked_weights(count):
+def test_strangers_of_recipe_4_heal_without_averaging_unchecked_weights(count):
     async def script(friends):
         await friends.split(count, 200)
         first, last = friends.kept(0), friends.kept(3)
@@ -267,7 +269,7 @@ def test_a_run_for_strangers_heals_without_averaging_unchecked_weights(count):
         assert count == 2 or last > 0.2
         assert friends.dropped()[0 if first < last else 3] > 80
 
-    run(script, [2] * 4, STRANGERS)
+    run(script, [2] * 4, RELEASED_STRANGERS)
 
 
 @pytest.mark.parametrize(("shorter", "longer"), [(ADA, BO), (BO, ADA)])
@@ -307,13 +309,14 @@ def slow_comparisons(monkeypatch):
     return began
 
 
-def test_sides_reunite_although_the_first_combination_is_too_late(slow_comparisons):
+@pytest.mark.parametrize(("recipe", "comparisons"), [(LATEST, 1), (4, 2)])
+def test_sides_reunite_although_the_evaluation_is_slow(recipe, comparisons, slow_comparisons):
     async def script(friends):
         await friends.cut(1, 60)
         await until(lambda: len({mode.merger.head for mode in friends.modes}) == 1, 400)
-        assert len(slow_comparisons) == 2
+        assert len(slow_comparisons) == comparisons
 
-    run(script, [4, 4], limits=DEFAULT_LIMITS)
+    run(script, [4, 4], replace(SPEC, recipe=recipe), limits=DEFAULT_LIMITS)
 
 
 def test_a_downloaded_branch_is_combined_after_its_member_has_left(slow_comparisons):
@@ -366,3 +369,53 @@ def test_a_combination_is_fetched_again_after_its_weights_are_lost():
         assert friends.modes[ADA].merge_host.head == ada.merger.head
 
     run(script, [2, 2], replace(SPEC, train=replace(SPEC.train, steps=40)))
+
+
+@pytest.mark.parametrize("count", [1, 2])
+def test_strangers_keep_both_branches_if_the_mean_does_no_harm(count):
+    async def script(friends):
+        await friends.split(count, 60)
+        assert min(map(friends.kept, range(4))) > 0.1
+        assert friends.dropped() == [0] * 4
+
+    run(script, [2] * 4, STRANGERS, loss=lambda own, other: 1.0)
+
+
+def test_strangers_refuse_a_branch_that_does_the_slightest_harm():
+    async def script(friends):
+        await friends.split(1, 60)
+        assert friends.kept(ADA) == pytest.approx(0, abs=0.01)
+        assert friends.dropped() == [pytest.approx(friends.steps[ADA], rel=0.4), 0, 0]
+        assert not any(entry.dropped for entry in friends.modes[BO].merger.chain.current_round.work)
+
+    run(script, [2] * 3, STRANGERS, loss=lambda own, other: 1 - own / 1e4)
+
+
+async def cut_off_the_voters(friends):
+    """Three volunteers without a vote join the two founders, whose router then fails."""
+    for _ in range(3):
+        machine = friends.world.add_machine(costs=Costs(step_s=2))
+        await friends.world.switch_on(machine.number, bootstrap=[ADA, BO]).wait()
+    await trio.sleep(40)
+    await friends.cut(2, 80)
+
+
+def test_voters_combine_the_branch_of_volunteers_that_have_elected_themselves():
+    async def script(friends):
+        await cut_off_the_voters(friends)
+        await friends.agree()
+        assert min(map(friends.kept, range(5))) > 0.1
+        assert len(friends.modes[ADA].merger.chain.current_round.members) == 2
+        assert not any(mode.merger.warning for mode in friends.modes)
+
+    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
+
+
+def test_a_lasting_split_is_a_problem_on_both_sides():
+    async def script(friends):
+        await cut_off_the_voters(friends)
+        await trio.sleep(170)
+        for mode in friends.modes:
+            assert any("two models" in text and "gossamer join" in text for text in mode.problems())
+
+    run(script, [2, 2], RELEASED_STRANGERS, DEFAULT_LIMITS)

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.node.weights.branches.means import BranchLosses, choose
+from gossamer.node.weights.branches.verdicts import BranchLosses, choose, choose_among_strangers
 
 CASES = {  # The own, other, mean and initial loss; whether the other is longer; whether the data is the same.
     "the mean is best": ((4.1, 4.1, 4.0, 4.4), False, True, "both"),
@@ -20,3 +20,21 @@ CASES = {  # The own, other, mean and initial loss; whether the other is longer;
 @pytest.mark.parametrize(("losses", "is_longer", "same_data", "kept"), CASES.values(), ids=CASES)
 def test_verdict(losses, is_longer, same_data, kept):
     assert choose(BranchLosses(*losses), other_is_longer=is_longer, same_data=same_data) == kept
+
+
+@pytest.mark.parametrize(
+    ("other", "mean", "may_replace", "is_capped", "kept"),
+    [
+        (2.1, 1.99, False, False, "both"),
+        (2.1, 2.001, True, True, "own"),
+        (1.5, 1.6, False, True, "both"),
+        (1.5, 1.6, True, False, "both"),
+        (1.5, 1.6, True, True, "other"),
+        (1.5, 2.5, True, False, "other"),
+        (1.5, 2.5, False, False, "own"),
+        (float("nan"), float("nan"), True, True, "own"),
+    ],
+)
+def test_strangers_tolerate_no_harm(other, mean, may_replace, is_capped, kept):
+    losses = BranchLosses(own=2.0, other=other, mean=mean, initial=5.0)
+    assert choose_among_strangers(losses, may_replace=may_replace, is_capped=is_capped) == kept

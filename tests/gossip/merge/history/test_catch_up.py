@@ -13,6 +13,7 @@ from msgspec import structs
 from gossamer.common.errors import CallRefused, GossamerError
 from gossamer.gossip.merge.history.catch_up import YIELD_WAIT_S, MergeCatchUp
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.messages import Ballot, CommittedRecord, Contribution, MergeRecord, MergeReply
 from gossamer.gossip.merge.paxos.acceptor import AcceptorState
@@ -236,7 +237,7 @@ async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
 ):
     rules = partial(MergeRules, points=12, favors_final_merge=favors_final_merge)
     monkeypatch.setattr("tests.gossip.merge.world.MergeRules", rules)
-    monkeypatch.setattr(MergeCatchUp, "_should_yield", lambda *_: False)  # As in version 0.2.
+    monkeypatch.setattr(Followers, "should_yield", lambda *_: False)  # As in version 0.2.
     async with open_world(4) as world:
         world.due(1)
         await world.committed(1, within_s=10)
@@ -417,8 +418,8 @@ async def test_hints_from_dead_members_are_skipped(autojump_clock):
         rivals=SimpleNamespace(),
         non_voters=NonVoters(),
         switch=None,
-        former_voters=set,
-        abstaining=set,
+        followers=None,
+        standby=set,
     )
     for peer in dead:
         catch_up.hint(peer, b"old", 5)

@@ -9,7 +9,7 @@ from msgspec import UNSET, structs
 from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, Ballot, Combination, RosterEntry
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.combination import Combined, combining_record
-from gossamer.gossip.merge.rules.fork_choice import Side, supersedes
+from gossamer.gossip.merge.rules.fork_choice import leads_first, supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_record
 from gossamer.gossip.merge.rules.work import averaging_weights, combined, dropped_tokens, lead, with_tokens
@@ -109,7 +109,6 @@ def test_other_runs_refuse_combinations():
 
 def test_the_same_side_decides_however_both_branches_grow():
     for ada_tokens, bo_tokens in ((1, 1000), (1000, 1), (5, 5)):
-        ada = Side(branch(ADA, ada_tokens).head, frozenset([ADA]), [ADA])
-        bo = Side(branch(BO, bo_tokens).head, frozenset([BO]), [BO])
-        assert (ada.decides_over(bo), bo.decides_over(ada)) == (True, False)
-        assert replace(bo, followers=[BO, CY]).decides_over(ada)
+        ada = branch(ADA, ada_tokens).work
+        bo = branch(BO, bo_tokens).work
+        assert (leads_first(ada, bo), leads_first(bo, ada)) == (True, False)
