@@ -39,6 +39,8 @@ READERS = "readers"
 CATCH_UP_PAUSE_S = 5.0
 CATCH_UP_PAUSE_SHARE = 0.1
 """A peer that is catching up requests a chunk within that time or, on slow links, this share of a merge interval."""
+REPLAY_PAUSE_SHARE = 0.5
+"""A peer that replays merges requests whole updates at once, and then waits for the busiest of their holders."""
 RECENT_MERGES = 2
 """Members that keep up fetch the updates of this many merges too."""
 ACCEPTED_RETAINED = 2
@@ -152,10 +154,11 @@ class ResultRetention:
         results = [owner for owner, _ in self._pinned_results]
         updates = list(self._pinned_updates)
         pause_s = max(CATCH_UP_PAUSE_S, CATCH_UP_PAUSE_SHARE * interval_s)
+        replay_pause_s = max(pause_s, REPLAY_PAUSE_SHARE * interval_s)
         # A request counts only if its update was already old. The next merge may be due right after an adoption.
         serves_old_updates = any(
             self._store.in_demand(
-                *updates[: -RECENT_MERGES - age], within_s=min(pause_s, trio.current_time() - at_s)
+                *updates[: -RECENT_MERGES - age], within_s=min(replay_pause_s, trio.current_time() - at_s)
             )
             for age, at_s in enumerate(self._adopted_s)
         )
