@@ -8,6 +8,7 @@ from typing import Literal
 
 from gossamer.netsim.world import adversaries
 from gossamer.netsim.world.adversaries import Corrupt
+from gossamer.netsim.world.forged_branches import BranchForgers
 
 Rules = Literal["plain", "private", "public"]
 """Without ``merge.robust``; as ``gossamer train new`` writes them; and with its ``--public``."""
@@ -23,7 +24,7 @@ class Case:
     rules: Rules = "private"
     faulty: int = 0
     attack: Callable[[Collection[str]], Corrupt] | None = None
-    """Returns the patch for a faulty member, given the ids of all of them."""
+    """Returns the patch for the faulty members, given their ids."""
     garbage: Literal["", "random", "line"] = ""
     """What the faulty members train on, if not on the honest members' kind of data."""
     share_batches: bool = True
@@ -91,6 +92,14 @@ FAULTY = (
         attack=lambda _: adversaries.lying_owner(),
         rules="public",
     ),
+    Case(
+        name="false-tokens",
+        title="1 of 4 trains, but claims 10⁹ tokens",
+        honest=3,
+        faulty=1,
+        attack=lambda _: adversaries.boasting,
+        rules="public",
+    ),
     _public("colluding-owners", "do so only where two of them check each other", adversaries.lying_owner),
     _public(
         "dropping-proposers", "reverse their updates and drop honest ones", adversaries.dropping_proposer
@@ -123,6 +132,25 @@ PATIENT_CROWD = replace(
     share_batches=False,
 )
 
+FORGED_BRANCH = Case(
+    name="forged-branch",
+    title="A newcomer joins 3, and keeps forging branches with halved weights and 4 times the work",
+    honest=3,
+    rules="public",
+    faulty=1,
+    attack=lambda _: BranchForgers(scale=0.5, inflation=4),
+    join_at_merge=4,
+    from_scratch_only=True,
+)
+
+COPIED_BRANCH = replace(
+    FORGED_BRANCH,
+    name="copied-branch",
+    title="4 new identities join 3, and keep forging branches with copied weights and 10⁶ times the work",
+    faulty=4,
+    attack=lambda _: BranchForgers(scale=1.0, inflation=10**6),
+)
+
 HONEST = (
     Case(name="honest", title="5 members", honest=5),
     Case(name="honest-public", title="5 members", honest=5, rules="public"),
@@ -145,5 +173,14 @@ HONEST = (
     Case(name="one-fast", title="speeds of 1, 0.1 and 0.1", honest=3, speeds=(1.0, 0.1, 0.1)),
 )
 
-CASES = (*FAULTY, CROWD, PATIENT_CROWD, *HONEST)
-PUBLISHED = ("garbage", "too-long", "random-text", "zeros", "lying-owner")
+CASES = (*FAULTY, CROWD, PATIENT_CROWD, FORGED_BRANCH, COPIED_BRANCH, *HONEST)
+PUBLISHED = (
+    "garbage",
+    "too-long",
+    "random-text",
+    "zeros",
+    "lying-owner",
+    "false-tokens",
+    "forged-branch",
+    "copied-branch",
+)

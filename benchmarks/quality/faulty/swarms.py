@@ -54,9 +54,10 @@ class Observer:
             self._corrupt()
 
     def _corrupt(self) -> None:
+        corrupt = self._case.attack(self.faulty) if self._case.attack else lambda node: None
         for machine in self._world.machines[self._case.honest :]:
             self.faulty.add(machine.peer)
-            machine.corrupt = self._case.attack(self.faulty) if self._case.attack else lambda node: None
+            machine.corrupt = corrupt
 
     async def run(self, world: World) -> None:
         nodes = [
