@@ -23,7 +23,7 @@ def paces_merges_by_writes(spec: RunSpec) -> bool:
 
 def merge_traffic(shape: MergeShape) -> int:
     """Return the most that a member sends: its input to each replica, and its share of the sums to all members."""
-    return (shape.rules.replicas + 1) * sum(shape.updates or shape.weights)
+    return (shape.rules.replicas + 1) * shape.merge_bytes
 
 
 def merges_in_run(spec: RunSpec, shape: MergeShape, budget: WriteBudget) -> float:

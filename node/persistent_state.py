@@ -10,6 +10,7 @@ from __future__ import annotations
 from typing import Any
 
 import msgspec
+from msgspec import UNSET, UnsetType
 from msgspec.structs import replace
 
 from gossamer.gossip.disk import Disk
@@ -30,6 +31,11 @@ class NodeState(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     """Tokens of all members in the merges that this node has adopted."""
     loss_at_start: float | None = None
     """Held-out loss of the weights that the run began with, if it was measured."""
+    tokens_by_shard: tuple[int, ...] | UnsetType = UNSET
+    """``tokens_at_last_merge`` for each shard of the model, if they differ. That field then has the smallest."""
+
+    def settled_tokens(self, shards: int) -> tuple[int, ...]:
+        return self.tokens_by_shard or (self.tokens_at_last_merge,) * shards
 
 
 STATE_FILE = StoredFile(PATH, NodeState, HASHED_JSON)

@@ -11,9 +11,6 @@ from gossamer.node.outer_rule import OuterRule
 from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions
-from gossamer.training.outer.state import (
-    is_streaming,
-)
 from gossamer.training.spec.run_spec import RunSpec
 
 
@@ -28,6 +25,7 @@ class Recipe(MergeRules):
         return cls(
             spec=spec,
             outer=outer,
+            agreed_rotation=spec.model_shards,
             replicas=spec.merge.replicas,
             period_s=spec.merge.period_s,
             points=outer.points,
@@ -73,6 +71,6 @@ class Recipe(MergeRules):
             updates=usual,
             closing=tuple(closing) if self.spec.rules.has_closing_merges else (),
             states=tuple(scale.up(self.outer.state_bytes(size)) for size in sizes),
-            turns=partitions.by_fragment if is_streaming(self.spec.outer) else (),
+            shards=partitions.shards,
             rules=self,
         )

@@ -33,10 +33,13 @@ class Traffic:
         if spec.is_custom or not isinstance(spec.outer, NesterovSpec):
             return None
         recipe = Recipe.of(spec)
+        shards = spec.model_shards
+        values = trained // shards
         shape = MergeShape(
-            (FP32.size_bytes(trained),),
-            updates=(UPDATE_CODECS[spec.outer.wire].size_bytes(trained),),
-            states=(recipe.outer.state_bytes(trained),),
+            (FP32.size_bytes(values),) * shards,
+            updates=(UPDATE_CODECS[spec.outer.wire].size_bytes(values),) * shards,
+            states=(recipe.outer.state_bytes(values),) * shards,
+            shards=tuple((shard,) for shard in range(shards)),
             rules=recipe,
         )
         budget = WriteBudget(config.disk_bytes_per_day_max, trained)

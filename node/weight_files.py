@@ -9,7 +9,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.gossip.disk import Disk
-from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.model_hash import has_hash
 from gossamer.training.serialization import read_safetensors, safetensors_parts
 
 
@@ -59,6 +59,6 @@ def _name_of(digest: str) -> str:
 
 def _decode(data: Data, digest: str) -> Tensor:
     weights = read_safetensors(data)[0].get("weights")
-    if weights is None or weights_hash(weights).hex() != digest:
+    if weights is None or not has_hash(weights, digest):
         raise ValueError("the weights do not match their hash")
     return weights

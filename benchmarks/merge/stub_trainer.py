@@ -11,7 +11,6 @@ import time
 from collections.abc import Callable
 
 import torch
-from torch import Tensor
 
 from benchmarks.merge.off_host import keep_state_off_host
 from benchmarks.merge.stub_events import StubEvent, log_event
@@ -64,9 +63,9 @@ def _change(trainer: Trainer) -> None:
         part.add_(noise[: len(part)])
 
 
-def _logged(apply: Callable[[Trainer, Tensor], None]) -> Callable[[Trainer, Tensor], None]:
-    def logged(trainer: Trainer, values: Tensor) -> None:
-        apply(trainer, values)
+def _logged(apply: Callable[..., None]) -> Callable[..., None]:
+    def logged(trainer: Trainer, *arguments: object) -> None:
+        apply(trainer, *arguments)
         log_event(StubEvent("applied", time.perf_counter()))
         _changes_at.add(trainer.step + CHANGED_AFTER_STEPS)
 

@@ -57,7 +57,7 @@ class LiveWeights(Protocol):
     def device(self) -> str: ...
     @property
     def fingerprint(self) -> bytes: ...
-    def execute(self, order: Order, flat: Tensor) -> None: ...
+    def execute(self, order: Order, flat: Tensor, span: slice) -> None: ...
     def check(self, *, thoroughly: bool = False) -> None:
         """Raise an error if the node must not read the weights."""
 
@@ -346,8 +346,9 @@ class NodeConnection:
                 endpoint.reply(job)
                 return job.command
             order = _ORDERS[type(job.command)]
+            span = job.command.span if isinstance(job.command, protocol.OnRange) else slice(None)
             try:
-                self._weights.execute(order, endpoint.buffer)
+                self._weights.execute(order, endpoint.buffer, span)
             except BaseException:
                 self.close()  # The node continues from the last merge.
                 raise

@@ -14,7 +14,7 @@ from gossamer.loop.copies import WeightCopies
 from gossamer.loop.guard import Finding, WeightsGuard
 from gossamer.loop.ranks import Order, local_part
 from gossamer.loop.steps import parameters_of
-from gossamer.loop.weights import ModelWeights
+from gossamer.loop.weights import EVERYTHING, ModelWeights
 
 NAMES_SHOWN = 4
 RESTORES_MAX, RESTORES_S = 3, 600.0
@@ -77,23 +77,23 @@ class GuardedWeights:
         self.copies.add(optimizer)
         self.guard.extend()
 
-    def execute(self, order: Order, flat: Tensor) -> None:
+    def execute(self, order: Order, flat: Tensor, span: slice = EVERYTHING) -> None:
         if order == Order.WRITE:
             self.guard.inspect()  # Whatever is wrong with the weights is about to be replaced.
         else:
             self.check()
         if order == Order.READ:
-            self._weights.execute(order, flat)
+            self._weights.execute(order, flat, span)
             return
         with self.guard.writing(replaces=order == Order.WRITE), self.copies.following():
-            self._weights.execute(order, flat)
+            self._weights.execute(order, flat, span)
 
-    def obey(self, order: Order) -> None:
+    def obey(self, order: Order, data: bytes) -> None:
         if order == Order.READ:
-            self._weights.obey(order)
+            self._weights.obey(order, data)
             return
         with self.copies.following():
-            self._weights.obey(order)
+            self._weights.obey(order, data)
 
     def check(self, *, thoroughly: bool = False) -> None:
         for finding in self.guard.inspect():

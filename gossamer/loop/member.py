@@ -328,7 +328,7 @@ class Member:
     def _follow(self) -> None:
         order, data = self.ranks.broadcast_order()
         while order != Order.CONTINUE:
-            self._guarded.obey(order)
+            self._guarded.obey(order, data)
             order, data = self.ranks.broadcast_order()
         if data:
             self.state = msgspec.msgpack.decode(data, type=SharedState)

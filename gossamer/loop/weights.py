@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import bisect
 import contextlib
+import itertools
+import struct
 from collections.abc import Collection, Sequence
 
 import torch
@@ -13,6 +16,9 @@ from gossamer.loop.ranks import Order, RankLost, Ranks, fsdp_modules, is_sharded
 from gossamer.training.spec.tensor_table import TensorEntry
 
 _HALF = (torch.bfloat16, torch.float16)
+EVERYTHING = slice(None)
+_TENSOR_RANGE = struct.Struct("<QQ")
+"""The indices of the merged tensors that an order to the other ranks is for."""
 BUFFER_FLOOR = 0.1
 """A merge leaves a non-negative buffer at least this share of its value, so that a variance stays positive."""
 
@@ -119,14 +125,27 @@ class ModelWeights:
             raise _changed(f"the frozen parameter {name} became trainable")
 
     @torch.no_grad()
-    def execute(self, order: Order, flat: Tensor) -> None:
-        """Read, write or add ``flat`` on rank 0, which makes the other ranks call ``obey``."""
-        plan = self._plan_for(flat)
+    def execute(self, order: Order, flat: Tensor, span: slice = EVERYTHING) -> None:
+        """Read, write or add ``flat`` on rank 0, which makes the other ranks call ``obey``.
+
+        A read or an addition may be limited to ``span``. The rest of ``flat`` is then scratch memory.
+        """
+        start, stop, _ = span.indices(len(flat))
+        bounds = [0, *itertools.accumulate(entry.size for entry in self._entries)]
+        tensors = range(bisect.bisect_right(bounds, start) - 1, bisect.bisect_left(bounds, stop))
+        if order == Order.ADD:  # The first and the last tensor may extend beyond the span.
+            flat[bounds[tensors.start] : start].zero_()
+            flat[stop : bounds[tensors.stop]].zero_()
+        self._execute_on(tensors, order, flat)
+
+    def _execute_on(self, tensors: range, order: Order, flat: Tensor) -> None:
+        plan = self._plan_for(flat, tensors)
+        data = _TENSOR_RANGE.pack(tensors.start, tensors.stop)
         others = [(each, _checked_data(each, view), view) for each, view in plan.others]
         plan.execute_batch(order)
         apply = {Order.READ: self._read, Order.WRITE: self._write, Order.ADD: self._add}[order]
         if self.is_sharded:
-            self._ranks.broadcast_order(order)
+            self._ranks.broadcast_order(order, data)
         for each, tensor, view in others:
             apply(each, values := self._ranks.gather(tensor), view)
             if self.is_sharded and order != Order.READ:
@@ -134,13 +153,14 @@ class ModelWeights:
         if self._ranks.are_several and not self.is_sharded and order != Order.READ:
             # Rank 0 has all weights, so the command has succeeded. The next order raises the error again.
             with contextlib.suppress(RankLost):
-                self._ranks.broadcast_order(order)
-                self.obey(order)
+                self._ranks.broadcast_order(order, data)
+                self.obey(order, data)
 
     @torch.no_grad()
-    def obey(self, order: Order) -> None:
-        """Send this rank's shards to rank 0, and receive any new values from it."""
-        for each in self.merged:
+    def obey(self, order: Order, data: bytes) -> None:
+        """Send this rank's shards to rank 0, and receive any new values from it. ``data`` came with the order."""
+        start, stop = _TENSOR_RANGE.unpack(data)
+        for each in self.merged[start:stop]:
             values = self._ranks.gather(tensor := _data_of(each.tensor))
             if order != Order.READ:
                 self._ranks.store(tensor, values)
@@ -176,13 +196,14 @@ class ModelWeights:
             tensors.update({alias: values.clone() for alias in entry.aliases})
         return tensors
 
-    def _plan_for(self, flat: Tensor) -> _CopyPlan:
-        if self._plan is None or not self._plan.is_valid_for(flat):
-            plan = _CopyPlan(flat)
+    def _plan_for(self, flat: Tensor, tensors: range) -> _CopyPlan:
+        if self._plan is None or self._plan.tensors != tensors or not self._plan.is_valid_for(flat):
+            plan = _CopyPlan(flat, tensors)
             parts = torch.split(flat, [entry.size for entry in self._entries])
-            for each, entry, part in zip(self.merged, self._entries, parts, strict=True):
+            for index in tensors:
+                each = self.merged[index]
                 is_special = self.is_sharded or each.kind == "buffer" or each in self._remainders
-                plan.add(each, part.view(entry.shape), may_batch=not is_special)
+                plan.add(each, parts[index].view(self._entries[index].shape), may_batch=not is_special)
             self._plan = plan
         return self._plan
 
@@ -225,7 +246,8 @@ class _CopyPlan:
     Those in fp32 on the CPU form a batch, because a call for each takes longer than the arithmetic on small ones.
     """
 
-    def __init__(self, flat: Tensor) -> None:
+    def __init__(self, flat: Tensor, tensors: range) -> None:
+        self.tensors = tensors
         self._flat = flat
         self._batch: dict[FoundTensor, Tensor] = {}
         self._views: list[Tensor] = []

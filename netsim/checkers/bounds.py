@@ -103,7 +103,7 @@ class Bounded(BaseChecker):
         yield "head hints", merges.pending_hints, limits.members_max
         pins = Counter(pin.partition("/")[0] for pin in node.store.owners())
         yield "rounds with inputs pinned", pins["merge-inputs"], CONTRIBUTIONS_MAX
-        yield "global weights pinned", pins["anchor"], FREQUENT_MERGES_RETAINED + 1
+        yield "global weights pinned", pins["anchor"], FREQUENT_MERGES_RETAINED * node.mode.shape.rotation + 1
         yield "downloaded partitions pinned", pins["download"], node.mode.shape.partitions
         yield "accepted records pinned", pins["accepted"], ACCEPTED_RETAINED + 1
         yield "earlier merges pinned", pins["kept"], KEPT_MAX + 2

@@ -4,13 +4,11 @@ from __future__ import annotations
 
 from collections import OrderedDict
 
-import torch
-from blake3 import blake3
-
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import RECORDS_TRACKED
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
+from gossamer.training.outer.model_hash import model_hash
 
 
 class EqualBits(BaseChecker):
@@ -31,7 +29,9 @@ class EqualBits(BaseChecker):
 
         def adopted(_: None, adoption: Adoption) -> None:
             self._held[machine.number] = adoption
-            self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "adopted")
+            self._compare(
+                machine, adoption.record_hash, model_hash(node.spec, adoption.global_weights), "adopted"
+            )
 
         self.hook(node.mode.merge_host.adopted).after(adopted)
 
@@ -56,7 +56,9 @@ class EqualBits(BaseChecker):
     def _check_held(self, machine: MachineView, node: WeightsNode) -> None:
         adoption = self._held.get(machine.number)
         if adoption is not None and node.mode.merge_host.state is adoption.state:
-            self._compare(machine, adoption.record_hash, hash_of(adoption.global_weights), "holds")
+            self._compare(
+                machine, adoption.record_hash, model_hash(node.spec, adoption.global_weights), "holds"
+            )
 
     def _compare(self, machine: MachineView, record: bytes, weights: bytes, what: str) -> None:
         first, by = self._hashes.setdefault(record, (weights, machine.number))
@@ -68,8 +70,3 @@ class EqualBits(BaseChecker):
             )
         while len(self._hashes) > RECORDS_TRACKED:
             self._hashes.popitem(last=False)
-
-
-def hash_of(weights: torch.Tensor) -> bytes:
-    """Return the hash that nodes report for weights: BLAKE3 of the little-endian fp32 values."""
-    return blake3(weights.numpy().tobytes()).digest()

@@ -104,6 +104,12 @@ class ExactAverage(BaseChecker):
                 unread.clear()
 
         self.hook(host.contributions.set_aside).after(set_aside)
+
+        def adopted(_: None, adoption: Adoption) -> None:
+            if adoption.contributed:  # What was set aside for these partitions is spent.
+                unread.update(adoption.record.moved)
+
+        self.hook(host.adopted).after(adopted)
         self.hook(trainer.use_weights).after(read)
         self.hook(host.contributions.snapshot).after(began)
         self.hook(host.contributions.contribute).after(contributed)

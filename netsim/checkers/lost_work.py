@@ -90,7 +90,7 @@ class LostWork(BaseChecker):
         if machine.weights_node is not node:
             return  # The process has ended.
         account = self._accounts[machine.number]
-        record, settled_tokens = adoption.record, node.mode.merge_host.progress.settled
+        record, settled_tokens = adoption.record, node.mode.merge_host.progress.settled_weight
         self._parents[adoption.record_hash] = record.parent
         included = sum(entry.weight for entry in record.contributors if entry.peer == machine.identity.peer)
         tokens_before, account.own_tokens = (
@@ -131,7 +131,10 @@ class LostWork(BaseChecker):
         if account.waiting_since_s is not None:
             account.merges_missed += 1
             waited_s = trio.current_time() - account.waiting_since_s
-            if account.merges_missed > MISSED_MERGES_MAX and waited_s > MISSED_S_MAX:
+            if (
+                account.merges_missed > MISSED_MERGES_MAX * self.world.spec.model_shards
+                and waited_s > MISSED_S_MAX
+            ):
                 self.fail(
                     f"is left out of {account.merges_missed} merges in {waited_s:.0f} s", machine.number
                 )

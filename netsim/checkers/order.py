@@ -236,7 +236,7 @@ class Agreement(BaseChecker):
             missing
             and step is not None
             and step.updates
-            and len(updates) < WRITTEN_EVERY_MAX * len(record.updates)
+            and len(updates) < WRITTEN_EVERY_MAX * len(record.results)
         ):
             updates += step.updates
             before = None if chain is None else chain.get(step.parent)

@@ -21,7 +21,6 @@ from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.closing import codec_for
 from gossamer.training.kernels import as_tensor
-from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 
@@ -37,14 +36,16 @@ class _Base(NamedTuple):
     own_tokens: int
     pending: PendingContribution | None
 
-    def weights(self, own_tokens: int, partitions: Partitions) -> torch.Tensor | None:
-        """Return the part of the checkpoint that is in a later merge with ``own_tokens``, if that is known."""
-        if own_tokens <= self.own_tokens:
-            return self.state.global_weights
-        if self.pending is None or len(sent := self.pending.sent) < len(partitions):
-            return None
-        parts = [as_tensor(sent[at].part(slice(0, size))) for at, size in enumerate(partitions.sizes)]
-        return self.state.global_weights - torch.cat(parts)
+    def origins(
+        self, partition: int, resumed: Sequence[torch.Tensor], *, is_merged: bool
+    ) -> list[torch.Tensor]:
+        """Return what a later merge may contain of the checkpoint, whose weights in ``partition`` are ``resumed``."""
+        weights = self.state.partition(partition).global_weights
+        if not is_merged:
+            return [weights]
+        if self.pending is None or partition not in self.pending.sent:
+            return list(resumed)  # The contribution has followed the checkpoint.
+        return [*resumed, weights - as_tensor(self.pending.sent[partition].part(slice(0, len(weights))))]
 
 
 class Rebase(BaseChecker):
@@ -74,8 +75,9 @@ class Rebase(BaseChecker):
         """The node's own contribution to them, if known."""
         lost_inputs: list[list[BlobRef]] = []
         """The inputs that came from a trainer that has died since."""
-        offered: dict[bytes, Contribution] = {}
-        """The latest contribution, by its round."""
+        offered: dict[bytes, list[Contribution]] = {}
+        """The contributions to the latest round."""
+        taken: MergeRecord | None = None
         unseen: torch.Tensor | None = None
         """Its contribution to a merge that the current ``take`` skips."""
         own_tokens = 0
@@ -92,7 +94,8 @@ class Rebase(BaseChecker):
             rebase: bool,
             due_s: float | None,
         ) -> Callable[[None], None]:
-            nonlocal is_orphaned, own_tokens, unseen
+            nonlocal is_orphaned, own_tokens, unseen, taken
+            taken = record
             own = [c for c in record.contributors if c.peer == machine.identity.peer]
             observed = self._contributions.find(record.parent, own[0]) if own else None
             is_orphaned = bool(own) and any(own_inputs.get(record.parent) is each for each in lost_inputs)
@@ -114,7 +117,8 @@ class Rebase(BaseChecker):
             unseen = None
             skips_merges = record.parent != host.head or bool(record.combines)
             if skips_merges and pending is None and own_tokens > tokens_before and host.head in offered:
-                unseen = self._skipped_contribution(node, record, offered[host.head])
+                skipped = max(offered[host.head], key=lambda each: each.weight == own_tokens - tokens_before)
+                unseen = self._skipped_contribution(node, record, skipped)
             if rebase:
                 own_inputs.clear()
                 lost_inputs.clear()
@@ -156,20 +160,23 @@ class Rebase(BaseChecker):
                 own_values.clear()
             if unseen is not None and plan.base is not None:
                 own_values[:] = [unseen]
-            if not own_values:
-                own_values.extend(
-                    _inherited_base(inherited, resumed, host.progress.based_on, own_tokens, plan, partitions)
-                )
+            is_inherited = (
+                not own_values and taken and _has_inherited_base(node, plan, taken, inherited, resumed)
+            )
             expected = before.clone()
             for partition in plan.moved:
                 at, part = partitions.slice_of(partition), slice(0, partitions.size(partition))
-                since = None if plan.base is None else materialize(plan.base(partition, part))
+                since = (
+                    None
+                    if plan.base is None or partition in plan.unknown
+                    else materialize(plan.base(partition, part))
+                )
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
                     self.fail("rebased against values other than its contribution", machine.number)
                 known = None if host.state is None else host.state.partition(partition).global_weights[part]
                 # The base must be a view of the global weights. A copy could be stale.
                 if (
-                    not own_values
+                    not (own_values or is_inherited)
                     and since is not None
                     and (known is None or since.data_ptr() != known.data_ptr())
                 ):
@@ -182,9 +189,8 @@ class Rebase(BaseChecker):
                 moved.append(global_weights)
                 inherited.clear()
                 # Adding a difference rounds differently from rebasing the weights themselves.
-                error = (
-                    ROUNDING * float(before.abs().max() + expected.abs().max()) if trainer.runs_ahead else 0.0
-                )
+                is_added = trainer.runs_ahead or len(plan.moved) < len(partitions) or plan.unknown
+                error = ROUNDING * float(before.abs().max() + expected.abs().max()) if is_added else 0.0
                 if (after := trainer.observe()) is not None and not (after - expected).abs().max() <= error:
                     self.fail("live weights are not the global weights plus the steps since", machine.number)
 
@@ -195,8 +201,9 @@ class Rebase(BaseChecker):
         ) -> None:
             if contribution is not None:
                 own_inputs[parent] = contribution.inputs
+                earlier = offered.get(parent, [])
                 offered.clear()
-                offered[parent] = contribution
+                offered[parent] = [contribution, *(each for each in earlier if each != contribution)]
 
         def killed(_: None) -> None:
             if not trainer.has_weights:
@@ -240,6 +247,8 @@ class Rebase(BaseChecker):
         if self._updates is None or state is None or exact:
             return values
         contribution, partitions = observed.contribution, partitions_of(node)
+        for partition in set(range(len(partitions))).difference(contribution.moved):
+            values[partitions.slice_of(partition)] = state.partition(partition).global_weights
         for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):
             at = slice(*partitions.bounds[partition : partition + 2])
             codec = codec_for(
@@ -252,20 +261,41 @@ class Rebase(BaseChecker):
         return values
 
 
-def _inherited_base(
+def _has_inherited_base(
+    node: WeightsNode,
+    plan: AdoptionPlan,
+    record: MergeRecord,
     bases: Sequence[_Base],
     resumed: Sequence[torch.Tensor | None],
-    based_on: bytes,
-    own_tokens: int,
-    plan: AdoptionPlan,
-    partitions: Partitions,
-) -> list[torch.Tensor]:
-    """Return the base of ``plan`` if an earlier process justifies it: with its contribution if that was merged."""
+) -> bool:
+    """Return whether an earlier process justifies the base of ``plan``: with its contribution where that was merged."""
+    partitions = node.mode.merge_host.values.partitions
+    bases = [base for base in bases if base.record == node.mode.merge_host.progress.based_on]
     if plan.base is None or not bases or len(plan.moved) < len(partitions):
-        return []
-    used = torch.cat([materialize(plan.base(at, slice(0, size))) for at, size in enumerate(partitions.sizes)])
-    bases = [base for base in bases if base.record == based_on]
-    allowed = [base.weights(own_tokens, partitions) for base in bases]
-    if any(own_tokens > base.own_tokens for base in bases):
-        allowed += resumed  # The contribution may have followed the checkpoint.
-    return [used] if any(values is not None and torch.equal(values, used) for values in allowed) else []
+        return False
+    merged = _merged_partitions(node, bases[-1], record)
+    for partition in set(plan.moved).difference(plan.unknown):
+        used = materialize(plan.base(partition, slice(0, partitions.size(partition))))
+        parts = [partitions.cut(weights, partition) for weights in resumed if weights is not None]
+        allowed = [
+            each for base in bases for each in base.origins(partition, parts, is_merged=partition in merged)
+        ]
+        if not any(torch.equal(used, each) for each in allowed):
+            return False
+    return True
+
+
+def _merged_partitions(node: WeightsNode, base: _Base, record: MergeRecord) -> set[int]:
+    """Return the partitions to which the node has contributed from ``base`` to ``record``."""
+    local = node.contact.local
+    merged: set[int] = set()
+    if claimed_tokens(record)[local] <= base.own_tokens:
+        return merged
+    while not record.combines:
+        merged.update(*(each.moved for each in record.contributors if each.peer == local))
+        if record.parent == base.record:
+            return merged
+        if (parent := node.mode.merger.chain.get(record.parent)) is None:
+            break
+        record = parent.record
+    return set((base.pending and base.pending.sent) or range(len(record.results)))

@@ -17,10 +17,10 @@ from gossamer.netsim.checkers.base import (
     is_fault_free,
     short_hash,
 )
-from gossamer.netsim.checkers.equal_bits import hash_of
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.pacing.adaptive import SLACK_POINTS
 from gossamer.p2p.transport import PeerId
+from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.schedules import Schedule
 
 SETTLED_S = 60.0
@@ -274,7 +274,7 @@ def _adopts_between_long_steps(node: WeightsNode) -> bool:
 def head_and_weights(node: WeightsNode) -> tuple[bytes, bytes]:
     """Return a node's head and the hash of its global weights, which is empty before it has any."""
     global_weights = node.mode.merge_host.global_weights
-    return node.mode.merger.head, b"" if global_weights is None else hash_of(global_weights)
+    return node.mode.merger.head, b"" if global_weights is None else weights_hash(global_weights)
 
 
 def with_best_head(nodes: list[WeightsNode]) -> WeightsNode:

@@ -111,12 +111,14 @@ class ExactUpdates(BaseChecker):
         def codec_of(partition: int, *sizes: int) -> BlockCodec:
             return codec_for(codec, partitions.size(partition), sizes)
 
-        set_aside_from: list[Values] = []
-        """The global weights from which the contribution that is set aside was measured."""
+        set_aside_from: dict[tuple[int, BlobRef], Values] = {}
+        """The global weights from which each input that was last set aside was measured."""
 
         def set_aside(inputs: list[BlobRef] | None) -> None:
             if inputs is not None and host.state is not None:
-                set_aside_from[:] = [host.state.global_weights.numpy()]
+                parts = split_partitions(partitions, host.state.global_weights.numpy())
+                set_aside_from.clear()
+                set_aside_from.update(zip(enumerate(inputs), parts, strict=True))
 
         self.hook(host.contributions.set_aside).after(set_aside)
 
@@ -126,8 +128,7 @@ class ExactUpdates(BaseChecker):
             state = host.state
             if sends_full_weights(spec, parent) or state is None:
                 return None
-            base = set_aside_from[0] if host.contributions.inputs_set_aside else state.global_weights.numpy()
-            global_weights = split_partitions(partitions, base)
+            global_weights = split_partitions(partitions, state.global_weights.numpy())
 
             def contributed(contribution: Contribution | None) -> None:
                 observed = contribution and self._contributions.find(parent, contribution)
@@ -136,7 +137,10 @@ class ExactUpdates(BaseChecker):
                 values = split_partitions(partitions, observed.values)
                 encoded = [
                     codec_of(partition, self.world.scale.down(ref.size)).encode(
-                        torch.from_numpy(global_weights[partition] - values[partition])
+                        torch.from_numpy(
+                            set_aside_from.get((partition, ref), global_weights[partition])
+                            - values[partition]
+                        )
                     )
                     for partition, ref in zip(moved, observed.contribution.inputs, strict=True)
                 ]

@@ -31,7 +31,7 @@ class Finite(BaseChecker):
             if not all_finite(adoption.global_weights):
                 self.fail("adopted global weights that are not finite", machine.number)
 
-        self.hook(learner.add_change).before(lambda change: changing(change))
+        self.hook(learner.add_change).before(lambda change, start=0: changing(change))
         self.hook(learner.write).before(lambda values: changing(values))
         self.hook(node.mode.merge_host.adopted).after(adopted)
 

@@ -197,8 +197,8 @@ class Quadratic:
     def peek(self, at: slice) -> Tensor:
         return torch.from_numpy(self._live[at])
 
-    def add_change(self, change: Tensor) -> None:
-        self._live += change.numpy()
+    def add_change(self, change: Tensor, start: int = 0) -> None:
+        self._live[start : start + len(change)] += change.numpy()
 
     def write(self, values: Tensor) -> None:
         self._live[:] = _checked(values, len(self._live))

@@ -91,13 +91,16 @@ class SimLink:
     def weights_once_served(self) -> Tensor:
         if self._queued is None:
             return self._learner.read()
-        return (
-            self._learner.read() + self._buffer if isinstance(self._queued[1], Add) else self._buffer.clone()
-        )
+        _, command = self._queued
+        if isinstance(command, Write):
+            return self._buffer.clone()
+        weights = self._learner.read()
+        weights[command.span] += self._buffer[command.span]
+        return weights
 
     def _serve(self, command: Command, payload: bytes = b"") -> tuple[Reply, memoryview]:
         if isinstance(command, Read):
-            self._buffer.copy_(self._learner.peek(slice(None)))
+            self._buffer[command.span] = self._learner.peek(command.span)
         result = self._commands.execute(command, payload)
         if isinstance(result, memoryview):
             return Reply(0, self._learner.tokens), memoryview(bytearray(result))

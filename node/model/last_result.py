@@ -39,7 +39,7 @@ from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.one_byte.coordinates import padded_size
 from gossamer.training.one_byte.subspace import adapted_layers
-from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import JsonlDataSpec
@@ -65,7 +65,7 @@ async def export_last(home: Home, run: PastRun, request: Export, plain_completio
         values, provenance = await stored_weights(stored, layout, request.which)
     else:
         values, provenance = await branch_weights(disk, request.branch, trio.to_thread.run_sync)
-    digest = provenance.state or weights_hash(values)
+    digest = provenance.state or model_hash(run.spec, values)
     return write_result(
         request,
         run.spec,

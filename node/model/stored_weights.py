@@ -29,8 +29,8 @@ from gossamer.node.model.unmerged import far_behind
 from gossamer.node.recipe import Recipe
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.outer.mixing import RejectedValues
+from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import OuterState, decode_state, merge_partitions
 from gossamer.training.serialization import read_safetensors
@@ -99,7 +99,7 @@ async def _merged_weights(
     report, head = run.state.last_merge, run.chain.head_record
     if checkpoint is not None and not run.is_outdated(checkpoint):
         tensors, progress = read_safetensors(checkpoint.state)
-        if report is not None and weights_hash(tensors["weights"]).hex() == report.weights_hash:
+        if report is not None and model_hash(run.spec, tensors["weights"]).hex() == report.weights_hash:
             return tensors["weights"], replace(provenance, merge=report)
         behind = far_behind(
             run.spec,
@@ -121,7 +121,7 @@ async def _merged_weights(
             why="the node was fetching it when it stopped",
             fix=["start it again: gossamer run", "or export its own weights: --which live"],
         )
-    if report is not None and report.weights_hash == weights_hash(values).hex():
+    if report is not None and report.weights_hash == model_hash(run.spec, values).hex():
         provenance = replace(provenance, merge=report)
     return values, provenance
 
@@ -155,12 +155,15 @@ class MergeReplay:
         if state is not None or steps == UPDATES_RETAINED_MAX:
             return state
         before = self.chain.get(record.parent)
+        while before is not None and record.updates and partition not in record.moved:
+            record = before.record
+            before = self.chain.get(record.parent)
         optimizer = Recipe.of(self.spec).outer.optimizer
         if before is None or optimizer is None or not record.updates:
             return None
         base = await self.state_after(before.record, partition, steps + 1)
-        if base is None or partition not in record.moved:
-            return base
+        if base is None:
+            return None
         update = record.updates[record.moved.index(partition)]
         optimizer = optimizer.for_partition(self.partitions, partition).for_update(update.size, count)
         delta = await self._read(update, lambda data: optimizer.decode(data, count))

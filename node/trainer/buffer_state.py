@@ -19,18 +19,20 @@ class Change:
 
     blocks: Iterable[RebaseBlock]
     discards: bool
-    """True if no block has an origin, so that local progress is dropped."""
+    """True if some block has no origin, so that its local progress is dropped."""
     is_whole: bool
-    """True if the blocks cover the model."""
+    """True if the blocks cover the model, and either all or none of them have an origin."""
     merge: bytes | None = None
     """Changes that name the same merge have the same blocks."""
+    span: slice | None = None
+    """The range that the blocks fill, by default the model."""
 
 
 class BufferState:
     """``holds`` says where the live weights are.
 
     * ``nothing``: the trainer has them.
-    * ``difference``: they are the trainer's weights plus ``values``.
+    * ``difference``: they are the trainer's weights plus ``values``, within ``span``.
     * ``weights``: they are ``values``.
     * ``lost``: nobody has them, until a change of the whole model replaces them.
     """
@@ -39,6 +41,7 @@ class BufferState:
         self._count = count
         self.values = torch.empty(0)
         self.holds: Literal["nothing", "difference", "weights", "lost"] = "lost"
+        self.span = slice(0, count)
         self._prepared: bytes | None = None
         """The merge whose difference the otherwise free buffer holds."""
 
@@ -49,26 +52,30 @@ class BufferState:
 
     def lose(self) -> None:
         """Give up the memory too, because a suspended trainer may still use it when it wakes up."""
-        self.holds, self.values, self._prepared = "lost", torch.empty(0), None
+        self.holds = "lost"
+        self.values = torch.empty(0)
+        self._prepared = None
 
     def free(self) -> None:
         """Record that the trainer has the live weights, and that ``values`` may be overwritten."""
-        self.holds, self._prepared = "nothing", None
+        self.holds = "nothing"
+        self._prepared = None
 
     def take_over(self) -> None:
         """Make the weights that the trainer has just copied into ``values`` the live weights."""
         self.holds = "weights"
 
     def wants_weights(self, change: Change, *, is_paused: bool) -> bool:
-        """Return whether ``change`` should be applied to a copy of the trainer's weights instead of being added.
+        """Return whether the trainer should copy its weights into ``values`` before ``change`` is staged.
 
-        A difference cannot discard part of the progress, and would leave a paused trainer with rounding errors.
+        The difference that discards a part of the progress depends on them. A paused trainer gets a whole change
+        as new weights, because a difference would leave it with rounding errors.
         """
-        wants = not change.is_whole if change.discards else is_paused
+        wants = (is_paused and not change.discards) if change.is_whole else change.discards
         return wants and self.holds in ("nothing", "difference")
 
     def prepare(self, change: Change) -> None:
-        """Compute the difference that a whole ``change`` makes ahead of ``stage``, unless the buffer is in use."""
+        """Compute the difference that ``change`` makes ahead of ``stage``, unless the buffer is in use."""
         if self.holds == "nothing":
             self._prepared = None
             self._rebase(change, from_zero=True)
@@ -76,21 +83,33 @@ class BufferState:
 
     def stage(self, change: Change) -> None:
         """Combine ``change`` with what the trainer has yet to apply."""
-        prepared, self._prepared = self._prepared, None
+        prepared = self._prepared
+        self._prepared = None
+        span = change.span or slice(0, self._count)
         if change.is_whole and (change.discards or self.holds == "lost"):
             self.values = self.values if len(self.values) else pooled_empty(self._count)
             self._rebase(change, discards=True)
             self.holds = "weights"
         elif self.holds == "nothing":
-            if not change.is_whole:
-                self.values.zero_()
+            self.span = span
             if prepared is None or prepared != change.merge:
                 self._rebase(change, from_zero=True)
             self.holds = "difference"
-        elif self.holds != "lost":
+        elif self.holds == "difference":
+            self._widen(span)
             self._rebase(change)
+        elif self.holds == "weights":
+            self._rebase(change)
+
+    def _widen(self, span: slice) -> None:
+        """Extend the difference with zeros until it includes ``span``."""
+        self.values[span.start : self.span.start].zero_()
+        self.values[self.span.stop : span.stop].zero_()
+        self.span = slice(min(span.start, self.span.start), max(span.stop, self.span.stop))
 
     def _rebase(self, change: Change, *, discards: bool = False, from_zero: bool = False) -> None:
         for start, global_weights, base in change.blocks:
             part = self.values[start : start + len(global_weights)]
+            if from_zero and base is None:
+                base = part.clone()  # These are the trainer's weights; see ``wants_weights``.
             rebase(part, global_weights, None if discards else base, from_zero=from_zero)

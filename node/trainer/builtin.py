@@ -68,7 +68,7 @@ class TrainerServer:
         endpoint.start()
         while True:
             if (job := endpoint.next_job()) and isinstance(job.command, protocol.Read):
-                self._read(job)
+                self._read(job, job.command)
             elif job:
                 self._answer(job)
             elif self._may_step() and not self.trainer.has_data():
@@ -167,13 +167,14 @@ class TrainerServer:
             return self._service.needs_training_thread(command.request)
         return not is_thread_safe(self.trainer.device)
 
-    def _read(self, job: Job) -> None:
+    def _read(self, job: Job, command: protocol.Read) -> None:
         """Copy the weights into the buffer, during the next forward pass if they are on the CPU.
 
         A GPU would queue such a copy behind that pass, which delays the merge and saves nothing.
         """
         endpoint = self._endpoint
-        copy, reply = self.trainer.lazy_read_into(endpoint.buffer), endpoint.reply_later(job)
+        copy = self.trainer.lazy_read_into(endpoint.buffer[command.span], command.start)
+        reply = endpoint.reply_later(job)
 
         def finish() -> None:
             try:

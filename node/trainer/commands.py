@@ -31,7 +31,7 @@ class LearnerCommands:
             case protocol.Write():
                 learner.write(self._buffer())
             case protocol.Add():
-                learner.add_change(self._buffer())
+                learner.add_change(self._buffer()[command.span], command.start)
             case protocol.Peek(start=start, stop=stop):
                 return memory_of(learner.peek(slice(start, stop)))
             case protocol.Skip(step=step, tokens=tokens):

@@ -122,12 +122,14 @@ class TrainerHandle(abc.ABC):
                 self._lock.release()
 
     def apply(self, change: Change) -> None:
+        """Post ``change``. Only the built-in trainer, which can always be read, may get one that discards a part."""
         with self._lock:
             self._reclaim()
             if self._buffer.wants_weights(change, is_paused=self.is_paused):
                 with contextlib.suppress(WeightsUnavailable):
-                    self._fetch()
-                    self._buffer.take_over()
+                    self._fetch(change.span)
+                    if change.is_whole:
+                        self._buffer.take_over()
                 self._notice_loss()
             self._buffer.stage(change)
             self._post()
@@ -143,7 +145,12 @@ class TrainerHandle(abc.ABC):
         check_values(delta, at.stop - at.start)
         # This never counts as whole, because it must not replace lost weights.
         self.apply(
-            Change([(at.start, delta, torch.zeros(1).expand(len(delta)))], discards=False, is_whole=False)
+            Change(
+                [(at.start, delta, torch.zeros(1).expand(len(delta)))],
+                discards=False,
+                is_whole=False,
+                span=at,
+            )
         )
 
     @property
@@ -160,7 +167,8 @@ class TrainerHandle(abc.ABC):
     def _post(self) -> None:
         holds = self._buffer.holds
         if self._link is not None and self._posted is None and holds in ("difference", "weights"):
-            self._posted = self._link.send(Add() if holds == "difference" else Write())
+            span = self._buffer.span
+            self._posted = self._link.send(Add(span.start, span.stop) if holds == "difference" else Write())
 
     def _reclaim(self) -> None:
         """Take the buffer back from the trainer. Its state then says whether it has yet to be applied."""
@@ -176,14 +184,14 @@ class TrainerHandle(abc.ABC):
         """Return how long to wait for the end of a step, or None to wait until it comes."""
         return None
 
-    def _fetch(self) -> None:
-        """Make the buffer hold the live weights as they are between two steps."""
+    def _fetch(self, span: slice | None = None) -> None:
+        """Make the buffer hold the live weights, or a range of them, as they are between two steps."""
         if not self.has_weights:
             raise TrainerPaused if self.is_released else TrainerGone
         if self._link is None:
             return
         self._post()
-        read = self._link.send(Read())
+        read = self._link.send(Read() if span is None else Read(span.start, span.stop))
         try:
             read.wait(self._patience_s())
         except TimeoutError:
@@ -199,10 +207,13 @@ class TrainerHandle(abc.ABC):
         self._buffer.free()
         self.tokens = max(self.tokens, read.wait()[0].tokens)
 
-    def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        """Return ``use(weights)`` for the live weights between two steps. They are valid only during the call."""
+    def use_weights(self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
+        """Return ``use(weights)`` for the flat live weights between two steps.
+
+        They are valid only during the call, and only within ``span`` if that is given.
+        """
         with self._lock:
-            self._fetch()
+            self._fetch(span)
             return use(self._buffer.values)
 
     def copy(self) -> Tensor:
@@ -210,7 +221,7 @@ class TrainerHandle(abc.ABC):
 
     def peek(self, at: slice) -> Tensor:
         """Return a copy of a range of the live weights. It includes every change, and may be from within a step."""
-        return self.use_weights(lambda weights: weights[at].clone())
+        return self.use_weights(lambda weights: weights[at].clone(), at)
 
     def read(self, fragment: int | None = None) -> Tensor:
         return self.peek(self._slice_of(fragment))

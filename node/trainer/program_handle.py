@@ -75,12 +75,12 @@ class ProgramHandle(TrainerHandle):
     def _patience_s(self) -> float:
         return self.stalled_after_s
 
-    def use_weights(self, use: Callable[[Tensor], T]) -> T:
-        return super().use_weights(lambda values: use(self._finite(values)))
+    def use_weights(self, use: Callable[[Tensor], T], span: slice | None = None) -> T:
+        return super().use_weights(lambda values: use(self._finite(values, span)), span)
 
-    def _finite(self, values: Tensor) -> Tensor:
+    def _finite(self, values: Tensor, span: slice | None) -> Tensor:
         """Disconnect a program whose weights are not finite. It then attaches again, and gets the last merge."""
-        if all_finite(values):
+        if all_finite(values if span is None else values[span]):
             return values
         if self._link is not None:
             self._link.close()

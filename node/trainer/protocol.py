@@ -42,7 +42,18 @@ class MapBuffer(Message, frozen=True):
     count: int
 
 
-class Read(BetweenSteps, frozen=True):
+class OnRange(BetweenSteps, frozen=True):
+    """A command for the flat weights from ``start`` to ``stop``. The rest of the buffer is scratch memory."""
+
+    start: int = 0
+    stop: int | None = None
+
+    @property
+    def span(self) -> slice:
+        return slice(self.start, self.stop)
+
+
+class Read(OnRange, frozen=True):
     """Copy the live weights into the buffer."""
 
 
@@ -50,7 +61,7 @@ class Write(BetweenSteps, frozen=True):
     """Replace the live weights with the buffer."""
 
 
-class Add(BetweenSteps, frozen=True):
+class Add(OnRange, frozen=True):
     """Add the buffer to the live weights."""
 
 

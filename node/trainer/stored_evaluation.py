@@ -26,7 +26,7 @@ from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.inner.tasks import load_data, member_task
 from gossamer.training.layout import ParameterLayout
-from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.spec.models import HuggingFaceSpec
 
 
@@ -43,7 +43,7 @@ async def evaluate_stored(
     values, provenance = await stored_weights(stored, layout, which)
     losses, weights = (
         scorer.losses(layout.views(values), bytes_max),
-        (provenance.state or weights_hash(values)).hex(),
+        (provenance.state or model_hash(run.spec, values)).hex(),
     )
     measurements = stored.measurements
     if which != "live" and bytes_max is None and not measurements.has_pair(weights):

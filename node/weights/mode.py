@@ -71,7 +71,7 @@ from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedu
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
-from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.schedules import Schedule
@@ -133,7 +133,6 @@ class WeightsMode:
         self._merges_settled = 0
         self._measuring_result = trio.Lock()
         self._is_result_unmeasured = False
-        self.swarm_gain = SwarmGain()
         self._overshoot = OvershootWarning(node.spec)
         runtime, spec = node.runtime, node.spec
         self.recipe = Recipe.of(spec)
@@ -196,13 +195,19 @@ class WeightsMode:
             values=values,
             cancel_mixes=self.exchanges.cancel_mixes,
             is_far_ahead=self.is_far_ahead,
-            tokens_at_last_merge=state.tokens_at_last_merge,
+            settled_tokens=state.settled_tokens(values.shape.rotation),
         )
         self.shape = values.shape
+        self.swarm_gain = SwarmGain(values.shape.rotation)
         self.pace = self._build_pace(values.shape)
         self.closing = ClosingMerges(self.node, self.pace, self.merge_host)
         node, host = self.node, self.merge_host
-        chain = MergeChain(node.runtime.disk, run=self._contact.swarm.run, limits=self._contact.swarm.limits)
+        chain = MergeChain(
+            node.runtime.disk,
+            run=self._contact.swarm.run,
+            limits=self._contact.swarm.limits,
+            rotation=values.shape.rotation,
+        )
         rivals = Rivals(self._contact.swarm, chain, values.shape)
         memory = NodeStateStore(node.runtime.disk, state, self._contact.registers)
         self.volunteering = Volunteering(node, chain, self.schedule)
@@ -288,7 +293,8 @@ class WeightsMode:
 
     async def _by_name(self, values: Tensor) -> Weights:
         return Weights(
-            self.trainer.layout.views(values), await self.trainer.in_background(partial(weights_hash, values))
+            self.trainer.layout.views(values),
+            await self.trainer.in_background(partial(model_hash, self.node.spec, values)),
         )
 
     async def _global_weights(self) -> Tensor:

@@ -297,7 +297,7 @@ def progress_dropped() -> contextlib.AbstractContextManager[object]:
     original = NodeMergeHost.adopted
 
     def adopted(host: NodeMergeHost, adoption: Adoption) -> None:
-        host.progress.settled = host._trainer.tokens
+        host.progress.merged_before_restart(adoption.record.moved, host._trainer.tokens)
         original(host, adoption)
 
     return patch.object(NodeMergeHost, "adopted", adopted)

@@ -32,6 +32,10 @@ class RankError(GossamerError):
     """A rank has failed, or the ranks cannot communicate."""
 
 
+Changed = tuple[int, int] | Literal["everything"] | None
+"""A range of the weights, or all of them and the optimizer's state."""
+
+
 class StepOrder(msgspec.Struct, frozen=True, tag=True):
     """Everything that a step depends on, apart from the weights and the optimizer's state."""
 
@@ -43,8 +47,8 @@ class StepOrder(msgspec.Struct, frozen=True, tag=True):
     """The sequences of each batch. None if the step's number determines them."""
     loss_scale: int | None
     """None unless the step is computed in fp16."""
-    changed: Literal["weights", "everything"] | None
-    """The vectors that rank 0 broadcasts before the step."""
+    changed: Changed
+    """What rank 0 broadcasts before the step."""
 
 
 class ReduceOrder(msgspec.Struct, frozen=True, tag=True):
@@ -88,8 +92,8 @@ class RankTrainer(Trainer):
         return [self.task.batch_of(np.array(numbers, np.int64)) for numbers in self._order.sequences]
 
     def _broadcast_changes(self) -> None:
-        if self._order.changed == "weights":
-            _communicate(dist.broadcast, self._live, 0)
+        if isinstance(self._order.changed, tuple):
+            _communicate(dist.broadcast, self._live[slice(*self._order.changed)], 0)
         elif self._order.changed == "everything":
             for vector in self._vectors().values():
                 _communicate(dist.broadcast, vector, 0)
@@ -140,7 +144,7 @@ class LeadingTrainer(RankTrainer):
     """
 
     announce: Callable[[StepOrder | ReduceOrder], None]
-    _changed: Literal["weights", "everything"] | None = "everything"
+    _changed: Changed = "everything"
 
     def _next_batches(self) -> list[Batch]:
         reader, batch = self.reader, self.spec.train.batch
@@ -161,13 +165,19 @@ class LeadingTrainer(RankTrainer):
         self.announce(ReduceOrder())
         return super()._finish_gradient(step)
 
-    def add_change(self, change: Tensor) -> None:
-        self._changed = self._changed or "weights"
-        super().add_change(change)
+    def add_change(self, change: Tensor, start: int = 0) -> None:
+        self._note_change(start, start + len(change))
+        super().add_change(change, start)
 
     def write(self, values: Tensor) -> None:
-        self._changed = self._changed or "weights"
+        self._note_change(0, len(values))
         super().write(values)
+
+    def _note_change(self, start: int, stop: int) -> None:
+        if self._changed is None:
+            self._changed = start, stop
+        elif isinstance(self._changed, tuple):
+            self._changed = min(start, self._changed[0]), max(stop, self._changed[1])
 
     def load(self, data: Data) -> None:
         self._changed = "everything"

@@ -103,8 +103,8 @@ class Learner(Protocol):
     def peek(self, at: slice) -> Tensor:
         """Return part of the live weights on the CPU, from any thread. It may be a view that later steps change."""
 
-    def add_change(self, change: Tensor) -> None:
-        """Add a change to all weights that is known to be finite."""
+    def add_change(self, change: Tensor, start: int = 0) -> None:
+        """Add a change that is known to be finite to the weights from ``start`` on."""
 
     def write(self, values: Tensor) -> None:
         """Replace the live weights. Raises ValueError unless every element is finite."""

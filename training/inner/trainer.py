@@ -387,16 +387,16 @@ class Trainer:
         part = self._live[at]
         return part if part.is_cpu else pooled_empty(len(part)).copy_(part)
 
-    def lazy_read_into(self, out: Tensor) -> Callable[[], None]:
+    def lazy_read_into(self, out: Tensor, start: int = 0) -> Callable[[], None]:
         """Start copying the weights as they are now. The result completes the copy, and any thread may call it."""
-        return self._pending_copies.begin([(out, self._live)], is_exact=True).finish
+        weights = self._live[start : start + len(out)]
+        return self._pending_copies.begin([(out, weights)], is_exact=True).finish
 
-    def add_change(self, change: Tensor) -> None:
-        """Add a change to all weights that is known to be finite, in blocks to spare the device's memory."""
+    def add_change(self, change: Tensor, start: int = 0) -> None:
+        """Add a finite change to the weights from ``start`` on, in blocks to spare the device's memory."""
         self._pending_copies.finish()
-        for live, part in zip(
-            torch.split(self._live, COPY_BLOCK), torch.split(change, COPY_BLOCK), strict=True
-        ):
+        weights = self._live[start : start + len(change)]
+        for live, part in zip(torch.split(weights, COPY_BLOCK), torch.split(change, COPY_BLOCK), strict=True):
             live.add_(part.to(self.device))
 
     def write(self, values: Tensor) -> None:

@@ -1,11 +1,13 @@
 """Divides a model into partitions, so that several members share the work of averaging a merge.
 
 Fragments follow layer boundaries and are the unit of exchanges. Partitions only need similar sizes, because
-averaging is element-wise. They may split a tensor but never cross a fragment boundary.
+averaging is element-wise. They may split a tensor. A *shard* is a run of consecutive partitions that are merged
+together: the whole model, a fragment with ``outer.streaming``, or an equal part with ``outer.shards``.
 """
 
 from __future__ import annotations
 
+from collections.abc import Sequence
 from dataclasses import dataclass, replace
 from itertools import pairwise
 
@@ -19,7 +21,7 @@ PARTITIONS_MAX = 8
 LARGE_PARTITIONS_MAX = 16
 """The same limit for a model that has fine partitions."""
 PARTITIONS_STREAMED_MAX = 48
-"""Limit across all fragments with streaming. The first and last merges cover all partitions, and a message
+"""Limit across several shards. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
 """
 PARTITION_VALUES_MIN = 1 << 14
@@ -37,8 +39,8 @@ class Partitions:
     """The partitions of a layout. Partition p covers ``bounds[p]`` to ``bounds[p + 1]`` of the flat vector."""
 
     bounds: tuple[int, ...]
-    by_fragment: tuple[tuple[int, ...], ...]
-    """The partition indices of each fragment."""
+    shards: tuple[tuple[int, ...], ...]
+    """The partition indices of each shard."""
     _spans: tuple[tuple[TensorSpan, ...], ...]
 
     @classmethod
@@ -47,40 +49,39 @@ class Partitions:
         layout: ParameterLayout,
         *,
         streaming: bool,
+        shards: int = 1,
         states: bool = False,
         finer: bool = False,
         scale: Scale = UNSCALED,
     ) -> Partitions:
-        """Partition ``layout``, with at least one partition per fragment.
+        """Partition ``layout``. Each shard gets enough partitions to share the work, and buffers get their own.
 
-        With ``streaming``, each merge covers one fragment, so each fragment gets enough partitions to share
-        the work. With ``states``, merge results hold both global weights and momentum, which limits the
-        partition size. With ``finer``, a large model gets more partitions. ``scale`` gives a simulated learner
-        as many partitions as its model.
+        With ``states``, merge results hold both global weights and momentum, which limits the partition size.
+        With ``finer``, a large model gets more partitions. ``scale`` gives a simulated learner as many partitions
+        as its model.
         """
         is_fine = finer and SizePolicy.of(layout.total, scale).has_fine_partitions
         total_max = LARGE_PARTITIONS_MAX if is_fine else PARTITIONS_MAX
-        count_max = total_max // layout.fragments
-        if streaming:
+        sections = list(layout.bounds[:-1] if layout.has_buffers else layout.bounds)
+        if shards > 1:
+            sections = [0, *_even_ends(0, sections[-1], min(shards, sections[-1]), scale)]
+            count_max = min(total_max, PARTITIONS_STREAMED_MAX // shards)
+        elif layout.has_buffers:
+            count_max = total_max - 1
+        elif streaming:
             count_max = min(PARTITIONS_MAX, PARTITIONS_STREAMED_MAX // layout.fragments)
+        else:
+            count_max = total_max // layout.fragments
         bounds = [0]
-        firsts = [0]
-        for fragment in range(layout.fragments):
-            start, size = layout.bounds[fragment], layout.fragment_size(fragment)
-            if layout.has_buffers:
-                count_max = 1 if fragment else total_max - 1
-            count = max(1, min(scale.up(size) // PARTITION_VALUES_MIN, count_max))
-            if states and scale.up(size) > STATE_VALUES_MAX:
-                count = max(count, -(-scale.up(size) // (STATE_VALUES_MAX - _ALIGNMENT)))
-            alignment = min(_SCALED_ALIGNMENT, size // count) if scale.enlarges else _ALIGNMENT
-            bounds += [
-                start + size * partition // count // alignment * alignment for partition in range(1, count)
-            ]
-            bounds.append(start + size)
-            firsts.append(len(bounds) - 1)
-        by_fragment = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
+        for stop in sections[1:]:
+            bounds += _partition_ends(bounds[-1], stop, count_max, scale, states=states)
+        if layout.has_buffers:
+            bounds += _partition_ends(bounds[-1], layout.total, 1, scale, states=states)
+        starts = sections[:-1] if streaming or shards > 1 else [0]
+        firsts = [*map(bounds.index, starts), len(bounds) - 1]
+        by_shard = tuple(tuple(range(*ends)) for ends in pairwise(firsts))
         spans = tuple(_spans_within(layout, *ends) for ends in pairwise(bounds))
-        return cls(tuple(bounds), by_fragment, spans)
+        return cls(tuple(bounds), by_shard, spans)
 
     def __len__(self) -> int:
         return len(self.bounds) - 1
@@ -98,12 +99,31 @@ class Partitions:
     def slice_of(self, partition: int) -> slice:
         return slice(self.bounds[partition], self.bounds[partition + 1])
 
+    def span_of(self, partitions: Sequence[int]) -> slice:
+        """Return the range of consecutive ``partitions`` in the flat vector."""
+        return slice(self.bounds[partitions[0]], self.bounds[partitions[-1] + 1])
+
     def holds_buffers(self, partition: int) -> bool:
-        return self._spans[-1][-1].kind == "buffer" and partition in self.by_fragment[-1]
+        return self._spans[partition][-1].kind == "buffer"
 
     def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""
         return self._spans[partition]
+
+
+def _partition_ends(start: int, stop: int, count_max: int, scale: Scale, *, states: bool) -> list[int]:
+    values = scale.up(stop - start)
+    count = max(1, min(values // PARTITION_VALUES_MIN, count_max))
+    if states and values > STATE_VALUES_MAX:
+        count = max(count, -(-values // (STATE_VALUES_MAX - _ALIGNMENT)))
+    return _even_ends(start, stop, count, scale)
+
+
+def _even_ends(start: int, stop: int, count: int, scale: Scale) -> list[int]:
+    """Divide a range into ``count`` aligned parts of similar sizes, and return where each ends."""
+    size = stop - start
+    alignment = min(_SCALED_ALIGNMENT if scale.enlarges else _ALIGNMENT, size // count)
+    return [*(start + size * part // count // alignment * alignment for part in range(1, count)), stop]
 
 
 def _spans_within(layout: ParameterLayout, start: int, stop: int) -> tuple[TensorSpan, ...]:

@@ -244,6 +244,7 @@ def merge_partitions(layout: ParameterLayout, spec: RunSpec, scale: Scale = UNSC
     return Partitions.of(
         layout,
         streaming=is_streaming(spec.outer),
+        shards=spec.model_shards,
         states=states,
         finer=spec.rules.has_fine_partitions,
         scale=scale,

@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import math
 import statistics
+from collections import deque
 from collections.abc import Sequence
 
 from msgspec import UNSET
@@ -53,7 +54,7 @@ def momentum_share(spec: RunSpec, weights: Sequence[int], dispersion: float = 1.
         1 if isinstance(spec.model, MlpSpec | CustomSpec) else spec.model.context
     )
     step_tokens = batch_tokens * (1 if spec.train.accumulate is UNSET else spec.train.accumulate)
-    by_interval = statistics.median_high(weights) / (FULL_MOMENTUM_STEPS * step_tokens)
+    by_interval = spec.model_shards * statistics.median_high(weights) / (FULL_MOMENTUM_STEPS * step_tokens)
     by_contributors = (effective_contributors(weights) - 1) / (FULL_MOMENTUM_CONTRIBUTORS - 1)
     return min(1.0, by_interval) * min(1.0, by_contributors)
 
@@ -89,9 +90,10 @@ def scaled_momentum(momentum: float, gain: float) -> float:
 class SwarmGain:
     """Tracks one member's merges. Steps are that member's own."""
 
-    def __init__(self) -> None:
+    def __init__(self, rotation: int = 1) -> None:
         self._gain = 1.0
-        self._merged_step: int | None = None
+        self._merged_steps: deque[int] = deque(maxlen=rotation)
+        """The steps at which the merges of the last rotation were adopted."""
         self._interval = 0
 
     def merged(self, weights: Sequence[int], step: int, leading_share: float = 0.0) -> None:
@@ -101,10 +103,11 @@ class SwarmGain:
         """
         contributors_max = 1 / max(leading_share, 1 / CONTRIBUTORS_MAX)
         self._gain = math.sqrt(min(effective_contributors(weights), contributors_max))
-        self._interval = 0 if self._merged_step is None else step - self._merged_step
-        self._merged_step = step
+        self._interval = step - self._merged_steps[0] if self._merged_steps else 0
+        self._merged_steps.append(step)
 
     def at(self, step: int) -> float:
         """Return the gain at ``step``. It returns to 1 if merges stop."""
-        interval = max(self._interval, step - (self._merged_step or 0), FULL_GAIN_STEPS)
+        oldest = self._merged_steps[0] if self._merged_steps else 0
+        interval = max(self._interval, step - oldest, FULL_GAIN_STEPS)
         return 1.0 + (self._gain - 1.0) * FULL_GAIN_STEPS / interval

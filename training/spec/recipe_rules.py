@@ -71,6 +71,7 @@ class RecipeRules:
     """Slow members neither lose weight nor shorten a fast member's progress."""
     credits_all_steps: bool = True
     """A branch's work counts as many of a fast friend's tokens as the sums do, instead of twice the median."""
+    has_model_shards: bool = True
     has_closing_merges: bool = True
     has_fine_partitions: bool = True
     omits_unused_momentum: bool = True
@@ -103,6 +104,7 @@ _FOURTH = replace(
     ends_by_merged_work=False,
     decides_forks_by_heads=False,
     credits_all_steps=False,
+    has_model_shards=False,
 )
 _THIRD = replace(
     _FOURTH,

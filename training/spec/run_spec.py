@@ -157,6 +157,8 @@ class RunSpec(Section, frozen=True):
                 "outer.streaming merges one fragment at a time and needs at least two fragments: "
                 f"set exchange.fragments from 2 to {self.model.layers}"
             )
+        if self.model_shards > 1 and not self.rules.has_model_shards:
+            raise ValueError("outer.shards needs recipe = 5 or later: set that at the top of the file")
         if self.adapts_momentum and not self.rules.has_adaptive_momentum:
             raise ValueError(
                 "outer.variance_correction = momentum needs recipe = 3 or later: set that at the top of the file"
@@ -225,6 +227,11 @@ class RunSpec(Section, frozen=True):
         is_corrected = isinstance(self.outer, NesterovSpec) and bool(self.outer.variance_correction)
         is_judged = self.merge.robust is True and self.merge.newcomers != "light"
         return self.rules.counts_steps_equally and is_corrected and is_judged
+
+    @property
+    def model_shards(self) -> int:
+        """The value of ``outer.shards``, or 1."""
+        return (self.outer.shards or 1) if isinstance(self.outer, NesterovSpec) else 1
 
     @property
     def has_deadlines(self) -> bool:

@@ -375,6 +375,10 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     rotation, so transfers are smaller. Requires `exchange.fragments` of 2 or more. Lower
     `exchange.every_steps` by the same factor to merge each weight as often as before.
     """
+    shards: Annotated[int, Meta(ge=2, le=16)] | UnsetType = UNSET
+    """From recipe 5, merge the model in this many equal parts, one after the other, so that each merge arrives
+    sooner. Unlike `streaming`, it works with any model.
+    """
     variance_correction: bool | Literal["momentum"] | UnsetType = UNSET
     """Restore the length that a step loses in averaging. `true` rescales each tensor, which suits fine-tuning but
     overshoots in other large swarms. `"momentum"` (from recipe 3) adapts the outer momentum instead, and is stable.
@@ -385,6 +389,8 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     """
 
     def __post_init__(self) -> None:
+        if self.shards and self.streaming:
+            raise ValueError("outer.shards replaces outer.streaming: remove one of them")
         if self.rate > (most := nesterov_rate_max(self.momentum)):
             raise ValueError(
                 f"outer.rate ({self.rate:g}) would make training diverge with outer.momentum = {self.momentum:g}: "

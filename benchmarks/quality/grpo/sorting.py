@@ -152,8 +152,8 @@ class Grpo:
     def read(self, fragment: int | None = None) -> Tensor:
         return self._adapters.detach().clone()
 
-    def add_change(self, change: Tensor) -> None:
-        self._adapters.detach().add_(change)
+    def add_change(self, change: Tensor, start: int = 0) -> None:
+        self._adapters.detach()[start : start + len(change)].add_(change)
 
     def write(self, values: Tensor) -> None:
         self._adapters.detach().copy_(values)

@@ -59,6 +59,7 @@ from gossamer.gossip.merge.rules.record import (
     check_sums,
     electorate,
     input_bytes,
+    next_dispersion,
     next_left_out,
     next_review,
     next_roster,
@@ -333,7 +334,13 @@ class Proposal:
         if self._restore is None or not offers:
             return self._plan(offers)
         record = self._new_record(offers, self._restore.results, updates=[])
-        review = next_review(self.round, offers, record.roster, restores=self._restore.height)
+        review = next_review(
+            self.round,
+            offers,
+            record.roster,
+            restores=self._restore.height,
+            rotation=self._shape.rules.agreed_rotation,
+        )
         return self._propose(replace(record, review=review), self._restore.holders[:HOLDERS_MAX])
 
     # --- planning ---------------------------------------------------------------------------------------------
@@ -411,11 +418,16 @@ class Proposal:
             [results[partition] for partition in sorted(results)],
             updates=[result.update for result in new_results if result.update is not None],
         )
-        record = replace(record, dispersion=sums.dispersion())
+        record = replace(record, dispersion=next_dispersion(self.round, sums.dispersion(), self._shape.rules))
         if self._shape.rules.robust:
             verdicts = [result.verdict for result in new_results if result.verdict]
             review = next_review(
-                self.round, sums.contributors, record.roster, verdicts=verdicts, signatures=sums.signatures()
+                self.round,
+                sums.contributors,
+                record.roster,
+                verdicts=verdicts,
+                signatures=sums.signatures(),
+                rotation=self._shape.rules.agreed_rotation,
             )
             record = replace(record, review=review)
         self._stage += 1

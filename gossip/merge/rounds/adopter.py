@@ -22,17 +22,21 @@ from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
 ADOPT_RETRY_S = 2.0
+"""A failed adoption waits this long for news, so that a full disk does not keep the node busy."""
 UPDATES_RETAINED = 8
-"""Number of merges whose updates members retain. A node at most this far behind need not download the full state."""
-UPDATES_RETAINED_MAX, UPDATES_RETAINED_BYTES = 64, 64 << 20
-"""If merges are frequent, members retain more updates: up to this number, and this size or that of a state."""
+"""Rotations whose updates members retain. A node at most this far behind need not download the full state."""
+UPDATES_RETAINED_MAX = 64
+"""If merges are frequent, members retain more: up to this many rotations, for which the chain keeps the records."""
+UPDATES_RETAINED_BYTES = 64 << 20
+"""Those updates may take this much space, or that of a state, beyond which a download of the state is cheaper."""
 PREFETCHED_AT_ONCE = 2
+"""Two merges in transit hide the round trips. More would slow down the one that is being adopted."""
 
 
 def updates_retained(shape: MergeShape) -> int:
     """Return the number of merges whose updates members retain."""
     fitting = max(UPDATES_RETAINED_BYTES, sum(shape.states)) // sum(shape.updates) if shape.is_frequent else 0
-    return max(UPDATES_RETAINED, min(fitting, UPDATES_RETAINED_MAX))
+    return shape.rotation * max(UPDATES_RETAINED, min(fitting, UPDATES_RETAINED_MAX))
 
 
 class Adopter:

@@ -1,7 +1,7 @@
 """Lets a member with a slow uplink contribute without delaying a merge (docs/PROTOCOL.md, "Handovers").
 
 It sets a contribution aside, and uploads it once to a *holder* with a fast uplink, however many merges that takes. It
-then offers that contribution to the next merge, whose owners fetch the inputs from the holder.
+then offers that contribution to the next merge of each shard, whose owners fetch the inputs from the holder.
 """
 
 from __future__ import annotations
@@ -29,9 +29,10 @@ from gossamer.p2p.transport import PeerId
 
 HELD_MAX = 8
 """The members whose inputs a node holds at a time."""
-HELD_MERGES = 4
-"""Unmerged inputs may be released after this many merges. Their author offers them to the first that calls it."""
+HELD_ROTATIONS = 4
+"""Unmerged inputs may be released after this many rotations. Their author offers them as soon as it is called."""
 HOLDERS_TRIED_MAX = 3
+"""Each attempt may cost a whole upload. After this many, the author serves its inputs itself."""
 
 log = structlog.get_logger()
 
@@ -70,14 +71,17 @@ class Handover:
         self._scope.cancel()
         with contextlib.suppress(trio.WouldBlock):
             self._uploads.receive_nowait()
-        self.inputs, self.holder, self.has_failed = None, None, False
+        self.inputs = None
+        self.holder = None
+        self.has_failed = False
 
     async def run(self) -> None:
         async for inputs in self._uploads:
             with trio.CancelScope() as self._scope:
                 holder = await self._upload(inputs) if inputs is self.inputs else None
                 if inputs is self.inputs:
-                    self.holder, self.has_failed = holder, holder is None
+                    self.holder = holder
+                    self.has_failed = holder is None
 
     async def _upload(self, inputs: list[BlobRef]) -> PeerId | None:
         for peer in self.candidates():
@@ -113,13 +117,14 @@ class HeldInputs:
         evicted = spare[: max(0, len(needed) + len(spare) + 1 - HELD_MAX)]
         for peer in evicted:
             del self._merges_left[peer]
-        self._merges_left[author], merges = math.inf, 0
+        self._merges_left[author] = math.inf
+        merges = 0
         try:
             for peer in (*evicted, author):
                 await self._host.blobs.release_held(peer)
             for error in (await run_transfers(inputs, partial(self._fetch, author))).values():
                 raise error
-            merges = HELD_MERGES
+            merges = HELD_ROTATIONS * self._shape.rotation
         finally:
             self._merges_left[author] = merges
 
@@ -131,4 +136,5 @@ class HeldInputs:
         merged = {contribution.peer for contribution in record.contributors}
         for peer, merges in self._merges_left.items():
             if merges < math.inf:
-                self._merges_left[peer] = 0 if peer in merged else max(0, merges - 1)
+                needed = min(merges, self._shape.rotation) if peer in merged else merges
+                self._merges_left[peer] = max(0, needed - 1)

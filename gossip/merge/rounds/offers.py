@@ -29,9 +29,15 @@ class Offers:
         self._encoded_s = -math.inf
         self._was_left_out = False
         """True if a merge has left out this member's last offer. Its uplink may be slower than it knows."""
+        self._served: set[int] = set()
+        """The partitions that this member has contributed to since it last covered all, if it sits out merges.
+        It skips them until the others have had their turn. Otherwise it could meet the same shard every time.
+        """
 
-    async def takes_part(self, point: int) -> bool:
+    async def takes_part(self, point: int, moved: Sequence[int]) -> bool:
         """Return whether this member has something for the merge at ``point``, for which it has just been called."""
+        if self._served.issuperset(moved) and self._sits_out_merges():
+            return False
         is_due = await self._policy.takes_part(point)
         return is_due or (self._handover.inputs is not None and not self._is_closing(point))
 
@@ -55,9 +61,19 @@ class Offers:
         )
         if contribution is None or not self._shape.rules.spares_slow_links:
             return contribution
-        holder = handover.holder if contribution.inputs == handover.inputs else None
+        is_held = set(contribution.inputs).issubset(handover.inputs or ())
+        holder = handover.holder if is_held else None
         owns: bool | UnsetType = False if holder or self._is_poorly_connected() else UNSET
         return replace(contribution, owns=owns, holder=holder or UNSET)
+
+    def merged(self, moved: Sequence[int]) -> None:
+        """Note that a merge of these partitions has included this member."""
+        self._served.update(moved)
+        if len(self._served) == self._shape.partitions or not self._sits_out_merges():
+            self._served.clear()
+
+    def _sits_out_merges(self) -> bool:
+        return self._handover.inputs is not None or self._swarm.local in self._policy.slow_members()
 
     async def adopted(self, point: int, *, left_out: bool) -> None:
         """Begin the next handover, if one is due. ``left_out`` is true if the merge lacks what this member offered."""
@@ -69,9 +85,8 @@ class Offers:
         await self._drop_obsolete()
         is_free = self._handover.inputs is None and not self._is_resting() and not self._is_closing(point)
         if is_free and self._policy.handover_interval_s() and self._wants_handover():
-            with contextlib.suppress(
-                GossamerError, OSError
-            ):  # The next call tries again, and reports the error.
+            # The next call tries again, and reports the error.
+            with contextlib.suppress(GossamerError, OSError):
                 await self._hand_over()
 
     async def _drop_obsolete(self) -> None:
@@ -83,6 +98,7 @@ class Offers:
     async def _hand_over(self) -> None:
         if (inputs := await self._host.contributions.set_aside()) is not None:
             self._encoded_s = trio.current_time()
+            self._served.clear()
             self._handover.begin(inputs)
 
     def _is_resting(self) -> bool:

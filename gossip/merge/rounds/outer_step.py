@@ -73,14 +73,14 @@ class OuterStep:
     async def contribute(self, round_: MergeRound, point: int) -> SignedContribution | None:
         """1. Encode this member's progress, and send it to the partitions' owners. Raises GossamerError or OSError."""
         async with self._contribution_lock:
-            if not self.has_contributed and not await self._offers.takes_part(point):
+            moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
+            if not self.has_contributed and not await self._offers.takes_part(point, moved):
                 return None
             # A contribution must be based on the latest global weights.
             with trio.move_on_after(ADOPTED_WAIT_S):
                 while self.adopted != self._chain.head:
                     await self._adoption.wait()
             offered = self._contributions.get(round_.parent, {})
-            moved = self._shape.partitions_to_merge(round_.point, point, height=round_.height)
             is_ready = self.adopted == round_.parent == self._chain.head and self._departures.own is None
             if moved not in offered and is_ready:
                 if not offered:
@@ -139,8 +139,11 @@ class OuterStep:
         left_out = record.parent in self._contributions and not (
             contributed or may_be_imposed or record.combines
         )
+        if contributed:
+            self._offers.merged(record.moved)
         await self._offers.adopted(record.point, left_out=left_out)
-        self.adopted, self.planned_bytes = digest, 0
+        self.adopted = digest
+        self.planned_bytes = 0
         self._contributions.clear()
         self._adoption.notify()
 

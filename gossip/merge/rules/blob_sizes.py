@@ -2,7 +2,7 @@
 
 Members contribute either their *weights*, whose average is the result, or compressed *pseudo-gradients*,
 whose average is the *update*. A node that holds the previous global weights applies the update to compute the
-result, the next *state*. In a streaming run, most merges average only the partitions whose *turn* it is.
+result, the next *state*. Merges take turns among the *shards* of the model, and a *rotation* covers each once.
 """
 
 from __future__ import annotations
@@ -29,6 +29,8 @@ class MergeRules:
 
     replicas: int = 1
     """Number of members that sum each partition. In a robust run, all of them must sign the sum."""
+    agreed_rotation: int = 1
+    """The merges that count as one in the rules for records. It is 1 with ``outer.streaming``, as it was released."""
     period_s: float = 60.0
     """Approximate time between merges. A member that is silent for a few periods is no longer waited for."""
     points: int = 0
@@ -84,16 +86,30 @@ class MergeRules:
 class MergeShape:
     """Blob sizes in bytes, per partition. ``updates`` and ``states`` are empty if merges always average weights.
 
-    ``turns`` lists the partitions of each streaming turn in ascending order, and is empty without streaming.
+    ``shards`` lists the partitions of each shard in ascending order. By default, the whole model is one shard.
     """
 
     weights: tuple[int, ...]
     updates: tuple[int, ...] = ()
     states: tuple[int, ...] = ()
-    turns: tuple[tuple[int, ...], ...] = ()
+    shards: tuple[tuple[int, ...], ...] = ()
     closing: tuple[tuple[int, ...], ...] = ()
     """Like ``updates``, for each precision above the usual one. Empty if the run has no closing merges."""
     rules: MergeRules = field(default_factory=MergeRules)
+
+    def __post_init__(self) -> None:
+        if not self.shards:
+            object.__setattr__(self, "shards", (tuple(range(self.partitions)),))
+
+    @property
+    def rotation(self) -> int:
+        """The number of merges in which every partition is averaged once."""
+        return len(self.shards)
+
+    @property
+    def merge_bytes(self) -> int:
+        """The mean size of a contribution to an ordinary merge, and of its sums."""
+        return sum(self.updates or self.weights) // self.rotation
 
     @property
     def is_frequent(self) -> bool:
@@ -102,8 +118,10 @@ class MergeShape:
 
     @property
     def has_handovers(self) -> bool:
-        """True if a contribution can be prepared for a later merge, which needs to know the partitions in it."""
-        return self.rules.spares_slow_links and self.is_frequent and not self.turns
+        """True if a contribution can be prepared for later merges. Earlier releases refuse that when streaming."""
+        return (
+            self.rules.spares_slow_links and self.is_frequent and self.rotation == self.rules.agreed_rotation
+        )
 
     @property
     def partitions(self) -> int:
@@ -112,12 +130,12 @@ class MergeShape:
     def partitions_to_merge(self, before: int, point: int, *, height: int) -> tuple[int, ...]:
         """Return the partitions, ascending, that a record at ``point`` averages if its parent is at ``before``.
 
-        Turns rotate by height, not by point: late merges pass several points at once and could keep skipping
-        the same turns.
+        Shards rotate by height, not by point: late merges pass several points at once and could keep skipping
+        the same shards.
         """
-        if height == 1 or not self.turns or point == before or point >= self.rules.points:
+        if height == 1 or point == before or point >= self.rules.points:
             return tuple(range(self.partitions))
-        return self.turns[height % len(self.turns)]
+        return self.shards[height % self.rotation]
 
     def uses_updates(self, *, first: bool) -> bool:
         """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""

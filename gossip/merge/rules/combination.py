@@ -74,7 +74,7 @@ def combining_record(
         roster=roster,
         absent=list(absent),
         participants_total=max(round_.participants_total, branch.participants_total) + 1,
-        review=next_review(round_, (), roster) if rules.robust else UNSET,
+        review=next_review(round_, (), roster, rotation=rules.agreed_rotation) if rules.robust else UNSET,
         work=work.combined(round_.work, branch.work, kept),
         combines=combined.combination,
     )

@@ -99,6 +99,7 @@ class MergeRound:
     results: tuple[BlobRef, ...] = ()
     """The parent's results; empty at genesis."""
     standings: tuple[Standing, ...] = ()
+    dispersion: int | UnsetType = UNSET
     rollback_height: int = 0
     work: tuple[MemberWork, ...] = ()
     left_out: tuple[str, ...] = ()
@@ -118,6 +119,7 @@ class MergeRound:
             record.participants_total,
             tuple(record.results),
             tuple(record.review.standings) if record.review else (),
+            record.dispersion,
             record.review.rollback_height if record.review else 0,
             tuple(record.work or ()),
             tuple(record.left_out or ()),
@@ -221,7 +223,11 @@ def next_roster(
     if rules and rules.earns_vote:
         newcomers = set(contributors).difference(last_height)
         entering = admitted(
-            round_.standings, newcomers, height=round_.height, proven=rules.weighting.proven(round_.standings)
+            round_.standings,
+            newcomers,
+            height=round_.height,
+            proven=rules.weighting.proven(round_.standings),
+            rotation=rules.agreed_rotation,
         )
         contributors = set(contributors) - newcomers.difference(entering)
     last_height |= dict.fromkeys(contributors, round_.height)
@@ -259,13 +265,16 @@ def next_review(
     verdicts: Sequence[Verdict] = (),
     signatures: Sequence[SumsSignature] = (),
     restores: int = 0,
+    rotation: int = 1,
 ) -> Review:
     """Return the review of a record. Restoring the parent rejects this merge, and is not a rollback."""
     averaged, voters = () if restores else contributors, {entry.peer for entry in roster}
     return Review(
         verdicts=list(verdicts),
         signatures=list(signatures),
-        standings=next_standings(round_.standings, averaged, verdicts, height=round_.height, roster=voters),
+        standings=next_standings(
+            round_.standings, averaged, verdicts, height=round_.height, roster=voters, rotation=rotation
+        ),
         rollback_height=round_.height if 0 < restores < round_.height - 1 else round_.rollback_height,
         restores=restores,
     )
@@ -392,6 +401,13 @@ def median_dispersion(by_owner: Iterable[Sequence[PartitionResult]]) -> int | Un
         if reported:
             medians.append(statistics.median_low(reported))
     return statistics.median_low(medians) if medians else UNSET
+
+
+def next_dispersion(round_: MergeRound, measured: int | UnsetType, rules: MergeRules) -> int | UnsetType:
+    """Smooth the dispersion over a rotation, so that momentum follows the whole model instead of the previous shard."""
+    if measured is UNSET or round_.dispersion is UNSET:
+        return measured
+    return ((rules.agreed_rotation - 1) * round_.dispersion + measured) // rules.agreed_rotation
 
 
 def sign_contribution(signer: Signer, round_: MergeRound, contribution: Contribution) -> SignedContribution:

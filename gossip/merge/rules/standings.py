@@ -2,7 +2,7 @@
 
 A standing holds how well a member has agreed with the others, and how many of its contributions were accepted.
 If newcomers must earn their place, a few contributions that agree with the voters' earn the full weight. A vote takes
-many more, because voters judge the others and decide the merges.
+many more, because voters judge the others and decide the merges. All windows count rotations.
 """
 
 from __future__ import annotations
@@ -17,10 +17,10 @@ from gossamer.gossip.merge.messages import Contribution, Standing, Verdict
 
 ACCEPTED_TO_VOTE = 32
 """The accepted contributions after which a newcomer may join the roster."""
-PROVEN_STREAK, PROVEN_AGREEMENT = 4, 300
-"""A newcomer is *proven* while it has this many accepted contributions in a row, and this agreement in thousandths.
-Updates that were not trained on similar data have an agreement near 0.
-"""
+PROVEN_STREAK = 4
+"""A newcomer is *proven* while it has this many accepted contributions in a row, as a single one may be luck."""
+PROVEN_AGREEMENT = 300
+"""It also needs this agreement, in thousandths. Updates that were not trained on similar data are near 0."""
 ADMISSION_ROUNDS = 16
 """At most one newcomer joins the roster in this many rounds, so that a crowd cannot become a majority at once."""
 SHARE_MIN = 1 / 8
@@ -97,14 +97,16 @@ def next_standings(
     *,
     height: int,
     roster: Collection[str],
+    rotation: int = 1,
 ) -> list[Standing]:
-    """Return the standings after the merge at ``height``. A contribution without new tokens earns nothing."""
+    """Return the standings after the merge at ``height``. New tokens earn a member credit once per rotation."""
     after = {standing.peer: standing for standing in standings}
     rejected = rejected_by(verdicts)
     for index, contribution in enumerate(contributors):
         peer = contribution.peer
         before = after.get(peer) or no_standing(peer)
-        earns = index not in rejected and contribution.weight > 1
+        is_first = (before.last_height - 1) // rotation != (height - 1) // rotation
+        earns = is_first and index not in rejected and contribution.weight > 1
         agreements = [verdict.agreements[index] for verdict in verdicts if verdict.agreements]
         after[peer] = Standing(
             peer=peer,
@@ -114,16 +116,25 @@ def next_standings(
             streak=0 if index in rejected else before.streak + earns,
             last_height=height,
         )
-    kept = [s for s in after.values() if s.peer in roster or height - s.last_height <= REMEMBERED_ROUNDS]
+    kept = [
+        s
+        for s in after.values()
+        if s.peer in roster or height - s.last_height <= REMEMBERED_ROUNDS * rotation
+    ]
     kept.sort(key=lambda standing: (standing.peer not in roster, -standing.accepted, standing.peer))
     return sorted(kept[: DEFAULT_LIMITS.merge_participants_max], key=lambda standing: standing.peer)
 
 
 def admitted(
-    standings: Sequence[Standing], newcomers: Collection[str], *, height: int, proven: Collection[str]
+    standings: Sequence[Standing],
+    newcomers: Collection[str],
+    *,
+    height: int,
+    proven: Collection[str],
+    rotation: int,
 ) -> list[str]:
     """Return those of the contributing ``newcomers`` that join the roster at ``height``: the best one, or none."""
-    if height % ADMISSION_ROUNDS:
+    if height % (ADMISSION_ROUNDS * rotation):
         return []
     ready = [s for s in standings if s.peer in newcomers and s.accepted >= max(ACCEPTED_TO_VOTE, s.rejected)]
     return (

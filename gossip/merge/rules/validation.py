@@ -21,6 +21,7 @@ from gossamer.gossip.merge.rules.record import (
     has_sums,
     inputs_to,
     median_dispersion,
+    next_dispersion,
     next_left_out,
     next_review,
     next_roster,
@@ -80,15 +81,26 @@ def _check_review(
         is_parent = review.restores == round_.height - 1
         fits = tuple(record.results) == round_.results if is_parent else review.restores < round_.height
         require(fits, "malformed", "a record that restores no earlier merge")
-        expected = next_review(round_, record.contributors, record.roster, restores=review.restores)
+        expected = next_review(
+            round_,
+            record.contributors,
+            record.roster,
+            restores=review.restores,
+            rotation=shape.rules.agreed_rotation,
+        )
     else:
         sums = signed_sums(record, round_, shape)
         for owner, results in sums:
             check_sums(round_, record.contributors, results, owner, signer)
-        dispersion = median_dispersion(results for _, results in sums)
+        dispersion = next_dispersion(round_, median_dispersion(results for _, results in sums), shape.rules)
         require(record.dispersion == dispersion, "malformed", "a dispersion that the owners did not report")
         expected = next_review(
-            round_, record.contributors, record.roster, verdicts=review.verdicts, signatures=review.signatures
+            round_,
+            record.contributors,
+            record.roster,
+            verdicts=review.verdicts,
+            signatures=review.signatures,
+            rotation=shape.rules.agreed_rotation,
         )
     require(review == expected, "malformed", "a record with wrong standings")
 

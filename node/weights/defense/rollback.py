@@ -92,7 +92,8 @@ class Rollbacks:
     def offer(self, record: MergeRecord) -> None:
         """Start writing an adopted merge if its height is due, unless the disk is still busy with an earlier one."""
         size = sum(ref.size for ref in record.results)
-        is_due = is_kept_height(record.height, size) and len(record.results) <= RESULTS_VOTED_MAX
+        rotations, rest = divmod(record.height, self._node.spec.model_shards)
+        is_due = not rest and is_kept_height(rotations, size) and len(record.results) <= RESULTS_VOTED_MAX
         if is_due and self._offered.statistics().tasks_waiting_receive and self._capacity(record.results):
             merge = RollbackVote(height=record.height, results=tuple(record.results), after=0)
             self._pin(merge)

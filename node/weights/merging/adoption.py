@@ -9,7 +9,7 @@ decoded value. The compression error stays in the live weights as error feedback
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
@@ -17,7 +17,7 @@ from gossamer.gossip.merge.rules.record import record_hash, restored_height
 from gossamer.gossip.merge.rules.work import dropped_tokens, lead, work_of
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
-from gossamer.node.weights.merging.values import MergeValues, OriginReader, PendingContribution
+from gossamer.node.weights.merging.values import Included, MergeValues, OriginReader
 from gossamer.training.codecs.streaming import block_slices
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.outer.state import ModelOuterState
@@ -31,19 +31,26 @@ class AdoptionPlan:
     moved: Sequence[int]
     base: OriginReader | None = None
     reason: DiscardReason = "behind"
-    """Why the unmerged steps are discarded, if there is no ``base``."""
+    """Why the unmerged steps are discarded in the partitions that are ``replaced``."""
+    unknown: Collection[int] = ()
+    """The partitions that ``base`` cannot be asked for, because their progress is unknown."""
+
+    @property
+    def replaced(self) -> Collection[int]:
+        return self.moved if self.base is None else self.unknown
 
     def change(self, partitions: Partitions, merge: bytes | None = None) -> Change:
         blocks = (
             (
                 partitions.bounds[partition] + at.start,
                 self.state.partitions[partition].global_weights_at(at),
-                None if self.base is None else self.base(partition, at),
+                None if self.base is None or partition in self.unknown else self.base(partition, at),
             )
             for partition in self.moved
             for at in block_slices(partitions.size(partition))
         )
-        return Change(blocks, self.base is None, len(self.moved) == len(partitions), merge)
+        is_whole = len(self.moved) == len(partitions) and not self.unknown
+        return Change(blocks, bool(self.replaced), is_whole, merge, partitions.span_of(self.moved))
 
 
 def continues(before: MergeRecord, after: MergeRecord) -> bool:
@@ -74,6 +81,10 @@ def carry_over(state: ModelOuterState, before: ModelOuterState, moved: Sequence[
     return AdoptionPlan(state, moved, lambda partition, at: before.partition(partition).global_weights[at])
 
 
+def merged_tokens(before: MergeRecord, after: MergeRecord, local: str) -> int:
+    return work_of(after.work or (), local).tokens - work_of(before.work or (), local).tokens
+
+
 @dataclass(frozen=True, slots=True)
 class AdoptionPlanner:
     """Plans an adoption from what the node holds just before it. ``head`` is the hash of the last adopted merge."""
@@ -85,14 +96,12 @@ class AdoptionPlanner:
     head_state: ModelOuterState | None
     based_on: bytes
     """The merge that the live weights are based on."""
-    offered: PendingContribution | None
-    """What the live weights have contributed to the round after ``head``."""
+    offers: Sequence[tuple[Included, int]]
+    """What the live weights have contributed to the round after ``head``, with the weight of each form."""
     keeps_progress: bool
     """Whether the progress since ``head`` is worth keeping if the next merge leaves it out."""
 
-    def plan(
-        self, record: MergeRecord, state: ModelOuterState, pending: PendingContribution | None
-    ) -> AdoptionPlan:
+    def plan(self, record: MergeRecord, state: ModelOuterState, pending: Included | None) -> AdoptionPlan:
         """Plan the move to ``state``, the results of ``record``. ``pending`` is this node's part of the average."""
         if not self._is_next(record):
             return self._plan_jump(record, state, pending)
@@ -100,22 +109,25 @@ class AdoptionPlanner:
         if self.head_state is None or not self.keeps_progress or restored_height(record):
             return AdoptionPlan(state, range(len(record.results)), included)
         if any(contribution.peer == self.local for contribution in record.contributors):
-            # If an earlier process contributed, how much of the progress it covered is unknown, so all is dropped.
+            # If an earlier process contributed, how much of the progress it covered is unknown, so it is dropped.
             return AdoptionPlan(state, record.moved, included)
         return carry_over(state, self.head_state, record.moved)
 
-    def merged_unseen(self, record: MergeRecord) -> PendingContribution | None:
+    def merged_unseen(self, record: MergeRecord) -> Included | None:
         """Return the contribution that a merge before ``record`` has included while this node slept or was cut off."""
-        offered, last = self.offered, self.head_record
-        if self._is_next(record) or last is None or offered is None or self.values.shape.turns:
+        last = self.head_record
+        if self._is_next(record) or last is None or not has_contributed(last, record, self.local):
             return None
-        is_encoded = offered.values is not None or len(offered.sent) == len(record.results)
-        return offered if is_encoded and has_contributed(last, record, self.local) else None
+        # If the round was called both for a shard and for the whole model, only the weight tells which was merged.
+        merged = merged_tokens(last, record, self.local)
+        possible = [offer for offer, weight in self.offers if len(self.offers) == 1 or weight == merged]
+        return possible[0] if len(possible) == 1 else None
 
     def _plan_jump(
-        self, record: MergeRecord, state: ModelOuterState, pending: PendingContribution | None
+        self, record: MergeRecord, state: ModelOuterState, pending: Included | None
     ) -> AdoptionPlan:
-        everything, last = range(len(record.results)), self.head_record
+        everything = range(len(record.results))
+        last = self.head_record
         if self.head_state and last and self.based_on == self.head and continues(last, record):
             if not has_contributed(last, record, self.local):
                 return carry_over(state, self.head_state, everything)
@@ -126,5 +138,5 @@ class AdoptionPlanner:
         """Return whether ``record`` follows from the global weights by one ordinary merge."""
         return record.parent == self.head and not record.combines
 
-    def _included_part(self, record: MergeRecord, pending: PendingContribution | None) -> OriginReader | None:
+    def _included_part(self, record: MergeRecord, pending: Included | None) -> OriginReader | None:
         return self.values.included_part(pending, record, self.head_state) if pending else None

@@ -26,11 +26,15 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
-WORSE_FACTOR, WORSE_NATS = 1.05, 0.05
-"""A loss is clearly worse if it exceeds the reference by this factor and then by this amount."""
+WORSE_FACTOR = 1.05
+"""A loss is clearly worse if it exceeds the reference by this factor, which leaves room for a noisy merge."""
+WORSE_NATS = 0.05
+"""It must also exceed that by this amount, because a factor leaves no room near a loss of 0."""
 PIECES = 2
 """The pieces of the held-out sample that are evaluated. Each costs about a third of an inner step."""
-LONG_FACTOR, RECENT_MERGES = 2.0, 8
+RECENT_ROTATIONS = 8
+"""How long norms and harm are remembered. The usual norm changes with the learning rate."""
+LONG_FACTOR = 2.0
 """An update is unusually long in a partition if it exceeds by this factor the recent ones and this node's input."""
 TIME_SHARE = 0.005
 """The share of the time that evaluations of ordinary merges may take."""
@@ -110,15 +114,14 @@ class Backstop:
         self._interval_s, self._adopted_s = now_s - self._adopted_s, now_s
         self._keeps_own = self.keeps_own(record)
         if any(check.harm is not None for check in self._checks.values()):
-            self._alert_merges = RECENT_MERGES
+            self._alert_merges = RECENT_ROTATIONS * self._values.shape.rotation
         elif self._alert_merges:
-            self._alert_merges -= (
-                1  # The updates that undo the harm are long too, and must not become the norm.
-            )
+            # The updates that undo the harm are long too, and must not become the norm.
+            self._alert_merges -= 1
             self.problem = ""
         else:
             for partition, norm in self._norms.get(tuple(record.results), {}).items():
-                self._recent.setdefault(partition, deque(maxlen=RECENT_MERGES)).append(norm)
+                self._recent.setdefault(partition, deque(maxlen=RECENT_ROTATIONS)).append(norm)
         self._checks.clear()
         self._norms.clear()
 
@@ -135,9 +138,10 @@ class Backstop:
         return any(norm > LONG_FACTOR * own.get(partition, 0.0) for partition, norm in long.items())
 
     def _is_sampled(self, record: MergeRecord) -> bool:
-        """Select heights that are multiples of a power of two, so that members tend to evaluate the same merges."""
+        """Select rotations that are multiples of a power of two, so that members tend to evaluate the same merges."""
         merges = self._evaluation_s / (TIME_SHARE * max(self._interval_s, 1e-3))
-        return record.height % (1 << math.ceil(math.log2(max(merges, 1.0)))) == 0
+        rotations = record.height // self._values.shape.rotation
+        return rotations % (1 << math.ceil(math.log2(max(merges, 1.0)))) == 0
 
     async def _check(self, check: _Check, record: MergeRecord, before: ModelOuterState) -> None:
         began_s = trio.current_time()

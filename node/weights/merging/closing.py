@@ -146,7 +146,7 @@ class ClosingMerges:
             return False
         voters = merger.chain.current_round.members.intersection(self._node.contact.swarm.alive())
         traffic = MergeTraffic.of(self._host.shape, members=len(voters | {self._host.local}))
-        return trio.current_time() + traffic.payload / self._uplink() > leave_by_s
+        return trio.current_time() + self._host.shape.rotation * traffic.payload / self._uplink() > leave_by_s
 
     def timeout_s(self) -> float:
         """Return how long a member that leaves should wait for its closing merge."""
@@ -168,7 +168,8 @@ class ClosingMerges:
         node, payload = self._node, self._payload(precision)
         beats = node.contact.members.latest_heartbeats(trio.current_time())
         others_s = max((beat.pace.interval_s for _, beat, _ in beats if beat.pace is not UNSET), default=0.0)
-        return max(payload / self._uplink(), others_s * payload / (self._payload(Precision.USUAL) or 1.0))
+        ordinary = self._payload(Precision.USUAL) / self._host.shape.rotation
+        return max(payload / self._uplink(), others_s * payload / (ordinary or 1.0))
 
     def _uplink(self) -> float:
         measured = self._node.blob_server.uplink_bytes_per_s() or ASSUMED_UPLINK_BYTES_PER_S
@@ -176,4 +177,6 @@ class ClosingMerges:
 
     def _payload(self, precision: Precision) -> float:
         members = len(self._node.contact.swarm.alive())
-        return MergeTraffic.of(self._host.shape, members=members, precision=precision).payload
+        payload = MergeTraffic.of(self._host.shape, members=members, precision=precision).payload
+        # A merge on request covers all shards.
+        return payload * self._host.shape.rotation if precision is Precision.USUAL else payload

@@ -78,7 +78,9 @@ class Contributions:
             # The round was decided in the meantime, so nothing else would release the inputs.
             await self._results.release(_inputs_owner(parent))
             return None
-        return Contribution(peer=self._local, weight=pending.weight, moved=list(moved), inputs=inputs)
+        self._progress.sent(parent, moved)
+        weight = self._progress.weight_of(pending, moved)
+        return Contribution(peer=self._local, weight=weight, moved=list(moved), inputs=inputs)
 
     def snapshot(self) -> torch.Tensor | None:
         """Copy the live weights if a contribution needs one. Call this on the training worker."""
@@ -91,7 +93,7 @@ class Contributions:
         return self._trainer.step >= self._trainer.spec.train.steps
 
     async def set_aside(self) -> list[BlobRef] | None:
-        """Encode the progress since the last contribution, for a later merge. That merge subtracts what was encoded."""
+        """Encode the progress since the last contribution, in all shards, for later merges."""
         async with self._live.lock:
             progress = self._progress
             is_ready = (

@@ -88,7 +88,7 @@ class NodeMergeHost:
         values: MergeValues,
         cancel_mixes: Callable[[], None],
         is_far_ahead: Callable[[PeerId], bool],
-        tokens_at_last_merge: int,
+        settled_tokens: Sequence[int],
     ) -> None:
         self.local = swarm.local
         self.genesis = genesis_hash(swarm.run)
@@ -101,7 +101,7 @@ class NodeMergeHost:
         self._adoption_taken = ChangeNotifier()
         self._committed: CommittedRecord | None = None
         self.progress = UnmergedProgress(
-            lambda: trainer.tokens, based_on=self.genesis, settled=tokens_at_last_merge
+            lambda: trainer.tokens, based_on=self.genesis, shards=self.shape.shards, settled=settled_tokens
         )
         self.held = GlobalState(self.genesis, trainer, values)
         self._results = ResultRetention(store, values, self.state)
@@ -190,10 +190,12 @@ class NodeMergeHost:
             pending = None
             log.warning("returned to an earlier merge", height=restored_height(committed.record))
         if pending is None or contributed:
-            self.progress.not_left_out(contributed=contributed)
+            self.progress.not_left_out(committed.record.moved, contributed=contributed)
         else:
-            is_suspected = self.progress.left_out(committed.record.parent)
-            self.live.is_refused = await self.sums.may_be_refused(pending, is_suspected=is_suspected)
+            is_suspected = self.progress.left_out(committed.record.parent, committed.record.moved)
+            self.live.is_refused = await self.sums.may_be_refused(
+                pending, committed.record.moved, is_suspected=is_suspected
+            )
             pending = None
         async with self.live.lock:
             is_new = record_hash != self.progress.based_on
@@ -201,7 +203,7 @@ class NodeMergeHost:
             self._committed = committed
         self.downloaded.adopted()
         self.live.is_refused = False
-        if contributed:
+        if self.progress.is_set_aside_spent:
             await self.contributions.drop_set_aside()
         self.values.settle(committed.record)
         self.backstop.adopted(committed.record)
@@ -291,7 +293,7 @@ class NodeMergeHost:
                 if rebase:
                     self.progress.rounds_ended()  # They were not based on these global weights.
                 elif record.work and self.state is not None:
-                    self.live.resumption.origin = Origin(record, self.state)
+                    self.live.resumption.origin = Origin(record, self.state, find)
 
     async def _fetch_lost_results(self, committed: CommittedRecord) -> None:
         """Raise GossamerError unless all results are stored. If merges have updates, the adopter downloads them."""
@@ -313,7 +315,7 @@ class NodeMergeHost:
             # Without that state, the checkpoint's unmerged steps are discarded.
             with contextlib.suppress(GossamerError, OSError):
                 if (state := await self._results.state_after(committed.record)) is not None:
-                    self.live.resumption.origin = Origin(committed.record, state)
+                    self.live.resumption.origin = Origin(committed.record, state, find)
 
     async def last_usable(self, records: Sequence[CommittedRecord]) -> list[CommittedRecord] | None:
         by_hash = {hash_of(each.record): each for each in records}

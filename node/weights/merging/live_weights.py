@@ -21,6 +21,7 @@ from gossamer.node.weights.merging.global_state import GlobalState
 from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.merging.resumption import Resumption
 from gossamer.node.weights.merging.values import (
+    Included,
     MergeValues,
     PendingContribution,
 )
@@ -49,7 +50,7 @@ class LiveWeights:
         self._backstop = backstop
         self.progress = progress
         self.cancel_mixes = cancel_mixes
-        self.resumption = Resumption(values, local)
+        self.resumption = Resumption(values, progress, local)
         self.lock = trio.Lock()
         """Serializes changes of the global and the live weights, so that the later one wins."""
         self.is_refused = False
@@ -62,10 +63,14 @@ class LiveWeights:
         state: ModelOuterState,
         pending: PendingContribution | None,
     ) -> None:
-        plan = self._plan(record, state, self.progress.if_live(pending))
-        included = pending or self._planner().merged_unseen(record)
+        own = None if pending is None else Included(pending, record.moved)
+        plan = self._plan(record, state, own if self.progress.if_live(pending) else None)
+        included = own or self._planner().merged_unseen(record)
         if plan is not None and plan.base is None and included is None:
             plan = self._plan_resumed(record, state) or plan
+        if plan is not None and plan.replaced and self._trainer.spec.is_custom:
+            # Replacing only a part needs the live weights, which a program may not show for a long time.
+            plan = AdoptionPlan(state, range(len(record.results)))
         if plan is not None:
             plan = replace(plan, reason=self._discard_reason(record))
             await self._trainer.between_steps(partial(self.rebase, plan, record_hash if pending else None))
@@ -76,13 +81,13 @@ class LiveWeights:
 
     def rebase(self, plan: AdoptionPlan, merge: bytes | None, /) -> None:
         """Apply ``plan`` on the training worker. ``merge`` is the record's hash if the plan may have been prepared."""
-        if plan.base is None:
-            self.progress.overwritten(plan.reason)
+        if plan.replaced:
+            self.progress.overwritten(plan.replaced, plan.reason)
         self._trainer.apply(plan.change(self._values.partitions, merge))
         self.cancel_mixes()
 
     def _plan(
-        self, record: MergeRecord, state: ModelOuterState, pending: PendingContribution | None
+        self, record: MergeRecord, state: ModelOuterState, pending: Included | None
     ) -> AdoptionPlan | None:
         """Return None if the live weights must stay as they are."""
         # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
@@ -99,13 +104,9 @@ class LiveWeights:
             return None
         if self.progress.has_detached_contribution:
             return None  # The merged contribution may be this process's.
-        plan, tokens = self.resumption.plan(self.progress.based_on, record, state) or (None, None)
-        if tokens is not None:
-            self.progress.merged_before_restart(tokens)
-        return plan
+        return self.resumption.plan(record, state)
 
     def _planner(self) -> AdoptionPlanner:
-        offered = self.progress.pending.get(self._global.head)
         return AdoptionPlanner(
             self._values,
             self._local,
@@ -113,7 +114,7 @@ class LiveWeights:
             head_record=self._global.record,
             head_state=self._global.state,
             based_on=self.progress.based_on,
-            offered=self.progress.if_live(offered),
+            offers=self.progress.live_offers(self._global.head),
             # During recovery, the checkpoint may already be based on the very merge that is adopted.
             keeps_progress=self._global.has_begun_adopting and not self.is_refused,
         )
@@ -128,16 +129,15 @@ class LiveWeights:
         return any(each.peer == self._local and at in rejected for at, each in enumerate(record.contributors))
 
     def can_prepare(self, record: MergeRecord) -> bool:
-        """Return whether ``record`` is an ordinary merge of the whole model that includes this node and others."""
-        pending, peers = (
-            self.progress.pending.get(record.parent),
-            {entry.peer for entry in record.contributors},
-        )
+        """Return whether ``record`` is an ordinary merge that includes this node and others."""
+        pending = self.progress.pending.get(record.parent)
+        peers = {entry.peer for entry in record.contributors}
         return (
             not self._trainer.is_paused
             and self._global.holds(record.parent)
             and pending is not None
-            and len(pending.sent) == len(record.updates) == len(record.results)
+            and bool(record.updates)
+            and all(partition in pending.sent for partition in record.moved)
             and peers > {self._local}
         )
 
@@ -145,9 +145,8 @@ class LiveWeights:
         """Compute the change to the live weights while the node waits for its disk, in case ``record`` is committed."""
         state = self._values.applied_state(record)
         if state is not None and self.can_prepare(record):
-            base = self._values.included_part(
-                self.progress.pending[record.parent], record, self._global.state
-            )
+            included = Included(self.progress.pending[record.parent], record.moved)
+            base = self._values.included_part(included, record, self._global.state)
             change = AdoptionPlan(state, record.moved, base).change(self._values.partitions, hash_of(record))
             await self._trainer.in_background(partial(self._trainer.prepare, change))
 
@@ -179,6 +178,5 @@ class LiveWeights:
     def checkpoint_base(self) -> bytes:
         """Return the merge that a checkpoint is based on if it is taken now. Call this on the training worker."""
         based_on = self.progress.based_on
-        if pending := self.progress.if_live(self.progress.pending.get(based_on)):
-            self.resumption.capture(based_on, pending, pending.first_token + pending.weight)
+        self.resumption.capture(based_on)
         return based_on

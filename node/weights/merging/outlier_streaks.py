@@ -14,10 +14,12 @@ from gossamer.common.limits import DEFAULT_LIMITS
 BY_CHANCE = frozenset({"opposed", "norm", "variance"})
 """The rejections that an honest contribution can get."""
 FORGIVEN_ROUNDS = 2
+"""For each shard, because the same unlucky steps are in all of them."""
 
 
 class OutlierStreaks:
-    def __init__(self) -> None:
+    def __init__(self, rotation: int = 1) -> None:
+        self._forgiven = FORGIVEN_ROUNDS * rotation
         self._rounds: Counter[str] = Counter()
         """For each member, the decided rounds in which this node has rejected it since it was last included."""
         self._rejected: set[str] = set()
@@ -27,7 +29,7 @@ class OutlierStreaks:
         if code not in BY_CHANCE:
             return code
         self._rejected.add(peer)
-        return code if self._rounds[peer] >= FORGIVEN_ROUNDS else "unusual"
+        return code if self._rounds[peer] >= self._forgiven else "unusual"
 
     def decided(self, contributors: Iterable[str]) -> None:
         if len(self._rounds) > DEFAULT_LIMITS.members_max:

@@ -1,57 +1,107 @@
 """Accounts for one node's training: which of its tokens are merged, discarded or still unmerged. No I/O.
 
-Tokens are settled in the order in which they were trained, so one count divides them::
+Every step changes all shards of the model, but a merge may cover only one. Each shard therefore has its own account.
+It settles tokens in the order in which they were trained, so one count divides them::
 
     0 .......................... settled ................................. trained
       merged or discarded                 unmerged: only in the live weights
 
-Always, ``trained == merged + discarded + unmerged``. A contribution covers the tokens that were unmerged when it was
-made. They stay unmerged until a merge that includes them is adopted, so a failed round loses and repeats none.
+In a shard, ``trained == merged + discarded + unmerged``. A contribution covers the tokens that were unmerged when it
+was made. They stay unmerged until a merge that includes them is adopted, so a failed round loses and repeats none.
 """
 
 from __future__ import annotations
 
 from collections import Counter
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Collection, Mapping, Sequence
+from dataclasses import dataclass, field, replace
 
 from torch import Tensor
 
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.status import DiscardReason
-from gossamer.node.weights.merging.values import PendingContribution
+from gossamer.node.weights.merging.values import Included, PendingContribution
 
 LEFT_OUT_MAX = 4
-"""Missed merges in a row before a node resets to the global weights, if the others may be refusing its own."""
+"""Missed merges of a shard in a row before a node resets its weights, if the others may be refusing them."""
+
+
+@dataclass(slots=True, eq=False)
+class ShardProgress:
+    number: int
+    partitions: Sequence[int]
+    settled: int
+    discarded: Counter[DiscardReason] = field(default_factory=Counter)
+    """Settled tokens that are not in the global weights. Only those of dropped branches outlast a restart."""
+    is_closed: bool = True
+    """False if the last contribution that was merged has left a compression error behind."""
+    merges_missed: int = 0
+    """The number of consecutive merges that have left out this node's contribution."""
+    left_out: set[bytes] = field(default_factory=set)
+    """The parents of the latest of those merges. An adoption that is retried counts once."""
+
+    @property
+    def merged(self) -> int:
+        return self.settled - self.discarded.total()
+
+    def discard(self, reason: DiscardReason, tokens: int) -> None:
+        # The training worker calls this too, so the counter that the status may be reading stays as it is.
+        self.discarded = self.discarded + Counter({reason: tokens})
+
+    def miss(self, parent: bytes) -> None:
+        if len(self.left_out) == LEFT_OUT_MAX and parent not in self.left_out:
+            self.left_out.clear()
+        self.merges_missed += 1
+        self.left_out.add(parent)
 
 
 class UnmergedProgress:
-    """``trained()`` returns the trainer's tokens. Only the methods of this class assign to its attributes."""
+    """The accounts of all shards. A token counts as merged only once it is in all of them.
 
-    def __init__(self, trained: Callable[[], int], *, based_on: bytes, settled: int) -> None:
+    ``trained()`` returns the trainer's tokens, and ``moved`` always lists the partitions of whole shards.
+    """
+
+    def __init__(
+        self,
+        trained: Callable[[], int],
+        *,
+        based_on: bytes,
+        shards: Sequence[Sequence[int]],
+        settled: Sequence[int],
+    ) -> None:
         self._trained = trained
         self.based_on = based_on
         """The merge that the live weights are based on."""
-        self.settled = settled
-        self.discarded: Counter[DiscardReason] = Counter()
-        """Settled tokens that are not in the global weights. Only those of dropped branches outlast a restart."""
-        self.is_closed = True
-        """False if the last contribution that was merged has left a compression error behind."""
-        self.merges_missed = 0
-        """The number of consecutive merges that have left out this node's contribution."""
-        self._left_out: set[bytes] = set()
-        """The parents of the latest of those merges. An adoption that is retried counts once."""
+        self.shards = [ShardProgress(number, each, settled[number]) for number, each in enumerate(shards)]
         self._pending: dict[bytes, PendingContribution] = {}
+        self._sent: dict[bytes, set[tuple[int, ...]]] = {}
+        """The partitions for which each round has received the pending contribution."""
         self._set_aside: tuple[PendingContribution, list[BlobRef]] | None = None
-        """A contribution for whichever round it is ready for, and its inputs."""
+        """A contribution for whichever rounds it is ready for, and its inputs. Merged shards are removed from it."""
         self._orphaned: dict[PendingContribution, DiscardReason | None] = {}
         """Pending contributions that the live weights no longer contain, so that a rebase must not subtract them.
         If their tokens count as discarded for now, the value is the reason.
         """
 
+    def _shards_in(self, moved: Collection[int]) -> list[ShardProgress]:
+        return [shard for shard in self.shards if shard.partitions[0] in moved]
+
+    @property
+    def settled(self) -> int:
+        return min(shard.settled for shard in self.shards)
+
     @property
     def merged(self) -> int:
-        return self.settled - self.discarded.total()
+        return min(shard.merged for shard in self.shards)
+
+    @property
+    def discarded(self) -> Counter[DiscardReason]:
+        """For each reason, the most tokens that any shard has lost."""
+        most: Counter[DiscardReason] = Counter()
+        for shard in self.shards:
+            most |= shard.discarded
+        return most
 
     @property
     def unmerged(self) -> int:
@@ -60,6 +110,32 @@ class UnmergedProgress:
     @property
     def has_unmerged_steps(self) -> bool:
         return self.unmerged > 0
+
+    @property
+    def is_closed(self) -> bool:
+        return all(shard.is_closed for shard in self.shards)
+
+    @property
+    def merges_missed(self) -> int:
+        return max(shard.merges_missed for shard in self.shards)
+
+    # --- weights ----------------------------------------------------------------------------------------------
+
+    def weight_of(self, pending: PendingContribution, moved: Collection[int]) -> int:
+        """Return the tokens that ``pending`` claims in a merge of ``moved``. Without any, it has the weight 1."""
+        return max(
+            1, sum(self._claimed(shard, pending.tokens[shard.number]) for shard in self._shards_in(moved))
+        )
+
+    @property
+    def settled_weight(self) -> int:
+        """What contributions of all settled tokens weigh together."""
+        return sum(self._claimed(shard, range(shard.settled)) for shard in self.shards)
+
+    def _claimed(self, shard: ShardProgress, tokens: range) -> int:
+        """Each of S shards claims every S-th token, so that the weights in a chain add up to the tokens trained."""
+        rotation = len(self.shards)
+        return (tokens.stop + shard.number) // rotation - (tokens.start + shard.number) // rotation
 
     # --- contributions ----------------------------------------------------------------------------------------
 
@@ -71,6 +147,10 @@ class UnmergedProgress:
     @property
     def inputs_set_aside(self) -> list[BlobRef] | None:
         return None if self._set_aside is None else self._set_aside[1]
+
+    @property
+    def is_set_aside_spent(self) -> bool:
+        return self._set_aside is not None and not self._set_aside[0].sent
 
     @property
     def has_detached_contribution(self) -> bool:
@@ -88,13 +168,23 @@ class UnmergedProgress:
         *,
         is_final: bool = False,
     ) -> PendingContribution:
-        """Return a contribution of the unmerged tokens. Without any, it has the weight 1."""
-        return PendingContribution(
-            snapshot, max(1, self.unmerged), is_final, precision, first_token=self.settled
-        )
+        """Return a contribution of the unmerged tokens. It has at least one, because no weight can be 0."""
+        trained = self._trained()
+        tokens = tuple(range(shard.settled, max(trained, shard.settled + 1)) for shard in self.shards)
+        return PendingContribution(snapshot, tokens, is_final, precision)
 
     def offer(self, parent: bytes, pending: PendingContribution) -> None:
         self._pending[parent] = pending
+
+    def sent(self, parent: bytes, moved: Sequence[int]) -> None:
+        self._sent.setdefault(parent, set()).add(tuple(moved))
+
+    def live_offers(self, parent: bytes) -> list[tuple[Included, int]]:
+        """Return each form in which the live weights were sent to a round, and its weight."""
+        if (pending := self.if_live(self._pending.get(parent))) is None:
+            return []
+        forms = sorted(self._sent.get(parent, ()))
+        return [(Included(pending, moved), self.weight_of(pending, moved)) for moved in forms]
 
     def withdraw(self, parent: bytes) -> None:
         """Forget a contribution that was never sent, and so cannot be left out."""
@@ -111,68 +201,90 @@ class UnmergedProgress:
         self._set_aside = None
 
     def request_closing(self) -> None:
-        self.is_closed = False
+        for shard in self.shards:
+            shard.is_closed = False
 
     def close(self) -> None:
         """Note that no further merge is worth waiting for, even if a compression error remains."""
-        self.is_closed = True
+        for shard in self.shards:
+            shard.is_closed = True
 
     # --- merges -----------------------------------------------------------------------------------------------
 
-    def left_out(self, parent: bytes) -> bool:
+    def left_out(self, parent: bytes, moved: Collection[int]) -> bool:
         """Count a merge that lacks the pending contribution. Return True for every ``LEFT_OUT_MAX``-th in a row."""
-        if len(self._left_out) == LEFT_OUT_MAX and parent not in self._left_out:
-            self._left_out.clear()
-        self.merges_missed += 1
-        self._left_out.add(parent)
-        return len(self._left_out) == LEFT_OUT_MAX
+        shards = self._shards_in(moved)
+        for shard in shards:
+            shard.miss(parent)
+        return any(len(shard.left_out) == LEFT_OUT_MAX for shard in shards)
 
-    def not_left_out(self, *, contributed: bool) -> None:
-        self._left_out.clear()
-        if contributed:
-            self.merges_missed = 0
+    def not_left_out(self, moved: Collection[int], *, contributed: bool) -> None:
+        for shard in self._shards_in(moved):
+            shard.left_out.clear()
+            if contributed:
+                shard.merges_missed = 0
 
-    def overwritten(self, reason: DiscardReason) -> None:
-        """Discard the unmerged tokens, because global weights replace the live weights."""
-        tokens = self.unmerged
-        self._count(reason, max(0, tokens))
-        self.settled, self._set_aside = self.settled + tokens, None
+    def overwritten(self, moved: Collection[int], reason: DiscardReason) -> None:
+        """Discard the unmerged tokens of ``moved``, because global weights replace the live weights there."""
+        trained = self._trained()
+        for shard in self._shards_in(moved):
+            shard.discard(reason, max(0, trained - shard.settled))
+            shard.settled = trained
+        self._set_aside = None
         self._orphaned = {each: self._orphaned.get(each) or reason for each in list(self._pending.values())}
 
-    def rebased(
-        self, merge: bytes, included: PendingContribution | None = None, *, is_rejected: bool = False
-    ) -> None:
+    def rebased(self, merge: bytes, included: Included | None = None, *, is_rejected: bool = False) -> None:
         """Note that the live weights are based on ``merge``, which has averaged or rejected ``included``."""
         self.based_on = merge
         if included is None:
             return
-        self.is_closed = included.precision != Precision.USUAL
-        end = min(included.first_token + included.weight, self._trained())
-        if reason := self._orphaned.get(included):
-            self._count(reason, included.first_token - min(end, self.settled))
-        if is_rejected:
-            self._count("rejected", end - included.first_token)
-        self.settled = max(self.settled, end)
+        pending = included.pending
+        for shard in self._shards_in(included.moved):
+            tokens = pending.tokens[shard.number]
+            end = min(tokens.stop, self._trained())
+            if reason := self._orphaned.get(pending):
+                shard.discard(reason, tokens.start - min(end, shard.settled))
+            if is_rejected:
+                shard.discard("rejected", end - tokens.start)
+            shard.settled = max(shard.settled, end)
+            shard.is_closed = pending.precision != Precision.USUAL
+        self._spend_set_aside(included.moved)
+
+    def _spend_set_aside(self, moved: Collection[int]) -> None:
+        if self._set_aside is None:
+            return
+        pending, inputs = self._set_aside
+        tokens = list(pending.tokens)
+        for shard in self._shards_in(moved):
+            tokens[shard.number] = range(shard.settled, shard.settled)
+        rest = {partition: values for partition, values in pending.sent.items() if partition not in moved}
+        self._set_aside = replace(pending, tokens=tuple(tokens), sent=rest), inputs
 
     def rounds_ended(self) -> None:
         self._pending.clear()
+        self._sent.clear()
         self._orphaned = {}
 
     def branch_dropped(self, tokens: int) -> None:
         """Count merged tokens as discarded."""
-        self._count("branch", tokens)
-
-    def _count(self, reason: DiscardReason, tokens: int) -> None:
-        # The training worker calls this too, so the counter that the status may be reading stays as it is.
-        self.discarded = self.discarded + Counter({reason: tokens})
+        for shard in self.shards:
+            shard.discard("branch", tokens)
 
     # --- restarts ---------------------------------------------------------------------------------------------
 
-    def merged_before_restart(self, tokens: int) -> None:
-        """Note that an earlier process has contributed the first ``tokens``."""
-        self.settled = min(tokens, self._trained())
+    def merged_before_restart(self, moved: Collection[int], tokens: int) -> None:
+        """Note that an earlier process has contributed the first ``tokens`` to ``moved``."""
+        for shard in self._shards_in(moved):
+            shard.settled = min(tokens, self._trained())
+
+    def claimed_before_restart(self, moved: Collection[int], weight: int) -> None:
+        """Like ``merged_before_restart``, for the next contribution in the chain, of which only the weight is known."""
+        shards = self._shards_in(moved)
+        total = sum(shard.settled for shard in shards) + weight * len(self.shards)
+        self.merged_before_restart(moved, total // len(shards))
 
     def trainer_replaced(self, based_on: bytes) -> None:
         """Note that a new trainer has resumed a checkpoint, which may predate the pending contributions."""
-        self.based_on, self._set_aside = based_on, None
+        self.based_on = based_on
+        self._set_aside = None
         self._orphaned = {each: self._orphaned.get(each) for each in self._pending.values()}

@@ -20,7 +20,7 @@ class RecoveryState:
 
     def __init__(self, store: BlobStore, shape: MergeShape) -> None:
         self._store = store
-        self._usual_bytes = sum(shape.updates)
+        self._usual_bytes = shape.updates
         self.every = written_every(shape)
         self._newest = b""
         """Hash of the newest recoverable record."""
@@ -36,8 +36,7 @@ class RecoveryState:
         """Make the stored results of ``record`` recoverable. Raises BlobMissing, StoreFull or OSError."""
         if self.can_recover(record_hash):
             return
-        follows = self.can_recover(record.parent) and len(record.updates) == len(record.results)
-        follows &= sum(ref.size for ref in record.updates) <= self._usual_bytes
+        follows = self.can_recover(record.parent) and self._has_usual_updates(record)
         if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)
             self._since += 1
@@ -48,10 +47,15 @@ class RecoveryState:
             await self._pin(record.results)
         self._newest = record_hash
 
+    def _has_usual_updates(self, record: MergeRecord) -> bool:
+        sizes = [ref.size for ref in record.updates]
+        return bool(sizes) and sum(sizes) <= sum(self._usual_bytes[partition] for partition in record.moved)
+
     async def _pin(self, refs: Sequence[BlobRef]) -> None:
         if self.every == 1:
             return  # The newest results are pinned anyway.
-        before, self._serial = f"lasting/{self._serial}", self._serial + 1
+        before = f"lasting/{self._serial}"
+        self._serial += 1
         for ref in refs:
             self._store.pin(ref, f"lasting/{self._serial}")
         self._pinned = refs

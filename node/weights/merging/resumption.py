@@ -2,11 +2,13 @@
 
 They are the checkpoint's weights minus the merge that it is based on, and minus the contribution that was pending, if
 the swarm has merged that since. The store still has that merge, and the contribution is saved with the checkpoint.
+Each shard is decided separately, because the merges since may have covered only some.
 """
 
 from __future__ import annotations
 
 import contextlib
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 import msgspec
@@ -14,25 +16,34 @@ from torch import Tensor
 
 from gossamer.common.size_policy import SAVED_CONTRIBUTION_BYTES_MAX
 from gossamer.gossip.disk import Disk
-from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.merge.rules.record import record_hash
-from gossamer.gossip.merge.rules.work import work_of
 from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.weights.merging.adoption import AdoptionPlan, carry_over, continues
-from gossamer.node.weights.merging.values import MergeValues, PendingContribution
+from gossamer.node.weights.merging.adoption import AdoptionPlan, continues, merged_tokens
+from gossamer.node.weights.merging.progress import UnmergedProgress
+from gossamer.node.weights.merging.values import Included, MergeValues, PendingContribution
+from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.state import ModelOuterState
 
 
-class SavedContribution(msgspec.Struct, frozen=True):
+class SavedContribution(msgspec.Struct, frozen=True, omit_defaults=True):
     parent: bytes
     weight: int
     tokens: int
     """The trainer's tokens when it contributed."""
     inputs: list[bytes]
+    first_partition: int = 0
 
+    @property
+    def moved(self) -> list[int]:
+        return list(range(self.first_partition, self.first_partition + len(self.inputs)))
+
+
+OwnMerge = tuple[list[int], int]
+"""The partitions and the weight of a contribution that was merged."""
 
 _FILE = StoredFile("merges/contribution", SavedContribution, SEALED_CBOR)
 
@@ -43,10 +54,13 @@ class Origin:
 
     record: MergeRecord
     state: ModelOuterState
+    find: Callable[[bytes], CommittedRecord | None]
+    """Looks up the later records by hash."""
 
 
 class Resumption:
-    def __init__(self, values: MergeValues, local: str) -> None:
+    def __init__(self, values: MergeValues, progress: UnmergedProgress, local: str) -> None:
+        self._progress = progress
         self._values = values
         self._local = local
         self.origin: Origin | None = None
@@ -57,20 +71,29 @@ class Resumption:
         self._unsaved: SavedContribution | None = None
         self._saved_parent = b""
 
-    def capture(self, parent: bytes, pending: PendingContribution, tokens: int) -> None:
-        """Note the contribution that a checkpoint contains. Call this on the training worker."""
-        parts = [values.data for _, values in sorted(pending.sent.items())]
-        size = self._values.size.scale.up(sum(map(len, parts)))
-        fits = len(parts) == len(self._values.partitions) and size <= SAVED_CONTRIBUTION_BYTES_MAX
-        if fits and self._values.recipe.combines_branches and parent != self._saved_parent:
-            self._unsaved = SavedContribution(parent, pending.weight, tokens, list(map(bytes, parts)))
+    def capture(self, parent: bytes) -> None:
+        """Note the contribution to the round after ``parent``, for a checkpoint. Call this on the training worker."""
+        pending = self._progress.if_live(self._progress.pending.get(parent))
+        if pending is None or parent == self._saved_parent or not self._values.recipe.combines_branches:
+            return
+        sent = dict(pending.sent)
+        offers = self._progress.live_offers(parent)
+        moved = offers[0][0].moved if offers else range(len(self._values.partitions))
+        parts = [sent[partition].data for partition in moved if partition in sent]
+        if (
+            len(parts) == len(moved)
+            and self._values.size.scale.up(sum(map(len, parts))) <= SAVED_CONTRIBUTION_BYTES_MAX
+        ):
+            weight = self._progress.weight_of(pending, moved)
+            tokens = min(each.stop for each in pending.tokens)
+            self._unsaved = SavedContribution(parent, weight, tokens, list(map(bytes, parts)), moved[0])
 
     async def save(self, disk: Disk) -> None:
-        contribution, self._unsaved = self._unsaved, None
+        contribution = self._unsaved
+        self._unsaved = None
         if contribution is not None:
-            with contextlib.suppress(
-                OSError
-            ):  # Checkpoints report a full disk, and the next one tries again.
+            # Checkpoints report a full disk, and the next one tries again.
+            with contextlib.suppress(OSError):
                 await _FILE.write(disk, contribution)
                 self._saved_parent = contribution.parent
 
@@ -85,33 +108,62 @@ class Resumption:
             with contextlib.suppress(WeightsUnavailable):  # The trainer has died, and is being replaced.
                 self._resumed = await trainer.between_steps(trainer.copy), trainer.tokens
 
-    def plan(
-        self, based_on: bytes, record: MergeRecord, state: ModelOuterState
-    ) -> tuple[AdoptionPlan, int | None] | None:
-        """Plan the move to ``state``, the results of ``record``, or return None if the unmerged steps are unknown.
+    def plan(self, record: MergeRecord, state: ModelOuterState) -> AdoptionPlan | None:
+        """Plan the move to ``state``, the results of ``record``, and count an earlier process's steps as merged.
 
-        Also returns the trainer's tokens that are merged, if ``record`` changes that.
+        Returns None if the unmerged steps are unknown in all shards.
         """
-        origin, saved, everything = self.origin, self._inherited, range(len(record.results))
-        if origin is None or record_hash(origin.record) != based_on or not continues(origin.record, record):
+        origin = self.origin
+        if origin is None or record_hash(origin.record) != self._progress.based_on:
             return None
-        if not (merged := self._merged_tokens(origin.record, record)):
-            return carry_over(state, origin.state, everything), None
-        if saved is not None and merged == saved.weight:
-            weights, tokens = None, saved.tokens
-            sent = {at: self._values.read_update(at, data) for at, data in enumerate(saved.inputs)}
-        elif self._resumed is not None:
-            (weights, tokens), sent = self._resumed, {}
-        else:
+        if not continues(origin.record, record) or (own := self._own_merges(origin, record)) is None:
             return None
-        pending = PendingContribution(weights, merged, is_final=False, precision=Precision.USUAL, sent=sent)
-        base = self._values.included_part(pending, record, origin.state)
-        return AdoptionPlan(state, everything, base), tokens
+        merged = {partition for moved, _ in own for partition in moved}
+        sent = self._settle_inherited(own)
+        unknown = merged.difference(sent)
+        weights = None
+        if self._resumed is not None:
+            weights, tokens = self._resumed
+            self._progress.merged_before_restart(unknown, tokens)
+            unknown = set()
+        if len(unknown) == len(record.results):
+            return None
+        pending = PendingContribution(weights, (), is_final=False, precision=Precision.USUAL, sent=sent)
+        base = self._values.included_part(Included(pending, sorted(merged)), record, origin.state)
+        return AdoptionPlan(state, range(len(record.results)), base, unknown=unknown)
 
-    def _merged_tokens(self, before: MergeRecord, after: MergeRecord) -> int:
-        if after.parent == record_hash(before) and not after.combines:
-            return sum(each.weight for each in after.contributors if each.peer == self._local)
-        return work_of(after.work or (), self._local).tokens - work_of(before.work or (), self._local).tokens
+    def _settle_inherited(self, own: Sequence[OwnMerge]) -> dict[int, EncodedValues]:
+        """Return the saved contribution in the partitions where it is the only one merged, and count it there."""
+        saved = self._inherited
+        if saved is None or not own or own[0] != (saved.moved, saved.weight):
+            return {}
+        later = {partition for moved, _ in own[1:] for partition in moved}
+        inputs = zip(saved.moved, saved.inputs, strict=True)
+        sent = {at: self._values.read_update(at, data) for at, data in inputs if at not in later}
+        self._progress.merged_before_restart(sent, saved.tokens)
+        return sent
+
+    def _own_merges(self, origin: Origin, last: MergeRecord) -> list[OwnMerge] | None:
+        """Return this node's contributions from ``origin`` to ``last``, oldest first, or None if they are unknown."""
+        own: list[OwnMerge] = []
+        record = last
+        while not record.combines:
+            own += [(each.moved, each.weight) for each in record.contributors if each.peer == self._local]
+            if record.parent == record_hash(origin.record):
+                return own[::-1]
+            if (parent := origin.find(record.parent)) is None:
+                break
+            record = parent.record
+        return self._merges_of(merged_tokens(origin.record, last, self._local))
+
+    def _merges_of(self, tokens: int) -> list[OwnMerge] | None:
+        """Infer the contributions from their total weight, where their records are gone."""
+        if not tokens:
+            return []
+        if self._inherited is not None and self._inherited.weight == tokens:
+            return [(self._inherited.moved, tokens)]
+        shard, *others = self._values.shape.shards
+        return None if others else [(list(shard), tokens)]
 
     def end(self) -> None:
         self.origin = self._inherited = self._resumed = None

@@ -23,14 +23,16 @@ from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, updates_retai
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.weights.merging.recovery import RecoveryState
 from gossamer.node.weights.merging.values import MergeValues
-from gossamer.node.write_sizes import WRITTEN_EVERY_MAX
+from gossamer.node.write_sizes import replayed_max
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 
 MERGES_RETAINED = 3
-"""Merges whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
-FREQUENT_MERGES_RETAINED, FREQUENT_RESULTS_BYTES = 6, 64 << 20
-"""The limits if merges are frequent. A newcomer needs a second or two to learn of a merge and ask for its results."""
+"""Rotations whose results stay pinned for members that are catching up. Updates are smaller and stay longer."""
+FREQUENT_MERGES_RETAINED = 6
+"""The limit if merges are frequent. A newcomer needs a second or two to learn of a merge and ask for its results."""
+FREQUENT_RESULTS_BYTES = 64 << 20
+"""Limit on the size of those results, most of which are only in memory."""
 READ_QUOTA_SHARE = 1 / 8
 """The share of the quota for old results that peers are still fetching. By default, that exceeds a whole state."""
 READ_STATES_MAX = 8
@@ -113,10 +115,10 @@ class ResultRetention:
             (self._pin(f"anchor/{record_hash.hex()}", record.results), record.results)
         )
         self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", [*record.updates, *inputs]))
-        retained = self._results_retained()
+        retained = 1 + (self._results_retained() - 1) * self._values.shape.rotation
         while len(self._pinned_results) > retained:
             await self.release_results(*self._pinned_results.popleft())
-        while len(self._pinned_updates) > UPDATES_RETAINED and (
+        while len(self._pinned_updates) > UPDATES_RETAINED * self._values.shape.rotation and (
             len(self._pinned_updates) > updates_retained(self._values.shape)
             or not self._store.has_spare_capacity()
         ):
@@ -128,7 +130,7 @@ class ResultRetention:
         return owner
 
     def _results_retained(self) -> int:
-        """Return the number of newest merges whose results stay pinned. Unwritten results occupy memory."""
+        """Return how many results of each partition stay pinned. Unwritten results occupy memory."""
         shape = self._values.shape
         if shape.is_frequent and self._store.has_spare_capacity():
             return max(1, min(FREQUENT_RESULTS_BYTES // sum(shape.states), FREQUENT_MERGES_RETAINED))
@@ -215,7 +217,11 @@ class ResultRetention:
         records: list[MergeRecord] = []
         before: MergeRecord | None = record
         while before is not None and not self._holds(before.results):
-            if len(records) == WRITTEN_EVERY_MAX or not before.updates or not self._holds(before.updates):
+            if (
+                len(records) == replayed_max(self._values.shape)
+                or not before.updates
+                or not self._holds(before.updates)
+            ):
                 return
             records.append(before)
             committed = find(before.parent)
@@ -227,16 +233,19 @@ class ResultRetention:
 
     async def _replay(self, base: ModelOuterState | None, records: Sequence[MergeRecord]) -> None:
         """Apply the updates of ``records`` in order, and retain only the last results."""
+        computed: dict[int, BlobRef] = {}
         for index, record in enumerate(records):
             if base is None:
                 return
             for partition, update in zip(record.moved, record.updates, strict=True):
                 reference = partial(self._values.measure_global, base, partition)
-                await self._values.apply(base, partition, update, reference, warming_up=False)
+                computed[partition] = await self._values.apply(
+                    base, partition, update, reference, warming_up=False
+                )
             if index + 1 < len(records):
                 base = await self.state_after(record)
-                for ref in record.results:
-                    self._store.pin(ref, "worked-out")
+                for partition in sorted(computed.keys() & records[index + 1].moved):
+                    self._store.pin(computed[partition], "worked-out")
                 await self.release("worked-out")
 
     async def state_after(self, record: MergeRecord | None) -> ModelOuterState | None:

@@ -87,8 +87,7 @@ class SlowLink:
 
     def _needed_bytes_per_s(self) -> float:
         """Holders merge less often while they serve this node, so the swarm's usual interval counts if it is known."""
-        shape = self._host.shape
-        size = sum(shape.updates or shape.weights) / max(1, len(shape.turns))
+        size = self._host.shape.merge_bytes
         if interval_s := self._pace.usual_interval_s():
             return size / interval_s
         first, *_, last = self._samples

@@ -85,7 +85,9 @@ class PartitionSums:
         own, warming_up = self._result_reference(parent, partition)
         await self._values.check(partition, ref, own, warming_up=warming_up)
 
-    async def may_be_refused(self, pending: PendingContribution, *, is_suspected: bool) -> bool:
+    async def may_be_refused(
+        self, pending: PendingContribution, moved: Sequence[int], *, is_suspected: bool
+    ) -> bool:
         """Return whether owners may be leaving out ``pending`` for its values, and not just because it is late.
 
         In a robust run they refuse only implausible weights, which this node can check itself.
@@ -94,7 +96,7 @@ class PartitionSums:
         if not self._values.shape.rules.robust or self._global.state is None:
             return is_suspected
         return await self._values.is_implausible(
-            pending, self._global.state, warming_up=self._is_warming_up()
+            pending, self._global.state, moved, warming_up=self._is_warming_up()
         )
 
     def _reference_weights(self, parent: bytes, partition: int) -> ReferenceWeights:

@@ -14,12 +14,13 @@ from typing import Any
 import structlog
 import torch
 import trio
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.paxos.waiting import alone_wait_text
-from gossamer.gossip.merge.rules.record import has_sums, included_members, tokens_of
+from gossamer.gossip.merge.rules.record import has_sums, included_members
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.home.config import MeasuredLoss
@@ -33,7 +34,7 @@ from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.weights.merging.host import Adoption, NodeMergeHost
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule, Train
-from gossamer.training.outer.averaging import weights_hash
+from gossamer.training.outer.model_hash import ModelHasher
 
 log = structlog.get_logger()
 
@@ -78,6 +79,7 @@ class MergeTracker:
         self.count = 0
         """Merges adopted since the start, including a recovered one."""
         self._log = MergeLog(host.values.recipe)
+        self._hasher = ModelHasher(trainer.spec)
         self._is_saved = True
         self.stored = b""
         """The last adopted merge whose results are on disk."""
@@ -184,21 +186,25 @@ class MergeTracker:
         if checkpoint is not None:
             host.progress.rebased(checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis))
         if host.progress.based_on != saved:
-            host.progress.merged_before_restart(self._tokens_merged_after(saved))
+            self._settle_merges_after(saved)
 
-    def _tokens_merged_after(self, saved: bytes) -> int:
-        """Return the merged tokens of a checkpoint that is based on another merge than the ``saved`` one.
+    def _settle_merges_after(self, saved: bytes) -> None:
+        """Count the merged tokens of a checkpoint that is based on another merge than the ``saved`` one.
 
         All of its tokens count as merged, unless ordinary merges lead from one to the other.
         """
-        host, records, digest = self._host, [], self._host.progress.based_on
+        progress = self._host.progress
+        digest = progress.based_on
+        own = []
         while digest != saved:
             committed = self._merger.chain.get(digest)
             if committed is None or not has_sums(committed.record):
-                return self._trainer.tokens
-            records.append(committed)
+                progress.merged_before_restart(range(self._host.shape.partitions), self._trainer.tokens)
+                return
+            own += [each for each in committed.record.contributors if each.peer == self._host.local]
             digest = committed.record.parent
-        return host.progress.settled + tokens_of(host.local, records)
+        for contribution in reversed(own):
+            progress.claimed_before_restart(contribution.moved, contribution.weight)
 
     async def _log_waits(self) -> None:
         """A wait may last for half an hour, so each reminder comes twice as late."""
@@ -276,9 +282,13 @@ class MergeTracker:
         The checkpoint comes first. A crash in between then repeats the adoption instead of skipping it.
         """
         if self.last is not None and self.last.record == head.hex():
-            known = self._memory.state.tokens_at_last_merge == self._host.progress.settled
+            settled = tuple(shard.settled for shard in self._host.progress.shards)
+            known = self._memory.state.settled_tokens(len(settled)) == settled
             if not (self._is_saved and known and self._is_saved_merge(head)):
-                await self._save(tokens_at_last_merge=self._host.progress.settled, last_merge=self.last)
+                by_shard = settled if len(set(settled)) > 1 else UNSET
+                await self._save(
+                    tokens_at_last_merge=min(settled), tokens_by_shard=by_shard, last_merge=self.last
+                )
 
     def _is_saved_merge(self, record_hash: bytes) -> bool:
         """Return whether this merge is the saved one: it was reported, and a checkpoint is based on it."""
@@ -297,7 +307,7 @@ class MergeTracker:
         """Build the report of a merge. Losses are measured only after training ends, because that would delay it."""
         contributors = included_members(adoption.record)
         weights = await self._trainer.in_background(
-            lambda: weights_hash(*adoption.state.weights_by_partition())
+            lambda: self._hasher.digest(adoption.state.weights_by_partition(), adoption.record.results)
         )
         return MergeReport(
             record=adoption.record_hash.hex(),

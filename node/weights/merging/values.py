@@ -10,6 +10,7 @@ import math
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
+from typing import NamedTuple
 
 from blake3 import blake3
 from msgspec import UNSET
@@ -68,8 +69,10 @@ OriginReader = Callable[[int, slice], RebaseOrigin]
 ReferenceWeights = Callable[[], MeasuredValues]
 """Measures this node's weights in one partition, on the background worker, to check other members' values against."""
 
-STATES_AT_ONCE, UPDATES_AT_ONCE = 2.25, 3
-"""Volatile store capacity, in models: the old and new state; the sent, received and averaged pseudo-gradients."""
+STATES_AT_ONCE = 2.25
+"""The volatile store holds the old and the new state, with some room for a failed attempt."""
+UPDATES_AT_ONCE = 3
+"""It also holds the sent, the received and the averaged pseudo-gradients."""
 MEMORY_BYTES_PER_VALUE = 11
 """The buffer pool's budget. It fits the state, one partition of the next state, and compressed pseudo-gradients."""
 VALIDATED_MAX = 256
@@ -80,11 +83,12 @@ CACHED_SUMS_MAX = 4
 
 @dataclass(frozen=True, slots=True, eq=False)
 class PendingContribution:
-    """This node's contribution to one round. ``weight`` is the number of tokens trained since the last merge."""
+    """This node's contribution to one round. Calls may ask for one shard of it, or for all."""
 
     values: Tensor | None
     """The snapshot of the weights. None if there is none, and ``sent`` alone records what was contributed."""
-    weight: int
+    tokens: tuple[range, ...]
+    """For each shard, the tokens that were trained since it was last merged."""
     is_final: bool
     """True if this node has taken its last step."""
     precision: Precision
@@ -92,8 +96,13 @@ class PendingContribution:
     """The pseudo-gradient as sent, for each partition that was compressed lossily or has no snapshot."""
     measured: dict[int, MeasuredValues] = field(default_factory=dict)
     """Without a snapshot, the statistics of the weights that each partition was encoded from."""
-    first_token: int = 0
-    """The number of this node's tokens before those that it covers."""
+
+
+class Included(NamedTuple):
+    """The partitions of a contribution that a merge has averaged."""
+
+    pending: PendingContribution
+    moved: Sequence[int]
 
 
 @dataclass(frozen=True, slots=True, eq=False)
@@ -125,7 +134,7 @@ class MergeValues:
         self._trainer = trainer
         self._store = store
         self._reputation = reputation
-        self._streaks = OutlierStreaks()
+        self._streaks = OutlierStreaks(len(self.partitions.shards))
         self._updates = recipe.outer.optimizer
         self.size = trainer.size
         raise_memory_budget(MEMORY_BYTES_PER_VALUE * trainer.layout.total)
@@ -159,7 +168,8 @@ class MergeValues:
 
         The global weights of ``state`` stand in for those of a user's program or of a dead trainer.
         """
-        at, spans = self.partitions.slice_of(partition), self.partitions.spans(partition)
+        at = self.partitions.slice_of(partition)
+        spans = self.partitions.spans(partition)
         if pending is not None and pending.values is not None:
             return MeasuredValues.of(pending.values[at], spans)
         if pending is not None and partition in pending.measured:
@@ -177,7 +187,7 @@ class MergeValues:
         return MeasuredValues.of(state.partition(partition).global_weights, self.partitions.spans(partition))
 
     async def is_implausible(
-        self, pending: PendingContribution, state: ModelOuterState, *, warming_up: bool
+        self, pending: PendingContribution, state: ModelOuterState, moved: Sequence[int], *, warming_up: bool
     ) -> bool:
         """Return whether the weights behind ``pending`` are so far from ``state`` that owners would refuse them."""
 
@@ -185,7 +195,7 @@ class MergeValues:
             moments = self.reference(pending, state, partition).moments
             return bool(self.measure_global(state, partition).check_moments(moments, warming_up=warming_up))
 
-        return await self._trainer.in_background(lambda: any(map(fails, range(len(self.partitions)))))
+        return await self._trainer.in_background(lambda: any(map(fails, moved)))
 
     async def offer(
         self, base: ModelOuterState | None, pending: PendingContribution, moved: Sequence[int], owner: str
@@ -200,7 +210,10 @@ class MergeValues:
                 return [self._store.blob_of(pending.sent[partition].data) for partition in moved]
             for partition in moved:
                 self._residuals[partition].prefetch()
-            parts = self._trainer.use_weights(encode) if pending.values is None else encode(pending.values)
+            if pending.values is None:
+                parts = self._trainer.use_weights(encode, self.partitions.span_of(moved))
+            else:
+                parts = encode(pending.values)
             return list(map(self._store.blob_of, parts))
 
         blobs = await self._trainer.in_background(encode_and_hash)
@@ -233,16 +246,19 @@ class MergeValues:
         return self.recipe.outer.averaging(holds_buffers=self.partitions.holds_buffers(partition))
 
     def included_part(
-        self, pending: PendingContribution, record: MergeRecord, before: ModelOuterState | None
+        self, included: Included, record: MergeRecord, before: ModelOuterState | None
     ) -> OriginReader:
         """Return the part of the snapshot that ``record`` includes, as the base for rebasing.
 
         ``before`` is the state that the pseudo-gradient was computed from. The compression error is excluded,
         so it stays in the live weights, unless no later merge could carry it.
         """
+        pending = included.pending
         sent = {} if pending.is_final and record.point >= self.recipe.points else pending.sent
 
         def part(partition: int, at: slice) -> RebaseOrigin:
+            if before is not None and partition not in included.moved:
+                return before.partition(partition).global_weights[at]
             if before is None or partition not in sent:
                 assert pending.values is not None
                 return self.partitions.cut(pending.values, partition)[at]
@@ -264,7 +280,8 @@ class MergeValues:
             lambda: self._compute_sum(base, inputs, payloads), cost_s=costs.mix_s + costs.copy_s
         )
         if isinstance(outcome, InputFault):
-            peer, refused = peers[outcome.index], outcome.rejection
+            peer = peers[outcome.index]
+            refused = outcome.rejection
             offence = self._streaks.offence(peer, refused.code) if self.recipe.adaptive else refused.code
             self._reputation.penalize(peer, offence, refused.text)
             raise InputRefused(peer, refused.text)
@@ -289,9 +306,8 @@ class MergeValues:
         """Return whether a sum includes this owner's earlier compression error, and leaves its own behind."""
         is_alone = [ref.size for _, ref, _ in inputs.blobs] == [self.shape.updates[inputs.partition]]
         if is_alone and self._trainer.spec.is_custom:
-            return (
-                False  # A program that trains alone keeps its exact weights, which hold this error already.
-            )
+            # A program that trains alone keeps its exact weights, which hold this error already.
+            return False
         return self.recipe.error_feedback and not self._optimizer(inputs.partition).codec.lossless
 
     def _remember_sum(self, partition: int, update: BlobRef, total: PartitionSum) -> None:
@@ -336,7 +352,8 @@ class MergeValues:
         residual: Tensor | None,
     ) -> tuple[PartitionSum, Verdict]:
         """Raises ValueError if a payload is invalid."""
-        codec, count = self._optimizer(partition).codec, self.partitions.size(partition)
+        codec = self._optimizer(partition).codec
+        count = self.partitions.size(partition)
         average = self.average_robustly(
             partition, blobs, trust, [read_values(codec, data, count) for data in payloads]
         )
@@ -397,7 +414,8 @@ class MergeValues:
     def _outer_step(
         self, base: ModelOuterState, partition: int, update: Data, reference: MeasuredValues, warming_up: bool
     ) -> _Applied:
-        optimizer, before = self._optimizer(partition), base.partition(partition)
+        optimizer = self._optimizer(partition)
+        before = base.partition(partition)
         builder = self._store.blob_builder(self.recipe.outer.state_bytes(len(before.global_weights)))
         step = apply_update(optimizer, before, update, reference, warming_up=warming_up, on_block=builder.add)
         if isinstance(step, RejectedValues):

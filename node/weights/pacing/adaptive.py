@@ -504,7 +504,9 @@ class AdaptivePace:
             if self._would_miss_end(swarm):
                 await self._wait_until(self._is_finished, timeout_s=step_s + IDLE_WAIT_S)
             else:
-                await self._wait_until(lambda: merger.step.has_contributed, timeout_s=step_s)
+                await self._wait_until(
+                    lambda: merger.step.has_contributed, timeout_s=self._shape.rotation * step_s
+                )
         finally:
             self._is_between_steps = False
 

@@ -59,7 +59,7 @@ class MergeTraffic(NamedTuple):
         ``seeded_readers`` of the members get its sums from a seeder instead.
         """
         owners = min(owners or members, members)
-        turns = max(1, len(shape.turns)) if precision == Precision.USUAL else 1
+        turns = shape.rotation if precision == Precision.USUAL else 1
         share = sum(shape.updates_at(precision) or shape.weights) / turns / owners
         copies = shape.rules.replicas * (owners - 1) + members - 1 - seeded_readers
         return cls(copies * share, (members - 1) * OVERHEAD_BYTES_PER_PEER)

@@ -31,7 +31,7 @@ class Uplinks:
 
     def seeded_share(self, shape: MergeShape) -> float:
         """Return the share of the partitions that is expected to have a seeder."""
-        if not is_seeded(shape, sum(shape.updates), voters=len(self.voters), newcomers=len(self.newcomers)):
+        if not is_seeded(shape, shape.merge_bytes, voters=len(self.voters), newcomers=len(self.newcomers)):
             return 0.0
         return min(1.0, LOAD_FACTOR_MAX * sum(map(self.can_seed, self.newcomers)) / len(self.newcomers))
 
@@ -39,14 +39,14 @@ class Uplinks:
         """Return how long the newcomers need to get an update. Their reports cannot more than double it."""
         if not (self.voters and self.newcomers):
             return 0.0
-        size, count, share = sum(shape.updates), len(self.newcomers), self.seeded_share(shape)
+        size, count, share = shape.merge_bytes, len(self.newcomers), self.seeded_share(shape)
         from_voters_s = (share + (1 - share) * count) * size / sum(self.voters)
         if not share:
             return from_voters_s
         seeders = [rate or self._typical for rate in self.newcomers if self.can_seed(rate)]
-        return from_voters_s + share * count * size / min(len(seeders), shape.partitions) / min(seeders)
+        return from_voters_s + share * count * size / min(len(seeders), len(shape.shards[0])) / min(seeders)
 
     def cycle_s(self, shape: MergeShape) -> float:
         """Return ``spread_s`` plus the time for a newcomer's next input, if its uplink is like the voters'."""
         copies = min(shape.rules.replicas, len(self.voters))
-        return self.spread_s(shape) + copies * sum(shape.updates) / self._typical
+        return self.spread_s(shape) + copies * shape.merge_bytes / self._typical

@@ -64,7 +64,7 @@ class Program:
                 case protocol.Write():
                     self.weights.copy_(buffer)
                 case protocol.Add():
-                    self.weights.add_(buffer)
+                    self.weights[job.command.span] += buffer[job.command.span]
             self.served.append(type(job.command).__name__)
             self.endpoint.reply(job)
 
@@ -104,6 +104,16 @@ def test_merges_during_a_stall_arrive_as_one_change(attached):
     assert torch.equal(program.serving(2, learner.copy), filled(6.5))
     assert program.served == ["Add", "Read"]
     assert learner.is_up_to_date
+
+
+def test_changes_to_separate_ranges_arrive_as_one_and_leave_the_gaps(attached):
+    learner, program = attached
+    program.endpoint.buffer.fill_(99)
+    for at in (3, 1, 5):
+        block = at, torch.ones(1), torch.zeros(1)
+        learner.apply(Change([block], discards=False, is_whole=False, span=slice(at, at + 1)))
+    program.serve()
+    assert program.weights[:7].tolist() == [1, 2, 1, 2, 1, 2, 1]
 
 
 def test_a_change_that_was_applied_is_not_applied_again(attached):

@@ -141,8 +141,16 @@ async def test_a_rebase_without_steps_gives_exactly_the_global_weights(learner):
 
 def test_discarding_part_of_the_progress_leaves_the_rest(learner):
     before, part = learner.read(), noise(100)
-    learner.apply(Change([(50, part, None)], discards=True, is_whole=False))
-    assert torch.equal(learner.read(), torch.cat([before[:50], part, before[150:]]))
+    learner.apply(Change([(50, part, None)], discards=True, is_whole=False, span=slice(50, 150)))
+    torch.testing.assert_close(learner.read(), torch.cat([before[:50], part, before[150:]]))
+
+
+def test_reading_a_range_leaves_the_rest_of_the_buffer(learner):
+    weights = learner.copy()
+    learner.use_weights(torch.Tensor.zero_)
+    seen = learner.use_weights(torch.clone, slice(50, 150))
+    assert torch.equal(seen[50:150], weights[50:150])
+    assert not seen[150:].any()
 
 
 def test_weights_that_are_not_finite_are_refused(learner):

@@ -84,8 +84,8 @@ class OneWeight:
     def write(self, values: torch.Tensor) -> None:
         self.live.copy_(values)
 
-    def add_change(self, change: torch.Tensor) -> None:
-        self.live += change
+    def add_change(self, change: torch.Tensor, start: int) -> None:
+        self.live[start : start + len(change)] += change
 
 
 class Workers:
@@ -131,7 +131,7 @@ class Node:
             values=self.values,
             cancel_mixes=lambda: None,
             is_far_ahead=lambda peer: False,
-            tokens_at_last_merge=0,
+            settled_tokens=[0],
         )
         self.learner.live.fill_(value)
 
@@ -203,7 +203,7 @@ async def test_merge_is_applied_once_if_a_call_arrives_during_recovery(recovery_
 async def test_non_contributor_checks_results_against_its_live_weights(autojump_clock):
     node, references = Node(1.0), []
     node.values.partitions = dataclasses.replace(
-        node.values.partitions, bounds=(0, 100, VALUES), by_fragment=((0, 1),), _spans=((), ())
+        node.values.partitions, bounds=(0, 100, VALUES), shards=((0, 1),), _spans=((), ())
     )
     node.learner.live = torch.arange(float(VALUES))
 

@@ -66,15 +66,13 @@ def test_state_of_a_partition_fits_in_a_blob() -> None:
 
 def test_streaming_partitions_each_fragment_separately() -> None:
     layout = layout_of([1_000_000] * 4, fragments=2)
-    assert [len(indices) for indices in Partitions.of(layout, streaming=False).by_fragment] == [
-        PARTITIONS_MAX // 2
-    ] * 2
+    assert Partitions.of(layout, streaming=False).shards == (tuple(range(PARTITIONS_MAX)),)
     partitions = Partitions.of(layout, streaming=True)
-    assert [len(indices) for indices in partitions.by_fragment] == [PARTITIONS_MAX] * 2
-    assert [partition for indices in partitions.by_fragment for partition in indices] == list(
+    assert [len(indices) for indices in partitions.shards] == [PARTITIONS_MAX] * 2
+    assert [partition for indices in partitions.shards for partition in indices] == list(
         range(len(partitions))
     )
-    assert partitions.bounds[partitions.by_fragment[1][0]] == layout.bounds[1]
+    assert partitions.bounds[partitions.shards[1][0]] == layout.bounds[1]
     many = Partitions.of(layout_of([1_000_000] * 24, fragments=24), streaming=True)
     assert len(many) == PARTITIONS_STREAMED_MAX
 
@@ -87,3 +85,12 @@ def test_partitions_concatenate_to_the_whole_vector(fragments: int) -> None:
     assert torch.equal(
         torch.cat([partitions.cut(values, partition) for partition in range(len(partitions))]), values
     )
+
+
+@pytest.mark.parametrize(("values", "count"), [(10, 1), (1_000_000, 8), (362_000_000, 12)])
+def test_shards_are_equal_parts_of_any_model(values, count):
+    partitions = Partitions.of(layout_of([values]), streaming=False, shards=4, finer=True)
+    assert [len(shard) for shard in partitions.shards] == [count] * 4
+    sizes = [sum(map(partitions.size, shard)) for shard in partitions.shards]
+    assert sum(sizes) == values
+    assert sizes == pytest.approx([values / 4] * 4, rel=0.02, abs=2)

@@ -264,7 +264,7 @@ def test_a_record_of_the_largest_swarm_and_the_most_partitions_fits_one_message(
 
 
 def test_streaming_covers_every_turn_when_merges_skip_points():
-    shape = MergeShape((100,) * 4, turns=((0,), (1,), (2,), (3,)), rules=MergeRules(points=100))
+    shape = MergeShape((100,) * 4, shards=((0,), (1,), (2,), (3,)), rules=MergeRules(points=100))
     moved = {shape.partitions_to_merge(2 * height - 2, 2 * height, height=height) for height in range(2, 10)}
     assert moved == {(0,), (1,), (2,), (3,)}
     assert shape.partitions_to_merge(98, 100, height=50) == (0, 1, 2, 3)
