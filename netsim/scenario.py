@@ -92,7 +92,7 @@ class LearnerSpec(_Section, frozen=True, kw_only=True):
     learning_rate: Annotated[float, Meta(gt=0, lt=2)] = 0.05
     """The quadratic's learning rate. Set it near zero to study mixing alone."""
     marks: Annotated[int, Meta(ge=0, le=1 << 20)] = 0
-    """This many of the quadratic's parameters each record one step, for the ``marks`` checker."""
+    """This many steps can leave a mark in each partition of the quadratic, for the ``marks`` checker."""
     dataset: Literal["", "digits"] = ""
     """The labelled dataset that the machines share, for ``torch``."""
     dirichlet: Amount = 0.0

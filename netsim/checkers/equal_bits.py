@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 from collections import OrderedDict
+from itertools import pairwise
+
+import torch
+from blake3 import blake3
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import RECORDS_TRACKED
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.training.outer.model_hash import model_hash
+from gossamer.training.outer.model_hash import BLOCKS
+from gossamer.training.spec.run_spec import RunSpec
 
 
 class EqualBits(BaseChecker):
@@ -30,7 +35,7 @@ class EqualBits(BaseChecker):
         def adopted(_: None, adoption: Adoption) -> None:
             self._held[machine.number] = adoption
             self._compare(
-                machine, adoption.record_hash, model_hash(node.spec, adoption.global_weights), "adopted"
+                machine, adoption.record_hash, hash_of(node.spec, adoption.global_weights), "adopted"
             )
 
         self.hook(node.mode.merge_host.adopted).after(adopted)
@@ -56,9 +61,7 @@ class EqualBits(BaseChecker):
     def _check_held(self, machine: MachineView, node: WeightsNode) -> None:
         adoption = self._held.get(machine.number)
         if adoption is not None and node.mode.merge_host.state is adoption.state:
-            self._compare(
-                machine, adoption.record_hash, model_hash(node.spec, adoption.global_weights), "holds"
-            )
+            self._compare(machine, adoption.record_hash, hash_of(node.spec, adoption.global_weights), "holds")
 
     def _compare(self, machine: MachineView, record: bytes, weights: bytes, what: str) -> None:
         first, by = self._hashes.setdefault(record, (weights, machine.number))
@@ -70,3 +73,12 @@ class EqualBits(BaseChecker):
             )
         while len(self._hashes) > RECORDS_TRACKED:
             self._hashes.popitem(last=False)
+
+
+def hash_of(spec: RunSpec, weights: torch.Tensor) -> bytes:
+    """Return the hash that nodes report: BLAKE3 of the fp32 values or, with shards, of their blocks' hashes."""
+    data = weights.numpy().tobytes()
+    if spec.model_shards > 1:
+        ends = sorted({4 * (len(weights) * block // BLOCKS) for block in range(BLOCKS + 1)})
+        data = b"".join(blake3(data[start:stop]).digest() for start, stop in pairwise(ends))
+    return blake3(data).digest()

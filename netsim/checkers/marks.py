@@ -64,7 +64,7 @@ class Marks(BaseChecker):
         self.hook(node.checkpoints.save).after(saved)
         self.hook(trainer.kill).after(lambda _: self._note_crash(machine))
         self.hook(host.adopted).after(lambda _, adoption: self._note_adoption(machine, node, adoption))
-        if not self.world.spec.combines_branches:
+        if self.world.spec.merge.newcomers or not self.world.spec.combines_branches:
             self.hook(host.take).before(lambda *_, **__: self._check_report(machine, node))
             self.hook(trainer.learner.run_slice).before(lambda *_, **__: self._note_slice(machine, node))
 

@@ -32,6 +32,7 @@ from torch import Tensor
 
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError, MalformedMessage
+from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.messages import Count, GossipMessage, Hash
 from gossamer.gossip.stored_file import SEALED_CBOR
 from gossamer.netsim.world.marks import MARK, MarkRegistry
@@ -39,6 +40,7 @@ from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.layout import ParameterLayout, TensorSpan
+from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.tensor_table import Kind
 
@@ -356,8 +358,14 @@ def _bad_checkpoint(reason: str) -> CheckpointError:
     )
 
 
+def quadratic_marks(count: int, spec: RunSpec, dimension: int, scale: Scale = UNSCALED) -> MarkRegistry:
+    """Place ``count`` marks in the partitions of a quadratic. Raises GossamerError if they do not fit."""
+    layout = quadratic_layout(dimension, spec.exchange.fragments)
+    return MarkRegistry(count, merge_partitions(layout, spec, scale))
+
+
 class MarkingQuadratic(Quadratic):
-    """The marks take the place of the first weights."""
+    """The marks take the place of the first weights of each partition."""
 
     def __init__(
         self,
@@ -372,13 +380,14 @@ class MarkingQuadratic(Quadratic):
         super().__init__(spec, problem, run=run, peer=peer, part=part)
         self.registry = registry
         self._machine = part[0] - 1
-        self._marks = slice(len(registry.authors))
+        self._marks = registry.positions
         for values in (self._live, self._optimum, self._centre, self._half_curvature):
             values[self._marks] = 0.0
 
     def run_slice(self, steps: int) -> SliceReport:
-        marks = self._live[self._marks].copy()
-        marks[[self.registry.assign(self._machine) for _ in range(steps)]] += MARK
+        marks = self._live[self._marks]
+        for _ in range(steps):
+            marks[self.registry.marks == self.registry.assign(self._machine)] += MARK
         report = super().run_slice(steps)
         self._live[self._marks] = marks
         return report

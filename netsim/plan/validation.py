@@ -289,11 +289,13 @@ def _shift_problems(scenario: Scenario) -> Iterator[Problem]:
 
 def _mark_problems(scenario: Scenario) -> Iterator[Problem]:
     learner = scenario.learner
-    dimension_min = math.ceil(1.5 * learner.marks * scenario.run.exchange.fragments)
+    dimension_min = math.ceil(
+        1.5 * learner.marks * max(scenario.run.exchange.fragments, scenario.run.model_shards)
+    )
     if learner.marks and (learner.kind != "quadratic" or learner.dimension < dimension_min):
         yield (
             f"the learner has no room for {learner.marks} marks",
-            "they take at most two thirds of the first fragment of a quadratic",
+            "they take at most two thirds of each shard of a quadratic",
             f"--set learner.kind=quadratic --set learner.dimension={dimension_min}",
         )
 

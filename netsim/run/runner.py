@@ -22,6 +22,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.netsim import checkers
 from gossamer.netsim.learners.factory import learner_factory
+from gossamer.netsim.learners.quadratic import quadratic_marks
 from gossamer.netsim.plan import draw
 from gossamer.netsim.report.metrics import SimMetrics
 from gossamer.netsim.results import Event, Failure, Sample, SeedResult
@@ -31,7 +32,6 @@ from gossamer.netsim.scenario import ExpectSpec, Scenario
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling, fast_sleep, sim_clock
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.netsim.world.marks import MarkRegistry
 from gossamer.netsim.world.network import SimNetwork, open_sim_network
 from gossamer.netsim.world.node_errors import capture_logged_errors, describe_error
 from gossamer.netsim.world.shared_work import memoize_registers, trust_own_encodings
@@ -153,7 +153,10 @@ class _Run:
         self._end_s = scenario.duration_s if until_s is None else min(until_s, scenario.duration_s)
         self._emit = emit
         self._progress = progress
-        self._marks = MarkRegistry(scenario.learner.marks) if scenario.learner.marks else None
+        marks = scenario.learner.marks
+        self._marks = (
+            quadratic_marks(marks, scenario.run, scenario.parameters, scenario.scale) if marks else None
+        )
         self._learners = learner_factory(scenario, seed, self._marks)
         self._topology = draw_topology(scenario.topology, scenario.nodes, draw.generator(seed, "topology"))
         self._trace = Trace()

@@ -1,9 +1,12 @@
 """Marks are weights that each record one step, so that any model shows which steps it contains.
 
 These weights start at zero, and no gradient moves them. Averaging shrinks a mark, but only lost work erases it.
+A step sets its mark in every partition. Partitions that are too small for all marks share them within their shard.
 """
 
 from __future__ import annotations
+
+from collections.abc import Sequence
 
 import numpy as np
 from numpy.typing import NDArray
@@ -11,12 +14,15 @@ from torch import Tensor
 
 from gossamer.common.errors import GossamerError
 from gossamer.training.kernels import BLOCK
+from gossamer.training.outer.partitions import Partitions
 
 MARK = 2.0**-16
 """Too small to affect the loss or the defenses."""
 VISIBLE_SHARE = 1e-5
 """A smaller part of a mark is a rounding error."""
 UNUSED = -1
+MARKED_SHARE = 2 / 3
+"""The rest of each partition is trained, because the defenses need real pseudo-gradients."""
 
 Steps = NDArray[np.bool_]
 """A set of steps, as a mask over the marks."""
@@ -25,7 +31,14 @@ Steps = NDArray[np.bool_]
 class MarkRegistry:
     """Assigns the marks of one world. Machines share no block of a codec, so compression preserves their marks."""
 
-    def __init__(self, count: int) -> None:
+    def __init__(self, count: int, partitions: Partitions) -> None:
+        """Raises GossamerError if a shard has no room for ``count`` marks."""
+        count = -(-count // BLOCK) * BLOCK
+        by_shard = [_positions_in(partitions, shard, count) for shard in partitions.shards]
+        self.positions = np.concatenate(by_shard)
+        """The indices of the weights that hold marks."""
+        self.marks = np.concatenate([np.arange(len(each)) % count for each in by_shard])
+        """The mark at each of those."""
         self.authors = np.full(count, UNUSED)
         """The machine that has set each mark."""
         self._blocks = iter(range(0, count - BLOCK + 1, BLOCK))
@@ -40,14 +53,33 @@ class MarkRegistry:
                 why="every step needs one",
                 fix="raise learner.marks and learner.dimension",
             )
-        self.authors[index], self._next[machine] = machine, index + 1
+        self.authors[index] = machine
+        self._next[machine] = index + 1
         return index
 
     def taken_by(self, *machines: int) -> Steps:
         return np.isin(self.authors, machines)
 
     def found_in(self, weights: Tensor | None) -> Steps:
+        """Return the steps whose marks are in all of their places."""
         if weights is None:
             return self.taken_by()
-        found: Steps = weights.numpy()[: len(self.authors)] > VISIBLE_SHARE * MARK
+        is_visible = weights.numpy()[self.positions] > VISIBLE_SHARE * MARK
+        found = np.ones(len(self.authors), bool)
+        found[self.marks[~is_visible]] = False
         return found
+
+
+def _positions_in(partitions: Partitions, shard: Sequence[int], count: int) -> NDArray[np.int64]:
+    positions: list[int] = []
+    for partition in shard:
+        room = round(MARKED_SHARE * partitions.size(partition)) // BLOCK * BLOCK
+        start = partitions.bounds[partition]
+        positions += range(start, start + min(room, count))
+    if len(positions) < count:
+        raise GossamerError(
+            f"a shard of the learner has room for only {len(positions):,} of {count:,} marks",
+            why=f"marks take whole blocks of {BLOCK} values, and at most two thirds of each partition",
+            fix="raise learner.dimension",
+        )
+    return np.array(positions)

@@ -265,3 +265,16 @@ def test_a_new_run_merges_the_loss_and_no_target_network_and_an_older_run_keeps_
     with pytest.raises(ModelError, match=r"another optimizer trains target\.weight"):
         weights.add_optimized(list(model.parameters()))
     assert len(find_tensors(online, ["optimizer_params.*"], [scale]).merged) == 2
+
+
+def test_a_range_that_splits_tensors_is_read_and_changed_without_the_rest():
+    weights, flat = weights_of(Model())
+    weights.execute(Order.READ, flat)
+    expected = flat.clone()
+    expected[7:22] += 1
+    weights.execute(Order.ADD, flat.fill_(1), slice(7, 22))
+    weights.execute(Order.READ, flat.fill_(9), slice(21, 26))
+    assert torch.equal(flat[21:26], expected[21:26])
+    assert flat[0] == flat[-1] == 9
+    weights.execute(Order.READ, flat)
+    assert torch.equal(flat, expected)

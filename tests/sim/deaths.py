@@ -30,6 +30,15 @@ train.steps = 50
 exchange.every_steps = 17
 merge = {{ wait_s_max = 2, period_s = 3 }}
 """)
+ROTATING = parse_run_spec(f"""
+name = "deaths"
+recipe = {LATEST}
+train.steps = 48
+exchange.every_steps = 8
+outer.shards = 4
+merge = {{ wait_s_max = 2, period_s = 3 }}
+""")
+"""One rotation lies between its first and its last merge."""
 EXCHANGING = parse_run_spec("""
 name = "deaths"
 [train]
@@ -45,6 +54,9 @@ wait_s_max = 2
 period_s = 3
 """)
 both_specs = pytest.mark.parametrize("spec", [SPEC, EXCHANGING], ids=["latest", "exchanges"])
+all_specs = pytest.mark.parametrize(
+    "spec", [SPEC, ROTATING, EXCHANGING], ids=["latest", "shards", "exchanges"]
+)
 MACHINES = 3
 AWAY_S = 0.5
 DONE_S = 60.0
@@ -131,7 +143,7 @@ def run_with_deaths(
     async def script(world: World) -> None:
         machine = world.machines[victim]
         for other in range(MACHINES):
-            world.machines[other].runs_ahead = spec is SPEC
+            world.machines[other].runs_ahead = spec is not EXCHANGING
             if (other + seed) % 2 == 0:
                 world.machines[other].size_policy = without_snapshots
             if other != victim:

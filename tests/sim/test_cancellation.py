@@ -16,6 +16,7 @@ from tests.sim.deaths import (
     TERMINATORS,
     Death,
     RunResult,
+    all_specs,
     both_specs,
     run_with_deaths,
     run_with_early_timeout,
@@ -82,13 +83,13 @@ def test_leaked_task_is_detected() -> None:
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("how", TERMINATORS)
-@both_specs
+@all_specs
 def test_process_can_end_at_every_step(how: str, spec) -> None:
     assert problems_after_deaths(spec, how, range(undisturbed(spec).steps)) == {}
 
 
 @pytest.mark.slow
 @pytest.mark.timeout(1800)
-@both_specs
+@all_specs
 def test_timeout_can_expire_at_every_step(spec) -> None:
     assert problems_after_timeouts(spec, run_with_early_timeout(spec=spec).timed_steps) == {}

@@ -12,7 +12,16 @@ import pytest
 from gossamer.netsim.world.crash_injection import Moment
 from gossamer.netsim.world.world import World
 from tests.sim import planted
-from tests.sim.deaths import EXCHANGING, MACHINES, SPEC, Death, TrainerDeath, both_specs, run_with_deaths
+from tests.sim.deaths import (
+    EXCHANGING,
+    MACHINES,
+    SPEC,
+    Death,
+    TrainerDeath,
+    all_specs,
+    both_specs,
+    run_with_deaths,
+)
 
 MOMENTS: tuple[Moment, ...] = get_args(Moment)
 RESTARTS_S = (0.001, 2.5)
@@ -48,7 +57,7 @@ def all_points(operations: int) -> list[tuple[int, Moment]]:
     return list(itertools.product(range(1, operations + 1), MOMENTS))
 
 
-@both_specs
+@all_specs
 def test_node_recovers_from_power_cut_at_sampled_operations(spec) -> None:
     assert problems_after_cuts(all_points(count_operations(1, 1, spec))[9::25], victim=1, spec=spec) == {}
 
@@ -115,7 +124,7 @@ def test_deleting_the_old_checkpoint_first_is_detected() -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("victim", range(MACHINES))
 @pytest.mark.parametrize("seed", range(1, 5))
-@both_specs
+@all_specs
 def test_node_recovers_from_power_cut_at_every_operation(victim: int, seed: int, spec) -> None:
     """The seed determines which unsynced writes survive."""
     assert (
@@ -139,7 +148,7 @@ def test_node_recovers_from_power_cut_at_every_recovery_operation() -> None:
 @pytest.mark.timeout(1800)
 @pytest.mark.parametrize("victim", range(MACHINES))
 @pytest.mark.parametrize("is_recovering", [False, True], ids=["first start", "after a power cut"])
-@both_specs
+@all_specs
 def test_node_recovers_from_trainer_death_at_every_operation(victim: int, is_recovering: bool, spec) -> None:
     deaths = [power_cut_at(count_operations(victim, 1, spec) * 2 // 3, "after")] if is_recovering else []
     assert problems_after_trainer_deaths(*deaths, every=1, victim=victim, spec=spec) == {}

@@ -289,8 +289,8 @@ def _members_section(record: TrainingRecord, *, has_own_data: bool) -> Iterator[
     if record.merges_counted < record.merges:
         scope = f"the {record.merges_counted:,} of {record.merges:,} merges that the exporting member saw"
     yield (
-        "Members report their own names, token counts and data read. Share is a member's part of the total weight"
-        f" in the averages. Merges and shares cover {scope}."
+        "Members report their own names, token counts and data read. Share is a member's part of the merged"
+        f" tokens. Merges and shares cover {scope}."
     )
 
 

@@ -37,6 +37,7 @@ WORDS = {
     "membersN": "N members instead of 4, including those that join",
     "joinersN": "N members join at once instead of 1",
     "sizeN": f"N million values instead of {MILLIONS}",
+    "shardsN": "merge the model in N shards",
     "upN": f"uplinks of N Mbit/s instead of {UP_MBIT}",
     "ageN": "the run has had N merges instead of 33",
     "awayN": "the interruption lasts N seconds",
@@ -54,6 +55,7 @@ class Case:
     members: int = 4
     joiners: int = 1
     size: int = MILLIONS
+    shards: int = 1
     up: int = UP_MBIT
     age: int = 33
     away: int = 0
@@ -105,6 +107,8 @@ class Case:
             train=replace(spec.train, steps=steps),
             exchange=replace(spec.exchange, every_steps=merge_steps(steps)),
         )
+        if self.shards > 1:
+            spec = replace(spec, outer=replace(spec.outer, shards=self.shards))
         return for_strangers(spec) if self.public else spec
 
     @property

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable
 import trio
 
 from benchmarks.merge.real_size.cases import MILLIONS, STATE_BYTES_PER_VALUE, UP_MBIT, Case
+from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
@@ -178,6 +179,7 @@ SCRIPTS = {
     script.__name__: script
     for script in (
         steady,
+        costs,
         join,
         killed,
         night,

@@ -83,7 +83,7 @@ class ProposerTurns:
         self._merger = merger
         self._ask = ask
         self._changed = changed
-        self._usual_bytes = sum(context.shape.updates or context.shape.weights)
+        self._usual_bytes = context.shape.merge_bytes
         self._attempt = trio.CancelScope()
         """Scope of the running attempt. Cancelled when another proposer decides the round."""
         self._non_voters = context.non_voters

@@ -1,57 +1,27 @@
 """Steps that are only in the live weights survive a sleep or a restart in the middle of a merge."""
 
-import random
+from functools import partial
 
 import pytest
 import trio
 
-from gossamer.netsim import checkers
 from gossamer.netsim.checkers.base import Hook
-from gossamer.netsim.learners.quadratic import MarkingQuadratic, QuadraticProblem
-from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.forgery import override
-from gossamer.netsim.world.marks import MarkRegistry
-from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.netsim.world.world import World
-from gossamer.node.costs import Costs
-from gossamer.training.spec.recipe_rules import LATEST
-from gossamer.training.spec.run_spec import parse_run_spec, run_id
-from tests.conftest import deterministic_run
-
-SPEC = parse_run_spec(f'name = "unmerged"\nrecipe = {LATEST}\nexchange.every_steps = 8\nouter.momentum = 0.0')
-PROBLEM = QuadraticProblem(dimension=4096, heterogeneity=0.3, learning_rate=1e-4)
+from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
 
 
-def simulate(script):
+@pytest.fixture(params=["", FOUR_SHARDS], ids=["whole", "shards"])
+def simulate(request):
     """Run ``script(world, missing)`` after a merge of two members. ``missing()`` counts the first's lost steps."""
-    registry, failures = MarkRegistry(2048), []
 
-    def learner(machine):
-        part = machine.number + 1, 2
-        return MarkingQuadratic(SPEC, PROBLEM, registry, run=run_id(SPEC), peer=machine.peer, part=part)
+    async def run(script, swarm):
+        def missing():
+            return swarm.taken(0) - swarm.steps_in(trainer_of(swarm.node(0)).observe(), 0)
 
-    async def main():
-        async with (
-            open_sim_network(random.Random(0), link=LinkModel()) as network,
-            trio.open_nursery() as nursery,
-        ):
-            world = World(network, nursery, spec=SPEC, seed=0, learners=learner)
-            world.observers += checkers.build(world, lambda *failure: failures.append(failure))
-            first, _ = (world.add_machine(costs=Costs(step_s=1.0)) for _ in range(2))
-            await world.start_all()
-            await first.node.mode.merges.wait_reported(1)
+        await script(swarm.world, missing)
 
-            def missing():
-                return (registry.taken_by(0) & ~registry.found_in(trainer_of(first.node).observe())).sum()
-
-            with trio.fail_after(300):
-                await script(world, missing)
-            nursery.cancel_scope.cancel()
-
-    with deterministic_run(0):
-        trio.run(main, clock=SimClock())
-    assert failures == []
+    return lambda script: simulate_marked(partial(run, script), request.param, step_s=(1.0, 1.0))
 
 
 def refuse_to_adopt(node, height):
@@ -63,7 +33,7 @@ def refuse_to_adopt(node, height):
     override(node.mode.merge_host.adopt, adopt)
 
 
-def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps():
+def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps(simulate):
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
@@ -77,7 +47,7 @@ def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps()
     simulate(script)
 
 
-def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite():
+def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite(simulate):
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
         refuse_to_adopt(first, 2)
@@ -96,7 +66,7 @@ def test_restarted_member_takes_no_step_that_its_last_merge_would_overwrite():
 
 
 @pytest.mark.parametrize("contributes", [True, False])
-def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(contributes):
+def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(simulate, contributes):
     async def offer_nothing(*_):
         return None
 
@@ -117,7 +87,7 @@ def test_checkpoint_that_is_older_than_the_last_merge_keeps_its_steps(contribute
     simulate(script)
 
 
-def test_steps_after_a_restart_survive_the_merge_of_a_contribution_from_before_it():
+def test_steps_after_a_restart_survive_the_merge_of_a_contribution_from_before_it(simulate):
     async def hang(*_):
         await trio.sleep_forever()
 
@@ -132,12 +102,14 @@ def test_steps_after_a_restart_survive_the_merge_of_a_contribution_from_before_i
             first = await world.start(0)
             await trio.sleep(6)
         await first.mode.merges.wait_reported(2)
-        assert first.mode.trainer.tokens - first.mode.merge_host.progress.settled >= 5 * SPEC.train.batch
+        assert (
+            first.mode.trainer.tokens - first.mode.merge_host.progress.settled >= 5 * world.spec.train.batch
+        )
 
     simulate(script)
 
 
-def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_is_saved():
+def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_is_saved(simulate):
     async def nothing(*_):
         return None
 
@@ -158,7 +130,7 @@ def test_steps_that_merges_left_out_still_count_after_a_crash_before_the_state_i
     simulate(script)
 
 
-def test_member_that_stops_during_a_hung_step_says_which_checkpoint_it_has(log_entries):
+def test_member_that_stops_during_a_hung_step_says_which_checkpoint_it_has(simulate, log_entries):
     async def script(world, missing):
         machine = world.machines[0]
         await machine.node.mode.checkpointer.take()

@@ -5,41 +5,58 @@ from collections import Counter
 
 import pytest
 
+from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.node.weights.merging.progress import LEFT_OUT_MAX, UnmergedProgress
+from gossamer.node.weights.merging.values import Included
+
+
+def progress_of(trained, rotation=1, settled=0):
+    shards = [(number,) for number in range(rotation)]
+    return UnmergedProgress(trained, based_on=b"0", shards=shards, settled=[settled] * rotation)
 
 
 class Member:
-    """Drives the accounting as the merge host does. ``fates`` says where each token really is."""
+    """Drives the accounting as the merge host does. ``fates`` says where each token really is in each shard."""
 
-    def __init__(self, seed):
-        self.rng, self.fates, self.covered, self.height = random.Random(seed), [], {}, 0
-        self.progress = UnmergedProgress(lambda: len(self.fates), based_on=self.head, settled=0)
+    def __init__(self, seed, rotation):
+        self.rng = random.Random(seed)
+        self.shards = range(rotation)
+        self.fates = [[] for _ in self.shards]
+        self.offered = self.aside = {}
+        """The tokens of the two contributions, by shard."""
+        self.height = 0
+        self.progress = progress_of(lambda: len(self.fates[0]), rotation)
 
     @property
     def head(self):
         return b"%d" % self.height
 
-    def tokens(self, fate):
-        return [token for token, each in enumerate(self.fates) if each == fate]
+    def tokens(self, shard, fate):
+        return [token for token, each in enumerate(self.fates[shard]) if each == fate]
 
-    def move(self, tokens, fate):
+    def move(self, shard, tokens, fate):
         for token in tokens:
-            self.fates[token] = fate
+            self.fates[shard][token] = fate
 
     def train(self):
-        self.fates += ["unmerged"] * self.rng.randint(1, 5)
+        count = self.rng.randint(1, 5)
+        for fates in self.fates:
+            fates += ["unmerged"] * count
 
     def contribution(self):
         self.train()
         pending = self.progress.contribution()
-        self.covered[pending] = self.tokens("unmerged")
-        assert pending.weight == len(self.covered[pending])
-        return pending
+        covered = {shard: self.tokens(shard, "unmerged") for shard in self.shards}
+        assert list(map(list, pending.tokens)) == list(covered.values())
+        return pending, covered
 
     def contribute(self):
-        self.progress.offer_set_aside(self.head)
-        if self.head not in self.progress.pending:
-            self.progress.offer(self.head, self.contribution())
+        if not self.progress.pending:
+            self.progress.offer_set_aside(self.head)
+            self.offered = self.aside
+        if not self.progress.pending:
+            pending, self.offered = self.contribution()
+            self.progress.offer(self.head, pending)
 
     def withdraw(self):
         if self.progress.pending:
@@ -47,41 +64,50 @@ class Member:
 
     def set_aside(self):
         if not self.progress.pending:
-            self.progress.set_aside(self.contribution(), [])
+            pending, self.aside = self.contribution()
+            pending.sent.update(dict.fromkeys(self.shards))
+            self.progress.set_aside(pending, [])
 
-    def overwrite(self):
+    def overwrite(self, moved=None):
         reason = self.rng.choice(["behind", "refused", "rollback"])
-        self.progress.overwritten(reason)
-        self.move(self.tokens("unmerged"), reason)
+        self.progress.overwritten(moved or self.shards, reason)
+        for shard in moved or self.shards:
+            self.move(shard, self.tokens(shard, "unmerged"), reason)
 
     def replace_trainer(self):
         self.progress.trainer_replaced(self.head)
         assert self.progress.if_live(self.progress.pending.get(self.head)) is None
 
     def merge(self):
-        included = self.progress.pending.get(self.head) if self.rng.random() < 0.7 else None
+        moved = self.shards if self.rng.random() < 0.2 else [self.height % len(self.shards)]
+        pending = self.progress.pending.get(self.head) if self.rng.random() < 0.7 else None
         fate = self.rng.choice(["merged", "merged", "rejected"])
-        if included and not self.progress.if_live(included):
-            self.overwrite()
+        if pending and not self.progress.if_live(pending):
+            self.overwrite(moved)
         self.train()  # The trainer does not wait for the adoption.
         self.height += 1
-        self.progress.rebased(self.head, included, is_rejected=fate == "rejected")
+        self.progress.rebased(self.head, pending and Included(pending, moved), is_rejected=fate == "rejected")
         self.progress.rounds_ended()
-        if included:
-            assert set(self.covered[included]).isdisjoint(self.tokens("merged"))
-            self.move(self.covered[included], fate)
+        for shard in moved if pending else ():
+            covered = self.offered.pop(shard, [])
+            assert set(covered).isdisjoint(self.tokens(shard, "merged"))
+            self.move(shard, covered, fate)
+        if self.progress.is_set_aside_spent:
+            assert not self.aside
             self.progress.drop_set_aside()
 
     def drop_branch(self):
-        tokens = self.tokens("merged")[-self.rng.randint(1, 9) :]
-        self.progress.branch_dropped(len(tokens))
-        self.move(tokens, "branch")
+        count = min(self.progress.merged, self.rng.randint(1, 9))
+        self.progress.branch_dropped(count)
+        for shard in self.shards:
+            self.move(shard, self.tokens(shard, "merged")[:count], "branch")
 
     def find_earlier_contribution(self):
         if not self.progress.pending and not self.progress.has_detached_contribution:
-            count = self.progress.settled + self.rng.randint(0, 9)
-            self.progress.merged_before_restart(count)
-            self.move([token for token in self.tokens("unmerged") if token < count], "merged")
+            shard = self.rng.choice(self.shards)
+            count = self.progress.shards[shard].settled + self.rng.randint(0, 9)
+            self.progress.merged_before_restart([shard], count)
+            self.move(shard, [token for token in self.tokens(shard, "unmerged") if token < count], "merged")
 
 
 EVENTS = [
@@ -92,23 +118,43 @@ EVENTS = [
 
 
 @pytest.mark.parametrize("seed", range(20))
-def test_every_token_is_merged_discarded_or_unmerged(seed):
-    member = Member(seed)
+@pytest.mark.parametrize("rotation", [1, 3])
+def test_every_token_is_merged_discarded_or_unmerged(seed, rotation):
+    member = Member(seed, rotation)
     progress = member.progress
     for event in member.rng.choices(EVENTS, k=300):
         event(member)
-        counted = progress.discarded + Counter(merged=progress.merged, unmerged=progress.unmerged)
-        assert counted == Counter(member.fates), event
-        assert len(member.fates) == progress.merged + progress.discarded.total() + progress.unmerged
+        for shard, fates in zip(progress.shards, member.fates, strict=True):
+            counted = shard.discarded + Counter(merged=shard.merged, unmerged=len(fates) - shard.settled)
+            assert counted == Counter(fates), event
+        assert progress.merged == min(fates.count("merged") for fates in member.fates)
+        assert progress.unmerged == max(fates.count("unmerged") for fates in member.fates)
 
 
 def test_contribution_without_tokens_settles_none():
-    progress = UnmergedProgress(lambda: 7, based_on=b"a", settled=7)
-    progress.rebased(b"b", progress.contribution(), is_rejected=True)
+    progress = progress_of(lambda: 7, settled=7)
+    progress.rebased(b"b", Included(progress.contribution(), [0]), is_rejected=True)
     assert (progress.merged, progress.discarded, progress.unmerged) == (7, {}, 0)
 
 
-def test_refusal_is_suspected_after_each_series_of_missed_merges():
-    progress = UnmergedProgress(lambda: 0, based_on=b"", settled=0)
-    suspected = [n for n in range(1, 2 * LEFT_OUT_MAX + 2) if progress.left_out(b"%d" % n)]
+def test_progress_is_closed_only_once_every_shard_is_and_the_weights_then_add_up():
+    progress = progress_of(lambda: 23, rotation=4)
+    progress.request_closing()
+    weights = []
+    for shard in range(4):
+        assert not progress.is_closed
+        pending = progress.contribution(precision=Precision.EXACT)
+        weights.append(progress.weight_of(pending, [shard]))
+        progress.rebased(b"b", Included(pending, [shard]))
+    assert progress.is_closed
+    assert weights == [5, 6, 6, 6]
+
+
+def test_refusal_is_suspected_after_each_series_of_missed_merges_of_one_shard():
+    progress = progress_of(lambda: 0, rotation=2)
+    suspected = []
+    for number in range(1, 2 * LEFT_OUT_MAX + 2):
+        progress.not_left_out([1], contributed=True)
+        if progress.left_out(b"%d" % number, [0]):
+            suspected.append(number)
     assert suspected == [LEFT_OUT_MAX, 2 * LEFT_OUT_MAX]

@@ -52,3 +52,13 @@ def test_gain_raises_the_rate_by_its_root():
 
 def test_gain_shortens_the_inner_momentum():
     assert [scaled_momentum(0.6, gain) for gain in (1, 2, 3)] == pytest.approx([0.6, 0.2, 0])
+
+
+def test_gain_depends_on_the_steps_in_a_rotation():
+    whole = SwarmGain()
+    rotating = SwarmGain(rotation=4)
+    for step in range(0, 129, 16):
+        rotating.merged([10] * 4, step)
+        if step % 64 == 0:
+            whole.merged([10] * 4, step)
+    assert rotating.at(130) == whole.at(130) == 1.25

@@ -1,5 +1,7 @@
 """Standings follow from the records alone, and a robust record is refused unless its owners signed its sums."""
 
+import dataclasses
+
 import pytest
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -18,6 +20,7 @@ from gossamer.gossip.merge.rules.record import (
     MergeRound,
     RecordRefused,
     check_contributions,
+    next_dispersion,
     next_review,
     next_roster,
     owners_in,
@@ -26,8 +29,10 @@ from gossamer.gossip.merge.rules.record import (
 )
 from gossamer.gossip.merge.rules.standings import (
     ACCEPTED_TO_VOTE,
+    ADMISSION_ROUNDS,
     PROVEN_AGREEMENT,
     PROVEN_STREAK,
+    admitted,
     next_standings,
     no_standing,
     trust_in,
@@ -238,3 +243,20 @@ def test_a_proven_newcomer_gets_the_vote_before_an_older_one():
         "newer",
         *PEERS[:3],
     }
+
+
+def test_standings_and_admissions_count_rotations():
+    standings = []
+    admissions = []
+    for height in range(1, 4 * (ACCEPTED_TO_VOTE + ADMISSION_ROUNDS)):
+        offer = contribution(PEERS[0], weight=9)
+        standings = next_standings(standings, [offer], [], height=height, roster=(), rotation=4)
+        if admitted(standings, PEERS[:1], height=height, proven=(), rotation=4):
+            admissions.append(height)
+    assert admissions == [4 * ACCEPTED_TO_VOTE]
+
+
+@pytest.mark.parametrize(("rotation", "expected"), [(1, 2000), (4, 1400)])
+def test_one_shard_has_only_its_share_in_the_dispersion(rotation, expected):
+    round_ = dataclasses.replace(ROUND, dispersion=1200)
+    assert next_dispersion(round_, 2000, MergeRules(agreed_rotation=rotation)) == expected
