@@ -210,7 +210,7 @@ class WeightsMode:
         )
         rivals = Rivals(self._contact.swarm, chain, values.shape)
         memory = NodeStateStore(node.runtime.disk, state, self._contact.registers)
-        self.volunteering = Volunteering(node, chain, self.schedule)
+        self.volunteering = Volunteering(node, chain, rivals, self.schedule)
         self.standby = StandbyMembers(node, chain, rivals, self.schedule, host.progress, self.volunteering)
         self.branches = NodeBranchHost(
             node,

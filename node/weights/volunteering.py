@@ -19,6 +19,7 @@ import trio
 
 from gossamer.gossip.membership.states import STALE
 from gossamer.gossip.merge.history.chain import MergeChain
+from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
@@ -44,9 +45,10 @@ FILE = StoredFile("volunteer.json", Role, JSON)
 
 
 class Volunteering:
-    def __init__(self, node: Node[Mode], chain: MergeChain, schedule: NodeSchedule) -> None:
+    def __init__(self, node: Node[Mode], chain: MergeChain, rivals: Rivals, schedule: NodeSchedule) -> None:
         self._node = node
         self._chain = chain
+        self._rivals = rivals
         self._schedule = schedule
         self._applies = (
             node.spec.merge.newcomers == "earned" and node.options.trains and not node.spec.is_custom
@@ -115,10 +117,11 @@ class Volunteering:
     def update(self) -> None:
         now_s, was_stale = trio.current_time(), self.is_stale
         members = self._node.contact.members.members(now_s)
-        current = [
-            each.heartbeat for each in members if each.state == "alive" and each.heartbeat.state != STALE
-        ]
-        has_company = any(not was_stale or self._chain.holds(beat.head) for beat in current)
+        current = [each for each in members if each.state == "alive" and each.heartbeat.state != STALE]
+        rivals = self._rivals.members()  # They may be waiting for this node to combine the branches.
+        has_company = any(
+            not was_stale or self._chain.holds(each.heartbeat.head) or each.peer in rivals for each in current
+        )
         if has_company:
             self._accompanied_s = now_s
         if has_company or (not was_stale and now_s < self._accompanied_s + ALONE_S_MAX):

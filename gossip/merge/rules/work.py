@@ -36,6 +36,12 @@ def lead(work: Work, over: Work) -> int:
     return sum(max(0, own.tokens - other.tokens) for own, other in side_by_side(work, over))
 
 
+def keeps(work: Work, earlier: Work) -> bool:
+    """Return whether the weights of ``work`` hold as many of each member's tokens as those of ``earlier``."""
+    pairs = side_by_side(work, earlier)
+    return all(now.tokens - now.dropped >= then.tokens - then.dropped for now, then in pairs)
+
+
 def dropped_tokens(work: Work) -> int:
     return sum(entry.dropped for entry in work)
 

@@ -13,8 +13,8 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
-from gossamer.gossip.merge.rules.record import record_hash, restored_height
-from gossamer.gossip.merge.rules.work import dropped_tokens, lead, work_of
+from gossamer.gossip.merge.rules.record import restored_height
+from gossamer.gossip.merge.rules.work import keeps, work_of
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.weights.merging.values import Included, MergeValues, OriginReader
@@ -60,13 +60,7 @@ def continues(before: MergeRecord, after: MergeRecord) -> bool:
     """
     if not (before.work and after.work) or (after.review and after.review.rollback_height > before.height):
         return False
-    if lead(before.work, after.work):
-        return False  # Strangers have refused the branch.
-    is_all_kept = dropped_tokens(after.work) == dropped_tokens(before.work)
-    is_own_kept = bool(
-        after.combines and after.combines.kept == "own" and after.parent == record_hash(before)
-    )
-    return is_all_kept or is_own_kept
+    return keeps(after.work, before.work)
 
 
 def has_contributed(before: MergeRecord, after: MergeRecord, local: str) -> bool:

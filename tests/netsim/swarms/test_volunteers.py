@@ -64,3 +64,21 @@ def test_volunteer_trains_alone_if_its_user_insists():
         await until(lambda: height(world, 1) > before + 1, 90)
 
     assert simulate(script, machines=2, spec=PUBLIC, step_s=3) == []
+
+
+def test_stale_volunteers_combine_the_branch_of_a_founder_that_defers_to_them():
+    async def script(world):
+        world.measures = ["curve"]
+        founder, *_ = await world.start_all()
+        await until(lambda: height(world, 2) == 2, 60)
+        world.fault_free_since_s = None
+        world.network.split(lambda peer: peer == founder.contact.local)
+        await until(lambda: height(world, 0) > 2 and height(world, 1) > 2, 200)
+        for number in range(3):
+            await world.leave(number)
+        await trio.sleep(AWAY_S)
+        world.network.heal()
+        nodes = await world.start_all()
+        await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, 60)
+
+    assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []

@@ -12,7 +12,14 @@ from gossamer.gossip.merge.rules.combination import Combined, combining_record
 from gossamer.gossip.merge.rules.fork_choice import leads_first, supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_record
-from gossamer.gossip.merge.rules.work import averaging_weights, combined, dropped_tokens, lead, with_tokens
+from gossamer.gossip.merge.rules.work import (
+    averaging_weights,
+    combined,
+    dropped_tokens,
+    keeps,
+    lead,
+    with_tokens,
+)
 from gossamer.gossip.messages import BlobRef
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
@@ -45,6 +52,16 @@ def test_branches_weigh_their_tokens_since_the_fork_in_any_order():
     assert averaging_weights(combined(ada, bo, "both"), cy, "both") == (130, 7)
     assert combined(combined(ada, bo, "both"), cy, "both") == combined(ada, combined(cy, bo, "both"), "both")
     assert averaging_weights(combined(ada, bo, "both"), with_tokens(bo, {BO: 2}), "both") == (100, 2)
+
+
+@pytest.mark.parametrize("kept", ["both", "own", "other"])
+def test_later_work_shows_which_branches_were_kept(kept):
+    own, other = with_tokens(FORK, {ADA: 100}), with_tokens(FORK, {BO: 30})
+    later = with_tokens(combined(own, other, kept), {CY: 5})
+    assert keeps(later, FORK)
+    assert keeps(later, own) == (kept != "other")
+    assert keeps(later, other) == (kept != "own")
+    assert not keeps(own, other)
 
 
 def test_dropped_tokens_are_counted_once_and_weigh_nothing():
