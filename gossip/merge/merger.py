@@ -232,6 +232,7 @@ class Merger:
         self._adopter = Adopter(
             context,
             step=self.step,
+            combiner=self.combiner,
             sources=sources,
             rotation=self._rotation,
             changed=self._changed,

@@ -62,5 +62,5 @@ class SplitWarning:
             return f"{split}, so the run has two models. To end that, {WAY_OUT}"
         return (
             f"{split}. Training continues while one side downloads the other's model to combine them. If that takes"
-            f" much longer than joining did, {WAY_OUT}"
+            f" many times as long as joining did, {WAY_OUT}"
         )

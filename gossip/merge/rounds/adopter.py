@@ -11,6 +11,7 @@ from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.paxos.proposer_rotation import ProposerRotation
+from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import record_hash
@@ -47,6 +48,7 @@ class Adopter:
         context: MergeContext,
         *,
         step: OuterStep,
+        combiner: Combiner,
         sources: BlobSources,
         rotation: ProposerRotation,
         changed: ChangeNotifier,
@@ -57,6 +59,7 @@ class Adopter:
         self._chain = context.chain
         self._all_reduce = context.all_reduce
         self._step = step
+        self._combiner = combiner
         self._rotation = rotation
         self._uses_updates = bool(context.shape.updates)
         self._replayed_max = updates_retained(context.shape)
@@ -182,6 +185,7 @@ class Adopter:
         return await self._adopt(downloaded)
 
     async def _obtain_and_adopt(self, committed: CommittedRecord) -> None:
+        await self._combiner.reproduce(committed.record)
         holders = self._sources.holders_of(committed, self._chain.head)
         self._fetching = self._all_reduce.blobs_to_fetch(committed.record)
         timeout_s = download_timeout_s(self._swarm.limits, sum(ref.size for ref in self._fetching))

@@ -6,6 +6,7 @@ background, while merges go on. The round itself then only needs the average.
 
 from __future__ import annotations
 
+import contextlib
 from collections.abc import Sequence
 from functools import partial
 
@@ -14,7 +15,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.host import BranchHost, ResultRefused
-from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept
+from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept, MergeRecord
 from gossamer.gossip.merge.rules.combination import Combined, branch_weights, keeps_finished_model
 from gossamer.gossip.merge.rules.credibility import known_members
 from gossamer.gossip.merge.rules.record import MergeRound, require
@@ -47,6 +48,10 @@ class Combiner:
         """What this node would keep, for the last few rival heads. None if it cannot evaluate them."""
         self._examining = trio.Lock()
         self._has_restarted = False
+        self._wanted = b""
+        """The rival head whose download began last."""
+        self._computed: list[BlobRef] = []
+        """The last mean."""
         self._pauses: dict[str, tuple[int, float]] = {}
         """For each stranger whose branch was combined, how often its pause has doubled, and when it ends."""
         self.problem = ""
@@ -166,6 +171,7 @@ class Combiner:
             if kept is None and not self._host.believes(branch, self._rivals.members().intersection(holders)):
                 kept = "own"
             if kept != "own":
+                self._wanted = branch.record
                 await self._download(branch.results, holders, self._partners())
             # Strangers need a verdict, and a member that could not evaluate may since have resumed training.
             if kept is None and (self._rules.distrusts_branches or branch.record not in self._verdicts):
@@ -212,11 +218,28 @@ class Combiner:
             combined.results == record.results, "equivocation", "a combination that is not the branches' mean"
         )
 
+    async def reproduce(self, record: MergeRecord) -> None:
+        """Compute the results of a committed combination if this node has examined its branch, to save their download.
+
+        A commit does not wait for more than a quorum.
+        """
+        round_ = self._chain.round_after(record.parent)
+        if not record.combines or round_ is None or record.results == self._computed:
+            return
+        branch = record.combines.branch
+        if record.combines.kept == "both" and branch.record == self._wanted:
+            self._wanted = b""
+            with contextlib.suppress(GossamerError, OSError):
+                async with self._examining:
+                    await self._download(branch.results, self._swarm.alive())
+                await self._combine(round_, record.combines)
+
     async def _combine(self, round_: MergeRound, combination: Combination) -> Combined:
         branch = combination.branch
         own, other = branch_weights(round_.work, branch.work, combination.kept, self._rules)
         if own and other:
-            return Combined(combination, await self._host.average(round_.parent, branch, (own, other)))
+            self._computed = await self._host.average(round_.parent, branch, (own, other))
+            return Combined(combination, self._computed)
         results = list(round_.results if own else branch.results)
         await self._download(results, self._swarm.alive())
         return Combined(combination, results)

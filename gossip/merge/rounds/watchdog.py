@@ -46,9 +46,9 @@ class Watchdog:
         self._probed_s = math.inf
         """Since when this node has been waiting for its own workers."""
         self._held_s = -math.inf
-        """When this node last held its merges back on purpose."""
+        """When this node last held its merges back on purpose, or was downloading a state."""
         self.was_held = False
-        """True if it has done so in the current round."""
+        """True if it has held them back in the current round."""
         self._left_out: dict[PeerId, str] = {}
         """The live members without which merges have gone on, and the codes of their failures."""
 
@@ -59,6 +59,8 @@ class Watchdog:
             if self._rotation.is_wanted and not self._adopter.is_behind and self._turns.holds_back():
                 self._held_s = trio.current_time()
                 self.was_held = True
+            if self._adopter.is_downloading_state:
+                self._held_s = trio.current_time()
             if not self._step.has_contributed and self._step.adopted == self._chain.head:
                 self._rotation.forget_call(trio.current_time() - OVERDUE_S + 2 * POLL_S)
             if (

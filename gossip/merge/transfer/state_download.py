@@ -170,7 +170,7 @@ class StateDownload:
         self, partitions: Sequence[int], transfer: Callable[[int], Awaitable[None]], size: int
     ) -> GossamerError | None:
         """Run transfers of about ``size`` bytes, a few at a time. Start none after an error, and return that."""
-        holders = max(1, len(self._head.record.contributors))
+        holders = len(self._head.record.contributors or self._head.record.roster)
         at_once = max(
             min(1 + holders // HOLDERS_PER_BLOB, LARGE_BLOBS_MAX), holders * BYTES_PER_HOLDER // size
         )

@@ -21,6 +21,7 @@ from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.weights.branches.verdicts import BranchLosses
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.merging.host import RESULT_TIMEOUT_S, NodeMergeHost
+from gossamer.node.weights.merging.retention import RIVAL
 from gossamer.p2p.transport import PeerId
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.outer.averaging import weighted_average
@@ -57,6 +58,7 @@ class BranchMeans:
             ref, others, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
         )
         self._store.pin(ref, owner)
+        self._store.pin(ref, RIVAL)
         await self._read(partition, ref)
 
     async def average(self, parent: bytes, branch: BranchHead, weights: tuple[int, int]) -> list[BlobRef]:
@@ -99,6 +101,7 @@ class BranchMeans:
         while len(self._pin_owners) > keep:
             with contextlib.suppress(OSError):
                 await self._store.release(self._pin_owners.pop(0))
+                await self._store.release(RIVAL)
 
     async def _pin_owner(self, key: bytes) -> str:
         owner = f"branch/{key.hex()}"

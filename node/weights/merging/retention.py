@@ -43,6 +43,8 @@ CATCH_UP_PAUSE_SHARE = 0.1
 """A peer that is catching up requests a chunk within that time or, on slow links, this share of a merge interval."""
 REPLAY_PAUSE_SHARE = 0.5
 """A peer that replays merges requests whole updates at once, and then waits for the busiest of their holders."""
+RIVAL = "rival"
+"""Pins the partitions of a rival branch, which members pass on to each other."""
 RECENT_MERGES = 2
 """Members that keep up fetch the updates of this many merges too."""
 ACCEPTED_RETAINED = 2
@@ -164,7 +166,7 @@ class ResultRetention:
             )
             for age, at_s in enumerate(self._adopted_s)
         )
-        serves_results = self._store.in_demand(READERS, *results, within_s=pause_s)
+        serves_results = self._store.in_demand(READERS, RIVAL, *results, within_s=pause_s)
         if serves_results or serves_old_updates:
             self._merges_since_catch_up = 0
             return True
