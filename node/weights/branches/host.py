@@ -13,9 +13,8 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import BranchHead, CommittedRecord, Kept, MergeRecord
-from gossamer.gossip.merge.rules.combination import WEIGHT_RATIO_MAX
 from gossamer.gossip.merge.rules.credibility import is_credible
-from gossamer.gossip.merge.rules.work import Work, side_by_side, work_of
+from gossamer.gossip.merge.rules.work import Work, lead, side_by_side, work_of
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.mode import Mode
 from gossamer.node.model.kept_branches import FILES, KeptBranches, read_branches, write_branches
@@ -38,6 +37,8 @@ _LINEAGE = StoredFile("merges/lineage", Lineage, SEALED_JSON)
 SAVED_EVERY = 32
 """The merges between two writes of the lineage. After a crash, the retained records supply the rest."""
 LOADING_S_MAX, POLL_S = 60.0, 0.1
+DOMINANT_RATIO = 16
+"""Capping a branch that is this many times as long wastes far more work than dropping the short one."""
 RETURN_S = 3600.0
 """A voter that was away has this long to find the others again, and to download their branch."""
 AWAY_INTERVALS = 8
@@ -166,10 +167,10 @@ class NodeBranchHost:
         if not self._spec.distrusts_branches:
             rule = partial(choose, other_is_longer=other > own, same_data=self._has_same_data(branch.work))
             return await self._means.compare(branch, weights, rule)
+        work = self._chain.current_round.work
+        is_dominant = lead(branch.work, work) > DOMINANT_RATIO * lead(work, branch.work)
         may_replace = other > own and self._has_no_measure()
-        rule = partial(
-            choose_among_strangers, may_replace=may_replace, is_capped=other >= WEIGHT_RATIO_MAX * own
-        )
+        rule = partial(choose_among_strangers, may_replace=may_replace, is_dominant=is_dominant)
         kept = await self._means.compare(branch, weights, rule)
         if kept is None and not (self._recorder.can_measure or self._trainer.is_released):
             return "both" if self._has_no_measure() else "own"  # This node has no held-out data.

@@ -41,12 +41,12 @@ def _is_harmful(losses: BranchLosses, *, other_is_longer: bool) -> bool:
     return is_clearly_worse(min(losses.mean, losses.other), limit)
 
 
-def choose_among_strangers(losses: BranchLosses, *, may_replace: bool, is_capped: bool) -> Kept:
+def choose_among_strangers(losses: BranchLosses, *, may_replace: bool, is_dominant: bool) -> Kept:
     """Keep a rival only if it does no harm at all, because a forger could repeat any harm that is tolerated.
 
-    With ``may_replace``, a better rival is taken whole if the mean is worse than both, or gives it too little weight.
+    With ``may_replace``, a better rival is taken whole if the mean is worse than both, or if it dwarfs the own one.
     """
     mean_helps = losses.mean <= losses.own
-    if may_replace and losses.other < min(losses.own, losses.mean) and (is_capped or not mean_helps):
+    if may_replace and losses.other < min(losses.own, losses.mean) and (is_dominant or not mean_helps):
         return "other"
     return "both" if mean_helps else "own"

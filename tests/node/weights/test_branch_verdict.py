@@ -23,7 +23,7 @@ def test_verdict(losses, is_longer, same_data, kept):
 
 
 @pytest.mark.parametrize(
-    ("other", "mean", "may_replace", "is_capped", "kept"),
+    ("other", "mean", "may_replace", "is_dominant", "kept"),
     [
         (2.1, 1.99, False, False, "both"),
         (2.1, 2.001, True, True, "own"),
@@ -35,6 +35,6 @@ def test_verdict(losses, is_longer, same_data, kept):
         (float("nan"), float("nan"), True, True, "own"),
     ],
 )
-def test_strangers_tolerate_no_harm(other, mean, may_replace, is_capped, kept):
+def test_strangers_tolerate_no_harm(other, mean, may_replace, is_dominant, kept):
     losses = BranchLosses(own=2.0, other=other, mean=mean, initial=5.0)
-    assert choose_among_strangers(losses, may_replace=may_replace, is_capped=is_capped) == kept
+    assert choose_among_strangers(losses, may_replace=may_replace, is_dominant=is_dominant) == kept
