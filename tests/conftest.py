@@ -126,12 +126,17 @@ def _lacks_its_device(item: pytest.Item) -> bool:
     )
 
 
+def _stride(sweep: pytest.Mark, config: pytest.Config) -> int:
+    every = sweep.kwargs.get("every", 1)
+    return sweep.kwargs.get("on_stand_in", every) if config.getoption("--stand-in") else every
+
+
 def _mark_later_cases_of_sweeps(items: list[pytest.Item]) -> None:
     earlier_cases = Counter()
     for item in items:
         sweep = item.get_closest_marker("sweep")
         if sweep and not item.get_closest_marker("slow"):
-            if earlier_cases[item.function] % sweep.kwargs.get("every", 1):
+            if earlier_cases[item.function] % _stride(sweep, item.config):
                 item.add_marker(pytest.mark.slow)
             elif earlier_cases[item.function]:
                 item.add_marker(pytest.mark.system)

@@ -7,6 +7,7 @@ import json
 import os
 
 from gossamer.node.trainer.main import main
+from gossamer.training.chat import examples
 from tests.devices import stand_in
 
 if __name__ == "__main__":
@@ -15,4 +16,5 @@ if __name__ == "__main__":
     if "FREE_BYTES" in os.environ:
         stand_in.BACKEND.capacity = int(os.environ["FREE_BYTES"])
         stand_in.BACKEND.faults.claimed_free = 1 << 30
+    examples.ANSWER_TOKENS_MAX = 4  # Every token of a sample answer takes hundreds of slow kernels.
     main()

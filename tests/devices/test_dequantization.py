@@ -53,7 +53,7 @@ def test_fp8_has_the_values_of_torch(device, stack, grid):
     torch.testing.assert_close(values, expected, atol=0, rtol=0, equal_nan=True)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(on_stand_in=2)
 @pytest.mark.parametrize(("name", "source"), [("mxfp4", "ram"), ("fp8", "disk"), ("fp8 experts", "disk")])
 def test_streamed_layers_stay_packed_and_give_the_resident_gradients(device, tmp_path, name, source):
     run = make_run(tmp_path, PACKED[name])

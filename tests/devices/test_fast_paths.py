@@ -48,7 +48,7 @@ def test_gradients_in_fp32_are_those_of_the_plain_layers(device, run, log_entrie
     assert not warnings_in(log_entries)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(on_stand_in=3)
 @pytest.mark.parametrize(
     ("base_dtype", "autocast"),
     [("bf16", "bf16"), ("fp16", "fp16"), ("fp32", "bf16"), ("bf16", None), ("nf4", "bf16")],

@@ -1,6 +1,7 @@
 """``make test-gpu`` reports the tests and the speed on a GPU, and says so if there is none."""
 
 import re
+from functools import partial
 
 import torch
 
@@ -43,6 +44,7 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
         (streaming, "SHAPE", random_llama.TINY_LLAMA._replace(layers=2)),
         (random_llama, "TEXT_LINES", 2000),
         (defaults, "TOKENS_PER_STEP", 256),
+        (streaming, "fine_tuning_run", partial(defaults.fine_tuning_run, gpu_tokens=256)),
         (on_device, "WARM_UP_STEPS", 0),
         (on_device, "TEXT_BYTES", 1 << 16),
     ]:

@@ -25,7 +25,10 @@ FROM_RAM = {"rows": 1, "stream_from": "ram", "resident_layers": 1, "pass_rows": 
 
 @pytest.fixture(scope="module")
 def run_of(tmp_path_factory):
-    return cache(lambda kind: make_run(tmp_path_factory.mktemp(kind), KINDS[kind]))
+    """Adapters take most of the kernels, so most tests have them on only one projection of attention and the MLP."""
+    return cache(
+        lambda kind, targets="v_proj,up_proj": make_run(tmp_path_factory.mktemp(kind), KINDS[kind], targets)
+    )
 
 
 def is_same(actual, expected, device):
@@ -42,12 +45,13 @@ def cases():
         yield pytest.param(*case, marks=() if case in quick else pytest.mark.slow)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(on_stand_in=3)
 @pytest.mark.parametrize(("kind", "base_dtype", "source"), list(cases()))
 def test_streamed_gradients_equal_resident_ones(device, run_of, kind, base_dtype, source):
     formats = {"base_dtype": base_dtype, "autocast": None if device == "mps" else "bf16"}
-    loss, expected = gradient_of(run_of(kind).trainer(device, rows=1, **formats))
-    trainer = run_of(kind).trainer(device, **formats, **(FROM_DISK if source == "disk" else FROM_RAM))
+    run = run_of(kind, "all-linear")
+    loss, expected = gradient_of(run.trainer(device, rows=1, **formats))
+    trainer = run.trainer(device, **formats, **(FROM_DISK if source == "disk" else FROM_RAM))
     assert len(stream_of(trainer.task.model).streamed) == (4 if source == "disk" else 3)
     streamed_loss, gradient = gradient_of(trainer)
     assert is_same(gradient, expected, device)
