@@ -53,6 +53,7 @@ def trial_of(name: str) -> Trial:
     return Trial(spec=tiny(changes), nodes=3)
 
 
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize(
     "method", [method for method in FROM_SCRATCH if method.mode == "swarm"], ids=lambda m: m.name
 )

@@ -217,7 +217,7 @@ def test_a_thorough_check_finds_a_single_value():
         member.guarded.check(thoroughly=True)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=3)
 @pytest.mark.parametrize(("kind", "lr"), [(SGD, 0.1), (AdamW, 0.003)])
 @pytest.mark.parametrize("seeds", [(1, 1), (1, 2), (3, 4)])
 def test_fingerprints_show_whether_members_have_the_same_batches_even_if_one_is_ahead(kind, lr, seeds):

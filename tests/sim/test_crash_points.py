@@ -103,7 +103,8 @@ def test_trainer_can_die_while_the_node_resumes() -> None:
 
 def test_subtracting_a_dead_trainers_contribution_is_detected() -> None:
     """Only a few operations lie between a contribution and its adoption, so none may be skipped."""
-    operations = range(RECOVERY_OPERATIONS, count_operations(1, 1))
+    operations = list(range(RECOVERY_OPERATIONS, count_operations(1, 1)))
+    operations.sort(key=lambda operation: operation % 8)  # Coarse passes reach one of them sooner.
     deaths = (TrainerDeath(operation, RESTARTS_S[0]) for operation in operations)
     with planted.dead_trainers_contribution_subtracted():
         assert any("has died" in str(run_with_deaths(trainer_death=death).problems) for death in deaths)

@@ -180,4 +180,4 @@ def test_slow_links_close_in_fewer_bits_with_every_member(uplinks, precision):
         assert sizes(record.updates) == shape.updates_at(precision)
 
     problem = QuadraticProblem(dimension=1 << 18, noise=0.0)
-    assert simulate(script, machines=3, spec=spec_with(150), problem=problem) == []
+    assert simulate(script, machines=3, spec=spec_with(80), problem=problem) == []

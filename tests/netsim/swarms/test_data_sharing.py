@@ -16,7 +16,7 @@ def reading_of(node):
     return node.mode.status(EMPTY_STATUS, []).reading
 
 
-@pytest.mark.parametrize("speeds", [(1, 1, 1, 1), (1, 1, 0.5, 0.1)])
+@pytest.mark.parametrize("speeds", [pytest.param((1, 1, 1, 1), marks=pytest.mark.slow), (1, 1, 0.5, 0.1)])
 def test_members_that_start_together_read_disjoint_parts(speeds):
     swarm = Swarm([data_of(round(0.9 * STEPS * BATCH * sum(speeds)))] * 4, speeds)
 

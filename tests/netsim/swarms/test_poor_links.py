@@ -18,7 +18,8 @@ from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.sections import AdamWSpec
-from tests.netsim.swarms.poor_links import PROBLEM, lost_tokens, merges_during, run, tuning
+from tests.netsim.checked_world import merging_every
+from tests.netsim.swarms.poor_links import PROBLEM, STEP_S, lost_tokens, merges_during, run, tuning
 
 LARGER = dataclasses.replace(PROBLEM, dimension=1 << 18)
 """With 70 kB, a contribution outweighs the messages of a merge."""
@@ -121,7 +122,7 @@ def test_member_that_trickles_its_inputs_does_not_hold_up_the_others_and_keeps_i
         assert sum(each.weight for each in contributions_of(world.machines[3], records)) > nodes[3].tokens / 2
         assert lost_tokens(nodes) < 0.05 * nodes[3].tokens, "the defenses may reject a contribution"
 
-    run(script)
+    run(script, merging_every(2.5, tuning(), step_s=STEP_S))
 
 
 def test_newcomer_downloads_only_weights_takes_no_steps_meanwhile_and_contributes_at_once():

@@ -116,6 +116,7 @@ def test_a_full_swarm_refuses_strangers_but_not_former_members():
 
 def test_a_newcomer_can_wait_for_the_seat_of_a_member_that_pauses():
     limits = dataclasses.replace(DEFAULT_LIMITS, merging_members_max=2)
+    spec = merging_every(5, PUBLIC, step_s=STEP_S)
 
     async def script(world):
         founder, _ = await world.start_all()
@@ -124,7 +125,7 @@ def test_a_newcomer_can_wait_for_the_seat_of_a_member_that_pauses():
         sim_clock().at(20.0, world.pause, 1)
         async with world.network.open_host(signer.peer) as host:
             fetcher = SpecFetcher(
-                run=run_id(PUBLIC),
+                run=run_id(spec),
                 transport=host,
                 signer=signer,
                 limits=limits,
@@ -135,7 +136,7 @@ def test_a_newcomer_can_wait_for_the_seat_of_a_member_that_pauses():
             )
         assert 20 < trio.current_time() < 100
 
-    run(script, PUBLIC, machines=2, limits=limits, checked=False)
+    run(script, spec, machines=2, limits=limits, checked=False)
 
 
 def test_a_caller_that_claims_a_full_swarm_does_not_stop_a_lone_founder():

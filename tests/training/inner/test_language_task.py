@@ -236,7 +236,7 @@ def test_rate_can_follow_the_magnitude_of_the_base_weights(tmp_path: Path, text:
     assert moved[1] / moved[0] == pytest.approx(RATE_FACTOR_MAX, rel=0.01)
 
 
-@pytest.mark.sweep
+@pytest.mark.sweep(every=2)
 @pytest.mark.parametrize("kind", ["gpt2", "llama"])
 @pytest.mark.parametrize("lora", ["", "[model.lora]\nrank = 8", "[model.lora]\nrank = 8\nfreeze_a = true"])
 def test_training_lowers_the_loss_and_keeps_frozen_weights(

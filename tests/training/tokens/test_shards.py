@@ -72,7 +72,17 @@ def test_adjacent_ranges_yield_everything_once(parts, cuts):
 
 
 @pytest.mark.sweep
-@pytest.mark.parametrize("suffix", [".jsonl", ".jsonl.gz", ".json", ".csv", ".parquet", ".arrow"])
+@pytest.mark.parametrize(
+    "suffix",
+    [
+        ".jsonl",
+        ".csv",
+        ".parquet",
+        ".arrow",
+        pytest.param(".jsonl.gz", marks=pytest.mark.slow),
+        pytest.param(".json", marks=pytest.mark.slow),
+    ],
+)
 def test_an_epoch_has_every_record_once_and_any_part_of_it_is_mixed(tmp_path, home, suffix):
     for start in range(0, LARGE, 500):
         write(tmp_path / "data", range(start, start + 500), suffix, f"topic-{start}")
