@@ -23,7 +23,6 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.followers import Followers
 from gossamer.gossip.merge.history.non_voters import NonVoters
 from gossamer.gossip.merge.history.rivals import Rivals
-from gossamer.gossip.merge.history.split_warning import SplitWarning
 from gossamer.gossip.merge.host import (
     BlobPush,
     BranchHost,
@@ -57,6 +56,7 @@ from gossamer.gossip.merge.rounds.member import MergeMember
 from gossamer.gossip.merge.rounds.offers import Offers
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
 from gossamer.gossip.merge.rounds.rejoin import Rejoiner
+from gossamer.gossip.merge.rounds.split_warning import SplitWarning
 from gossamer.gossip.merge.rounds.turns import ProposerTurns
 from gossamer.gossip.merge.rounds.watchdog import Watchdog
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape

@@ -46,6 +46,8 @@ LEEWAY_SHARE = 0.25
 ABSENCE_S_MAX = 24 * 3600.0
 """An absent share is awaited for this long, or for ``slowdown_max`` times the length of a shorter run."""
 NEARLY_READ = 0.9
+RETURN_MARGIN = 1.5
+"""A member that returns is slower while it catches up, which is no reason to give up a share that was awaited."""
 
 
 class Reading(NamedTuple):
@@ -265,7 +267,7 @@ class SharePace:
     def _is_in_reach(self, share: Share, median: MemberProgress) -> bool:
         left = self._total - self._step
         if self._known and share.digest in self._known.interrupted:
-            left = max(left, (1 - share.done) * self._total)
+            left = max(left, RETURN_MARGIN * (1 - share.done) * self._total)
         is_in_time = share.seconds_left * median.steps_per_s <= self.slowdown_max * left
         return is_in_time and 0 < share.steps_left <= STRETCH_MAX * left
 

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import DataClaim
 from gossamer.node.weights.pacing.schedule import MemberProgress
-from gossamer.node.weights.pacing.shares import CAUTION, Reading, SharePace, shares_of
+from gossamer.node.weights.pacing.shares import CAUTION, KnownShares, Reading, SharePace, shares_of
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
@@ -91,3 +91,14 @@ def test_share_of_a_small_data_set_is_one_epoch():
 def test_key_is_refused_where_it_would_do_nothing():
     with pytest.raises(SpecError, match="slowdown_max"):
         parse_run_spec('name = "old"\ntrain.slowdown_max = 3')
+
+
+@pytest.mark.parametrize(("factor", "is_awaited"), [(12, True), (20, False)])
+def test_a_member_that_returns_may_be_somewhat_slower(factor, is_awaited):
+    pace = SharePace(SPEC, KnownShares(lambda: 0.0))
+    for now_s, others in enumerate([[reading("other", 0, 1 / 8)], [], [reading("other", 1, 1 / factor)]]):
+        readings = [reading("own", now_s, 1.0), *others]
+        pace.advance(
+            MemberProgress(now_s, STEPS, 1.0), readings=readings, merged_step=0, own_step=now_s, now_s=now_s
+        )
+    assert (pace.slowest == "other") is is_awaited
