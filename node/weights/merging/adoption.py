@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import restored_height
-from gossamer.gossip.merge.rules.work import keeps, work_of
+from gossamer.gossip.merge.rules.work import keeps, lead, work_of
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
 from gossamer.node.weights.merging.values import Included, MergeValues, OriginReader
@@ -54,13 +54,15 @@ class AdoptionPlan:
 
 
 def continues(before: MergeRecord, after: MergeRecord) -> bool:
-    """Return whether ``after`` has all the training of ``before``, if records show that.
+    """Return whether the node's steps since ``before`` can be carried over to ``after``, however far away that is.
 
-    The node's steps since ``before`` can then be carried over, even across many merges or to a combined branch.
+    They can if ``after`` has all the training of ``before``. They also can if strangers have refused that branch,
+    because a refusal is no evidence of harm, and the next merge checks those steps like any others.
     """
     if not (before.work and after.work) or (after.review and after.review.rollback_height > before.height):
         return False
-    return keeps(after.work, before.work)
+    is_refused = lead(before.work, after.work) > 0
+    return is_refused or keeps(after.work, before.work)
 
 
 def has_contributed(before: MergeRecord, after: MergeRecord, local: str) -> bool:

@@ -158,7 +158,7 @@ class Resumption:
 
     def _merges_of(self, tokens: int) -> list[OwnMerge] | None:
         """Infer the contributions from their total weight, where their records are gone."""
-        if not tokens:
+        if tokens <= 0:  # The count falls if strangers have refused the branch.
             return []
         if self._inherited is not None and self._inherited.weight == tokens:
             return [(self._inherited.moved, tokens)]

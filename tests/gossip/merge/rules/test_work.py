@@ -21,6 +21,7 @@ from gossamer.gossip.merge.rules.work import (
     with_tokens,
 )
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.weights.merging.adoption import continues
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
@@ -129,3 +130,11 @@ def test_the_same_side_decides_however_both_branches_grow():
         ada = branch(ADA, ada_tokens).work
         bo = branch(BO, bo_tokens).work
         assert (leads_first(ada, bo), leads_first(bo, ada)) == (True, False)
+
+
+def test_unmerged_steps_outlast_a_refusal_but_not_a_harmful_branch():
+    own, rival = branch(ADA, 100), branch(BO, 30)
+    before = combination(rival, branch(CY, 1))
+    dropping = combination(own, MergeRound.after(before), "own")
+    assert not continues(before, dropping)
+    assert continues(before, structs.replace(dropping, work=list(own.work)))
