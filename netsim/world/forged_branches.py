@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import trio
 from msgspec.structs import replace
 
-from gossamer.gossip.blobs.store import BlobMissing
+from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.messages import (
     Ballot,

@@ -42,7 +42,8 @@ def test_seeds_have_every_size_and_late_members_join_while_the_founder_works():
     assert 0 < sum(swarm.scale.enlarges for swarm in swarms) < 20
     assert any(plan.job.keeper and plan.routers[-1] == 0 and plan.late_joins_s for plan in plans)
     for plan in plans:
-        assert all(0 < at_s < plan.shifts[0].end_s for at_s in plan.late_joins_s.values())
+        until_s = plan.shifts[0].end_s if plan.shifts else plan.calm_at_s
+        assert all(0 < at_s < until_s for at_s in plan.late_joins_s.values())
         assert all(shift.start_s >= plan.late_joins_s.get(shift.machine, 0) for shift in plan.shifts)
 
 
