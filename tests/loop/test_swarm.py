@@ -11,6 +11,8 @@ from concurrent.futures import ThreadPoolExecutor
 
 import pytest
 import torch
+from msgspec import UNSET
+from msgspec.structs import replace
 from safetensors.torch import load_file
 from torch import nn
 
@@ -18,6 +20,7 @@ import gossamer
 from gossamer.cli.main import main
 from gossamer.node.daemon.control.socket import call
 from gossamer.node.home.folder import Home
+from gossamer.training.spec.defaults import custom_run
 from tests.loop.watching import LOOPBACK, WAIT_S, status, wait_until
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
@@ -107,7 +110,13 @@ def test_alone_a_loop_trains_as_without_gossamer_through_interruptions_and_the_d
     torch.testing.assert_close(load_file(out), dict(loop.model.state_dict()), check_dtype=False)
 
 
-def test_two_members_end_with_the_same_weights(homes):
+@pytest.mark.parametrize("shards", [UNSET, 4], ids=["whole", "shards"])
+def test_two_members_end_with_the_same_weights(homes, monkeypatch, shards):
+    def new_run(*arguments, **options):
+        spec = custom_run(*arguments, **options)
+        return replace(spec, outer=replace(spec.outer, shards=shards))
+
+    monkeypatch.setattr("gossamer.loop.member.custom_run", new_run)
     first, second, joined = Loop(1), Loop(2), threading.Event()
     with first.swarm("pair", homes[0], private=True) as swarm, ThreadPoolExecutor(1) as pool:
         first.train(100)

@@ -80,7 +80,8 @@ def train_with_commands(trainer):
 
     train()
     checkpoint = trainer.save()
-    trainer.add_change(noise)
+    trainer.add_change(noise[100:200], start=100)
+    trainer.add_change(noise[300:], start=300)
     train()
     trainer.stage, trainer.swarm_gain = (60, 80), 2.0
     trainer.skip_steps(5)

@@ -58,6 +58,7 @@ all_specs = pytest.mark.parametrize(
     "spec", [SPEC, ROTATING, EXCHANGING], ids=["latest", "shards", "exchanges"]
 )
 MACHINES = 3
+POLL_S = 0.1
 AWAY_S = 0.5
 DONE_S = 60.0
 """Deadline for the run to finish, whatever the faults."""
@@ -200,7 +201,7 @@ async def until_done(world: World) -> list[str]:
     """Wait for the run to finish, and return a list of problems if it does not."""
     with trio.move_on_after(DONE_S):
         while not all_done(world):
-            await trio.sleep(0.1)
+            await trio.sleep(POLL_S)
         return []
     return ["the run is not done: " + "; ".join(map(describe_node, running_nodes(world)))]
 
@@ -214,11 +215,11 @@ async def merge_once_more(world: World) -> list[str]:
 
 async def run_incarnation(world: World, machine: SimMachine, death: Death) -> list[str]:
     """Start ``machine``, end it as ``death`` specifies, and return a description of each leaked resource."""
-    died = trio.Event()
+    living = trio.CancelScope()
     hosts: list[SimHost] = []
 
     def die() -> None:
-        died.set()
+        living.cancel()
         hosts.extend(host for host in world.network.hosts.values() if host.local.peer == machine.peer)
         death.terminate(world, machine.number)
 
@@ -227,8 +228,10 @@ async def run_incarnation(world: World, machine: SimMachine, death: Death) -> li
     if death.operation < math.inf:
         at_operation(machine.disk, machine.disk.operations + int(death.operation), death.moment, die)
     switch_on(world, machine)
-    with trio.fail_after(DONE_S):
-        await died.wait()
+    with trio.fail_after(DONE_S), living:
+        # Wake as ``until_done`` does. Tasks then run in the same order as when their steps were counted.
+        while True:
+            await trio.sleep(POLL_S)
     with trio.move_on_after(STOP_S_MAX if death.terminate is World.stop else 1e-3):
         await machine.ended.wait()
     problems = [

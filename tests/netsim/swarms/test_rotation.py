@@ -1,12 +1,14 @@
 """With shards in rotation, every step that a member reports as merged is in all of them."""
 
 import pytest
+import torch
 import trio
 
 from gossamer.gossip.merge.rules.record import tokens_of
 from gossamer.gossip.merge.rules.work import work_of
 from gossamer.netsim.world.forgery import override
 from gossamer.node.history.tally import MergeCounter
+from gossamer.node.model.stored_weights import MergeReplay, open_store
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
 
 LAST = 2
@@ -134,3 +136,32 @@ def test_unequal_friends_are_credited_with_their_steps_in_shares_and_in_branches
         assert [work_of(mode.merger.head_record.record.work, peer).tokens // batch for peer in peers] == steps
 
     simulate_marked(script, keys, step_s=(0.2, 1.2, 1.2))
+
+
+def test_last_merge_is_rebuilt_from_the_disk_alone():
+    async def script(swarm):
+        await swarm.merges(6)
+        await trio.sleep(1)
+        before = swarm.node(0).mode.merge_host.global_weights
+        for number in range(2):
+            swarm.world.power_cut(number)
+        node = await swarm.world.start(0)
+        await node.mode.merges.wait_recovered(60)
+        assert torch.equal(node.mode.merge_host.global_weights, before)
+
+    rotating(script, step_s=(1.0, 1.0))
+
+
+def test_rotation_can_be_exported_without_a_node():
+    async def script(swarm):
+        await swarm.merges(6)
+        await trio.sleep(1)
+        mode = swarm.node(0).mode
+        store = await open_store(swarm.world.machines[0].disk)
+        record = mode.merger.head_record.record
+        assert not all(map(store.holds, record.results)), "most merges write only their updates"
+        replay = MergeReplay(mode.merger.chain, store, swarm.world.spec, mode.merge_host.values.partitions)
+        parts = [(await replay.state_after(record, partition)).global_weights for partition in range(4)]
+        assert torch.equal(torch.cat(parts), mode.merge_host.global_weights)
+
+    rotating(script, step_s=(1.0, 1.0))
