@@ -13,7 +13,6 @@ from collections import deque
 from collections.abc import Callable, Collection
 
 from gossamer.common.limits import Limits
-from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.p2p.transport import PeerId
 
 ABSENT_PERIODS = 3.0
@@ -43,20 +42,6 @@ BYTES_PER_S_MIN = 1 << 16
 """The slowest download rate that the timeout of a member that is catching up allows for."""
 ASSUMED_UPLINK_BYTES_PER_S = 2.5e6
 """20 Mbit/s, a common home uplink."""
-MISSED_AMONG_FRIENDS = 16
-"""This many merges take about as long as a repair, and a sum believes a contribution of that many intervals."""
-MISSED_AMONG_STRANGERS = 6
-"""Strangers may reject a contribution of more than eight intervals as too long."""
-
-
-def fork_after_s(shape: MergeShape, uplink_bytes_per_s: float | None) -> float:
-    """Return how long a minority trains without merging. Until then, its return costs less than repairing a fork.
-
-    A faster uplink does not shorten the wait, because the others' links and the disks may set the pace.
-    """
-    uplink = min(uplink_bytes_per_s or math.inf, ASSUMED_UPLINK_BYTES_PER_S)
-    merge_s = (1 + shape.rules.replicas) * sum(shape.updates) / uplink
-    return merge_s * (MISSED_AMONG_STRANGERS if shape.rules.earns_vote else MISSED_AMONG_FRIENDS)
 
 
 def download_timeout_s(limits: Limits, size: int) -> float:

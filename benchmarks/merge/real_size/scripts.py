@@ -65,6 +65,7 @@ async def night(swarm: Swarm) -> None:
     await swarm.mid_merge()
     await swarm.start(swarm.last)
     await _expect_catch_up(swarm)
+    swarm.require(not swarm.seen.warnings, "a node logged a warning")
 
 
 async def slow(swarm: Swarm) -> None:

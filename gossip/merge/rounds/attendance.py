@@ -10,9 +10,25 @@ import trio
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard
 from gossamer.gossip.merge.paxos.waiting import seconds_until_quorum
+from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.record import ROSTER_ROUNDS, can_decide
-from gossamer.gossip.merge.timeouts import ABSENT_PERIODS, fork_after_s
+from gossamer.gossip.merge.timeouts import ABSENT_PERIODS, ASSUMED_UPLINK_BYTES_PER_S
 from gossamer.p2p.transport import PeerId
+
+MISSED_AMONG_FRIENDS = 16
+"""This many merges take about as long as a repair, and a sum believes a contribution of that many intervals."""
+MISSED_AMONG_STRANGERS = 6
+"""Strangers may reject a contribution of more than eight intervals as too long."""
+
+
+def fork_after_s(shape: MergeShape, uplink_bytes_per_s: float | None) -> float:
+    """Return how long a minority trains without merging. Until then, its return costs less than repairing a fork.
+
+    A faster uplink does not shorten the wait, because the others' links and the disks may set the pace.
+    """
+    uplink = min(uplink_bytes_per_s or math.inf, ASSUMED_UPLINK_BYTES_PER_S)
+    merge_s = (1 + shape.rules.replicas) * sum(shape.updates) / uplink
+    return merge_s * (MISSED_AMONG_STRANGERS if shape.rules.earns_vote else MISSED_AMONG_FRIENDS)
 
 
 class Attendance:
