@@ -122,7 +122,8 @@ class HeldInputs:
         try:
             for peer in (*evicted, author):
                 await self._host.blobs.release_held(peer)
-            for error in (await run_transfers(inputs, partial(self._fetch, author))).values():
+            distinct = list(dict.fromkeys(inputs))  # Partitions without progress have the same input.
+            for error in (await run_transfers(distinct, partial(self._fetch, author))).values():
                 raise error
             merges = HELD_ROTATIONS * self._shape.rotation
         finally:

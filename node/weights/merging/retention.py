@@ -246,8 +246,9 @@ class ResultRetention:
                 )
             if index + 1 < len(records):
                 base = await self.state_after(record)
-                for partition in sorted(computed.keys() & records[index + 1].moved):
-                    self._store.pin(computed[partition], "worked-out")
+                for ref in computed.values():
+                    if ref not in records[index + 1].results:
+                        self._store.pin(ref, "worked-out")
                 await self.release("worked-out")
 
     async def state_after(self, record: MergeRecord | None) -> ModelOuterState | None:
