@@ -37,7 +37,9 @@ class ModelWeights:
         self._optimized = set(map(id, optimized))
         self.untrained: set[str] = set()
         """The names of the parameters that count as frozen although they require gradients."""
-        self.merged, self.frozen, self.unaveraged = found.merged, found.frozen, found.unaveraged
+        self.merged = found.merged
+        self.frozen = found.frozen
+        self.unaveraged = found.unaveraged
         self.is_sharded = any(is_sharded(each.tensor) for each in self.merged)
         self._parameters = dict(model.named_parameters())
         self._remainders: dict[FoundTensor, Tensor] = {}
@@ -96,12 +98,14 @@ class ModelWeights:
         """Stop merging the result of ``unwanted``. The model's parameters among them count as frozen."""
         self.untrained = {name for name in names if not name.startswith(OUTSIDE)}
         self.frozen += [each for each in self.merged if each.name in self.untrained]
-        self.merged, self._plan = [each for each in self.merged if each.name not in names], None
+        self.merged = [each for each in self.merged if each.name not in names]
+        self._plan = None
         self._entries = [each.entry for each in self.merged]
 
     def follow(self, entries: Sequence[TensorEntry], run: str) -> None:
         """Use the order of the run's tensors. Raises ModelError if they are not this model's."""
-        self.merged, self._plan = in_order_of(entries, self.merged, run), None
+        self.merged = in_order_of(entries, self.merged, run)
+        self._plan = None
         self._entries = [each.entry for each in self.merged]
 
     def reshard(self) -> None:
@@ -188,7 +192,8 @@ class ModelWeights:
 
     def snapshot(self) -> dict[str, Tensor]:
         """Return a copy of the merged tensors in fp32, under all of their names. It is a read, as in ``execute``."""
-        sizes, tensors = [entry.size for entry in self._entries], {}
+        sizes = [entry.size for entry in self._entries]
+        tensors = {}
         self.execute(Order.READ, flat := torch.empty(sum(sizes), dtype=torch.float32, device="cpu"))
         self._plan = None
         for entry, part in zip(self._entries, torch.split(flat, sizes), strict=True):

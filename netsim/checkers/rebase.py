@@ -66,7 +66,9 @@ class Rebase(BaseChecker):
         self._bases: defaultdict[int, deque[_Base]] = defaultdict(lambda: deque(maxlen=BASES_TRACKED))
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
-        host, trainer, partitions = node.mode.merge_host, trainer_of(node), partitions_of(node)
+        host = node.mode.merge_host
+        trainer = trainer_of(node)
+        partitions = partitions_of(node)
         own_inputs: dict[bytes, list[BlobRef]] = {}
         """This incarnation's inputs to each round since its last rebase."""
         moved: list[torch.Tensor] = []
@@ -113,7 +115,8 @@ class Rebase(BaseChecker):
                     f"used the wrong values as its contribution to record {short_hash(record_hash)}",
                     machine.number,
                 )
-            tokens_before, own_tokens = own_tokens, claimed_tokens(record)[machine.identity.peer]
+            tokens_before = own_tokens
+            own_tokens = claimed_tokens(record)[machine.identity.peer]
             unseen = None
             skips_merges = record.parent != host.head or bool(record.combines)
             if skips_merges and pending is None and own_tokens > tokens_before and host.head in offered:
@@ -153,7 +156,8 @@ class Rebase(BaseChecker):
                 [materialize(state_part.global_weights_at(slice(0, size))) for state_part, size in sized]
             )
             if (before := trainer.observe()) is None:
-                before, plan = global_weights, AdoptionPlan(plan.state, ())
+                before = global_weights
+                plan = AdoptionPlan(plan.state, ())
             if is_orphaned and plan.base is not None:
                 self.fail("subtracted the contribution of a trainer that has died", machine.number)
             if was_restarted and plan.base is None:
@@ -165,7 +169,8 @@ class Rebase(BaseChecker):
             )
             expected = before.clone()
             for partition in plan.moved:
-                at, part = partitions.slice_of(partition), slice(0, partitions.size(partition))
+                at = partitions.slice_of(partition)
+                part = slice(0, partitions.size(partition))
                 since = (
                     None
                     if plan.base is None or partition in plan.unknown
@@ -223,8 +228,10 @@ class Rebase(BaseChecker):
         self.hook(host.live.rebase).before(rebase)
 
     def _note_base(self, machine: MachineView, node: WeightsNode) -> None:
-        host, bases = node.mode.merge_host, self._bases[machine.number]
-        committed, pending = node.mode.merger.chain.get(host.head), host.progress.pending.get(host.head)
+        host = node.mode.merge_host
+        bases = self._bases[machine.number]
+        committed = node.mode.merger.chain.get(host.head)
+        pending = host.progress.pending.get(host.head)
         is_noted = any(base.record == host.head and pending in (None, base.pending) for base in bases)
         if host.state is not None and committed is not None and not is_noted:
             bases.append(_Base(host.head, host.state, claimed_tokens(committed.record)[host.local], pending))
@@ -233,7 +240,8 @@ class Rebase(BaseChecker):
         self, node: WeightsNode, record: MergeRecord, offered: Contribution
     ) -> torch.Tensor | None:
         host = node.mode.merge_host
-        observed, pending = self._contributions.find(host.head, offered), host.progress.pending.get(host.head)
+        observed = self._contributions.find(host.head, offered)
+        pending = host.progress.pending.get(host.head)
         if observed is None or pending is None:
             return None
         last = pending.is_final and record.point >= host.shape.rules.points
@@ -243,10 +251,12 @@ class Rebase(BaseChecker):
         self, node: WeightsNode, observed: ObservedContribution, *, exact: bool, has_snapshot: bool
     ) -> torch.Tensor:
         """Return the weights that peers reconstruct from a contribution's bytes and the previous global weights."""
-        values, state = torch.from_numpy(observed.values.copy()), node.mode.merge_host.state
+        values = torch.from_numpy(observed.values.copy())
+        state = node.mode.merge_host.state
         if self._updates is None or state is None or exact:
             return values
-        contribution, partitions = observed.contribution, partitions_of(node)
+        contribution = observed.contribution
+        partitions = partitions_of(node)
         for partition in set(range(len(partitions))).difference(contribution.moved):
             values[partitions.slice_of(partition)] = state.partition(partition).global_weights
         for partition, ref in zip(contribution.moved, contribution.inputs, strict=True):

@@ -96,7 +96,8 @@ async def _live_weights(run: StoredRun, layout: ParameterLayout, checkpoint: Che
 async def _merged_weights(
     run: StoredRun, layout: ParameterLayout, checkpoint: Checkpoint | None, provenance: Provenance
 ) -> tuple[Tensor, Provenance]:
-    report, head = run.state.last_merge, run.chain.head_record
+    report = run.state.last_merge
+    head = run.chain.head_record
     if checkpoint is not None and not run.is_outdated(checkpoint):
         tensors, progress = read_safetensors(checkpoint.state)
         if report is not None and model_hash(run.spec, tensors["weights"]).hex() == report.weights_hash:
@@ -130,7 +131,8 @@ async def _replay_last_merge(run: StoredRun, layout: ParameterLayout) -> Tensor 
     """Return the global weights, or None if there is no merge or a part of it is missing."""
     if (head := run.chain.head_record) is None:
         return None
-    partitions, values = merge_partitions(layout, run.spec), torch.empty(layout.total)
+    partitions = merge_partitions(layout, run.spec)
+    values = torch.empty(layout.total)
     replay = MergeReplay(run.chain, await open_store(run.disk), run.spec, partitions)
     for partition in range(len(partitions)):
         if (part := await replay.state_after(head.record, partition)) is None:

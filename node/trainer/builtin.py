@@ -117,11 +117,13 @@ class TrainerServer:
                 time.sleep(RANK_FAILURE_S)
             self._crash(explained(error))
         now_s = time.perf_counter()
-        self._open_step_s, self._stepped_s = self._open_step_s + now_s - self._stepped_s, now_s
+        self._open_step_s = self._open_step_s + now_s - self._stepped_s
+        self._stepped_s = now_s
         with endpoint.changed:
             if report.steps:
                 timed = SliceReport(report.steps, report.tokens, report.loss, self._open_step_s)
-                self._unreported, self._open_step_s = self._unreported.followed_by(timed), 0.0
+                self._unreported = self._unreported.followed_by(timed)
+                self._open_step_s = 0.0
             self._publish_counters()
             if endpoint.is_report_due() or self.trainer.is_within_step:
                 endpoint.report()
@@ -131,10 +133,13 @@ class TrainerServer:
         exit_now(1)
 
     def _publish_counters(self) -> None:
-        self._endpoint.step, self._endpoint.tokens = self.trainer.step, self.trainer.tokens
+        self._endpoint.step = self.trainer.step
+        self._endpoint.tokens = self.trainer.tokens
 
     def _progress(self) -> protocol.Progress:
-        report, self._unreported, reader = self._unreported, NO_STEPS, self.trainer.reader
+        report = self._unreported
+        self._unreported = NO_STEPS
+        reader = self.trainer.reader
         return protocol.Progress(
             step=self._endpoint.step,
             idle_steps=self.trainer.idle_steps,
@@ -236,10 +241,8 @@ class TrainerServer:
         return None
 
     def _start(self, trainer: Trainer) -> protocol.Built:
-        self.trainer, self._service = (
-            trainer,
-            ModelService(self._builder.spec, trainer.scorer, self._builder.peer),
-        )
+        self.trainer = trainer
+        self._service = ModelService(self._builder.spec, trainer.scorer, self._builder.peer)
         self._commands = LearnerCommands(trainer, lambda: self._endpoint.buffer, self._moved)
         trainer.should_yield = self._should_yield
         trainer.should_suspend = lambda: time.perf_counter() >= self._suspend_at_s

@@ -89,7 +89,9 @@ class TrainerHandle(abc.ABC):
             if keeps_its_weights:
                 self._buffer.free()
             self._buffer.move_to(values)
-            self._link, self._limit, self.is_released = link, 0, False
+            self._link = link
+            self._limit = 0
+            self.is_released = False
             self.is_within_step = False
             self._post()
 
@@ -172,7 +174,8 @@ class TrainerHandle(abc.ABC):
 
     def _reclaim(self) -> None:
         """Take the buffer back from the trainer. Its state then says whether it has yet to be applied."""
-        posted, self._posted = self._posted, None
+        posted = self._posted
+        self._posted = None
         with contextlib.suppress(TrainerGone):
             if posted is not None and self._link is not None and not self._link.withdraw(posted):
                 self._buffer.free()
@@ -254,7 +257,8 @@ class TrainerHandle(abc.ABC):
     def _advance(self, limit: int) -> SliceReport:
         # A change to a paused trainer relies on it staying paused.
         with self._lock if self.is_paused else contextlib.nullcontext():
-            link, self._limit = self._link, limit
+            link = self._link
+            self._limit = limit
             train = Train(limit, self.stage, self.swarm_gain, self._division())
             call = None if link is None else link.send(train)
         return NO_STEPS if call is None else self._report(call)
@@ -271,7 +275,8 @@ class TrainerHandle(abc.ABC):
 
     def _note_progress(self, call: Call) -> Progress:
         progress: Progress = call.result(Progress)
-        self.step, self.idle_steps = max(self.step, progress.step), progress.idle_steps
+        self.step = max(self.step, progress.step)
+        self.idle_steps = progress.idle_steps
         self.tokens = max(self.tokens, call.wait()[0].tokens)
         self.is_within_step = progress.is_within_step and not progress.steps
         return progress

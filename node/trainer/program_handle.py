@@ -103,8 +103,10 @@ class ProgramHandle(TrainerHandle):
             tensors, metadata = read_safetensors(data)
             if not metadata.items() >= self._identity.items():
                 raise ValueError("it belongs to another run, model or version")
-            step, tokens = int(metadata["step"]), int(metadata["tokens"])
+            step = int(metadata["step"])
+            tokens = int(metadata["tokens"])
             self.write(tensors["weights"])
         except (ValueError, KeyError) as error:
             raise bad_checkpoint(str(error)) from error
-        self.step, self.tokens = step, tokens
+        self.step = step
+        self.tokens = tokens

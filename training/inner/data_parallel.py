@@ -120,9 +120,12 @@ class FollowingTrainer(RankTrainer):
         """Compute this rank's part of a new step, or complete the current one."""
         self._may_reduce = isinstance(order, ReduceOrder)
         if isinstance(order, StepOrder):
-            self._order, self._open_step = order, None
-            self.step, self.idle_steps = order.step, order.idle_steps
-            self.stage, self.swarm_gain = order.stage, order.swarm_gain
+            self._order = order
+            self._open_step = None
+            self.step = order.step
+            self.idle_steps = order.idle_steps
+            self.stage = order.stage
+            self.swarm_gain = order.swarm_gain
             if order.loss_scale is None:
                 self.stop_using_fp16()
             else:
@@ -147,7 +150,8 @@ class LeadingTrainer(RankTrainer):
     _changed: Changed = "everything"
 
     def _next_batches(self) -> list[Batch]:
-        reader, batch = self.reader, self.spec.train.batch
+        reader = self.reader
+        batch = self.spec.train.batch
         self._order = StepOrder(
             step=self.step,
             idle_steps=self.idle_steps,

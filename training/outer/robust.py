@@ -242,7 +242,8 @@ def could_include(average: EncodedValues, own: EncodedValues, *, count: int, see
 def sampled_cosines(values: Sequence[EncodedValues], count: int, seed: bytes) -> Matrix:
     """Return the matrix of cosines between ``values``, on a sample that their authors could not foresee."""
     windows = max(1, min(WINDOWS_MAX, SAMPLED_PRODUCTS_MAX // (WINDOW * len(values) ** 2)))
-    parts, total = [slice(0, count)], count // WINDOW
+    parts = [slice(0, count)]
+    total = count // WINDOW
     if total > windows:
         rng = random.Random(seed)
         starts = [WINDOW * int((number + rng.random()) * (total // windows)) for number in range(windows)]
@@ -283,9 +284,12 @@ def judge(
     ]
     opposed = directions.opposed(judged, limits)
     spares_fast = statistics.median_low(contributors[i].streak for i in judges) < limits.warm_streak
-    factors, clips, too_long = [1.0] * len(norms), [1.0] * len(norms), []
+    factors = [1.0] * len(norms)
+    clips = [1.0] * len(norms)
+    too_long = []
     for index in judged:
-        each, excess = contributors[index], norms[index] / median_norm
+        each = contributors[index]
+        excess = norms[index] / median_norm
         lead = min(max(each.tokens / median_tokens, 1.0), limits.lead_max)
         is_credible = directions.agreements[index] >= GOOD_AGREEMENT
         is_long = tensor_excess[index] > TENSOR_NORM_MAX * lead or (
@@ -338,7 +342,8 @@ class _Directions:
         return [self._cosines[index][other] for other in self._judges if other != index]
 
     def _copies(self, index: int) -> float:
-        typical, cosines = self._scale, self._with_judges(index)
+        typical = self._scale
+        cosines = self._with_judges(index)
         if self._limits.full_newcomers and not self._contributors[index].is_established:
             # A single judge has no typical cosine. Honest newcomers resemble each other as much as they do that judge.
             typical = max(typical, statistics.median(cosines)) if len(self._judges) == 1 else typical
@@ -366,7 +371,8 @@ class _Directions:
         return opposed if 2 * len(set(self._judges).intersection(opposed)) < len(self._judges) else []
 
     def _opposes(self, index: int, agreement_min: float, probation: float) -> bool:
-        each, cosines = self._contributors[index], self._with_judges(index)
+        each = self._contributors[index]
+        cosines = self._with_judges(index)
         has_turned = min(each.agreement, -self._now[index]) >= TURNED_AGREEMENT
         opposes_most = 2 * sum(cosine < OPPOSED_COSINE for cosine in cosines) > len(cosines)
         return has_turned or (

@@ -126,7 +126,8 @@ class OuterState:
                 step, self.global_weights, self._momentum_output(), accumulator.counter
             )
             return
-        delta, size = as_tensor(step.delta), len(self.global_weights)
+        delta = as_tensor(step.delta)
+        size = len(self.global_weights)
         for start in range(0, len(step), size):
             at = slice(start, min(start + size, len(step)))
             block = replace(step, parent=step.parent[at], delta=delta[at], momentum=step.momentum[at])
@@ -164,7 +165,8 @@ class LazyOuterState:
         for part in update.slices():
             step = self._optimizer.step(before.part(part), update.part(part))
             for at in scratch.assign_in_blocks(step, accumulator):
-                start, size = part.start + at.start, 4 * (at.stop - at.start)
+                start = part.start + at.start
+                size = 4 * (at.stop - at.start)
                 yield 4 * start, weights[:size]
                 if self._optimizer.keeps_momentum:
                     yield 4 * (count + start), momentum[:size]
@@ -307,7 +309,8 @@ class OuterOptimizer:
     def step(self, before: OuterState, delta: Values) -> OuterStep:
         """Return the same step as ``apply``, without computing it yet."""
         ramp = min(1.0, before.stage.passed / self.warmup) if self.warmup else 1.0
-        rate, momentum_factor = 1.0 + (self.rate - 1.0) * ramp, self.momentum_factor * ramp
+        rate = 1.0 + (self.rate - 1.0) * ramp
+        momentum_factor = self.momentum_factor * ramp
         momentum_factor *= before.stage.momentum_share
         return OuterStep(before.global_weights, delta, self._momentum_of(before), rate, momentum_factor)
 

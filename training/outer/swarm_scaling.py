@@ -26,10 +26,10 @@ FULL_GAIN_STEPS = 16
 CONTRIBUTORS_MAX = 8
 """More contributors do not raise the gain, because a single member's steps would become unstable."""
 
-FULL_MOMENTUM_STEPS, FULL_MOMENTUM_CONTRIBUTORS = 15, 4
-"""From this interval and this many contributors on, the outer momentum is the spec's. All members must agree on
-these values, so changing them requires a new key in the run spec.
-"""
+FULL_MOMENTUM_STEPS = 15
+"""From this interval on, the outer momentum is the spec's, because the inner momentum fades between two merges."""
+FULL_MOMENTUM_CONTRIBUTORS = 4
+"""It also needs this many contributors. All members must agree on both values, so a change needs a new recipe."""
 
 
 def scales_with_swarm(spec: RunSpec) -> bool:

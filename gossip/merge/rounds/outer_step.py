@@ -104,7 +104,8 @@ class OuterStep:
         self, round_: MergeRound, request: MergeAccept, objections: AbstractAsyncContextManager[None]
     ) -> None:
         """3a. Gather the updates, apply them, and check and store the results. This member can then sign the record."""
-        record, holders = request.record, [*map(PeerId, (request.ballot.proposer, *request.holders))]
+        record = request.record
+        holders = [*map(PeerId, (request.ballot.proposer, *request.holders))]
         async with objections:
             if record.combines:
                 await self._combiner.verify(round_, request, holders)

@@ -111,7 +111,8 @@ class Backstop:
 
     def adopted(self, record: MergeRecord) -> None:
         now_s = trio.current_time()
-        self._interval_s, self._adopted_s = now_s - self._adopted_s, now_s
+        self._interval_s = now_s - self._adopted_s
+        self._adopted_s = now_s
         self._keeps_own = self.keeps_own(record)
         if any(check.harm is not None for check in self._checks.values()):
             self._alert_merges = RECENT_ROTATIONS * self._values.shape.rotation

@@ -25,16 +25,26 @@ from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import are_all_voters_paused, paused_members
 from gossamer.p2p.transport import PeerId
 
-EXACT_SHARE, EXACT_S_MIN, EXACT_S_MAX = 0.02, 1.0, 30.0
-"""An exact merge may take this share of the time that the node has been running, within these bounds."""
+EXACT_SHARE = 0.02
+"""An exact merge may take this share of the time that the node has been running, because it gains little."""
+EXACT_S_MIN = 1.0
+"""It may always take this long, which a user does not notice."""
+EXACT_S_MAX = 30.0
+"""It never takes longer than this, because a user is waiting for it."""
 FINAL_S_MIN = 5.0
 """All members wait for the final merge, so it keeps the usual codec if 8 bits exceed both this time and that share."""
 LEAVING_FINE_S = 30.0
 """The same limit for a member that leaves, however briefly it has been running."""
 EXACT_BYTES = 256 << 10
 """An exact merge this small is always quick. Its compressed blobs are too small to measure a connection with."""
-LEAVING_S_MIN, LEAVING_S_MAX, LEAVING_SLACK = 15.0, 300.0, 4.0
+LEAVING_S_MIN = 15.0
+"""A member that leaves allows this long for the calls of its last merge, one of which may time out."""
+LEAVING_SLACK = 4.0
+"""It adds this multiple of the estimated transfer, because another merge may have to end first."""
+LEAVING_S_MAX = 300.0
+"""After this long it stops anyway, and keeps its steps in its checkpoint."""
 POLL_S = 0.05
+"""This is short compared to a merge, so polling does not delay a stop."""
 
 
 class ClosingMerges:
@@ -50,7 +60,8 @@ class ClosingMerges:
 
     def slow_members(self) -> frozenset[PeerId]:
         """Paused members count too, unless no other member could propose."""
-        slow, paused = self._pace.slow_members(), paused_members(self._node)
+        slow = self._pace.slow_members()
+        paused = paused_members(self._node)
         return slow | paused if paused and not are_all_voters_paused(self._node) else slow
 
     def slowest_step_s(self) -> float:
@@ -154,7 +165,8 @@ class ClosingMerges:
         return min(LEAVING_S_MAX, LEAVING_S_MIN + LEAVING_SLACK * merge_s)
 
     def _affordable(self) -> Precision:
-        payload, allowance = self._payload(Precision.EXACT), self._node.contact.allowance
+        payload = self._payload(Precision.EXACT)
+        allowance = self._node.contact.allowance
         if allowance is not None and payload > allowance.bytes / 2:
             return Precision.FINE
         is_quick = payload <= EXACT_BYTES or self._transfer_s(Precision.EXACT) <= self._limit_s()
@@ -165,7 +177,8 @@ class ClosingMerges:
 
     def _transfer_s(self, precision: Precision) -> float:
         """Estimate a merge's duration from this node's uplink, and from the intervals that the others ask for."""
-        node, payload = self._node, self._payload(precision)
+        node = self._node
+        payload = self._payload(precision)
         beats = node.contact.members.latest_heartbeats(trio.current_time())
         others_s = max((beat.pace.interval_s for _, beat, _ in beats if beat.pace is not UNSET), default=0.0)
         ordinary = self._payload(Precision.USUAL) / self._host.shape.rotation

@@ -39,9 +39,13 @@ from gossamer.training.outer.model_hash import ModelHasher
 log = structlog.get_logger()
 
 RECOVERY_RETRY_S = 3.0
+"""A holder of the lost weights may connect within seconds of a start."""
 WAIT_POLL_S = 5.0
+"""A shorter wait is not worth a warning."""
 WAIT_LOGGED_EVERY_S = 15.0
+"""The first reminder comes before a user would think that the node hangs."""
 ADAPTIVE_LOGGED_EVERY_S = 30.0
+"""Frequent merges would otherwise flood the log."""
 
 
 class MergeTracker:
@@ -119,7 +123,8 @@ class MergeTracker:
 
     async def measure_last(self) -> None:
         """Measure the loss of the last merge if it is wanted and unknown."""
-        last, evaluator = self.last, self._evaluator
+        last = self.last
+        evaluator = self._evaluator
         if last and last.loss_merged is None and evaluator and "merged" in evaluator.measures:
             weights = await self._trainer.in_background(lambda: self._host.global_weights)
             if weights is not None:
@@ -181,7 +186,8 @@ class MergeTracker:
 
     def resume(self, checkpoint: Checkpoint | None) -> None:
         """Determine which merge the live weights are based on, after loading ``checkpoint`` or starting afresh."""
-        last, host = self._memory.state.last_merge, self._host
+        last = self._memory.state.last_merge
+        host = self._host
         saved = host.genesis if last is None else bytes.fromhex(last.record)
         if checkpoint is not None:
             host.progress.rebased(checkpoint.based_on or (saved if checkpoint.is_newest else host.genesis))
@@ -221,7 +227,8 @@ class MergeTracker:
 
     async def _recover_global_weights(self) -> None:
         """Restore the last commit's global weights after a restart, and rebase if the checkpoint predates them."""
-        head, committed = self._merger.head, self._merger.head_record
+        head = self._merger.head
+        committed = self._merger.head_record
         while committed is not None and self._merger.head == head:
             try:
                 known = self._merger.chain.get
