@@ -73,6 +73,14 @@ REFUSALS = ("wrong-run", "version", "banned", "resting", "full")
 log = structlog.get_logger()
 
 
+class _Attempt:
+    """One attempt to reach a peer, on behalf of all tasks that want it meanwhile."""
+
+    def __init__(self) -> None:
+        self.ended = trio.Event()
+        self.is_complete = False
+
+
 class ConnectionManager:
     """The connections of a node to its swarm.
 
@@ -115,6 +123,7 @@ class ConnectionManager:
         self._used_s: dict[PeerId, float] = {}
         self._neighbour_events = PeerEvents(limits.peer_events_max)
         self._dialling: set[PeerId] = set()
+        self._attempts: dict[PeerId, _Attempt] = {}
         self._outbound_target = -(-limits.links_target // 3)
         self._wake = trio.Event()
         self._last_refusal = ""
@@ -179,7 +188,7 @@ class ConnectionManager:
 
     async def reach(self, peer: PeerId) -> None:
         """Connect to ``peer`` if necessary, directly or through a neighbour. Raises PeerUnreachable."""
-        await self._connect(peer, self._dial_or_detour)
+        await self._connect(peer, self._share_attempt)
         await self._detours.improve(peer)
 
     async def _connect(self, peer: PeerId, dial: Callable[[PeerInfo], Awaitable[None]]) -> None:
@@ -202,6 +211,20 @@ class ConnectionManager:
             raise PeerUnreachable(
                 f"{peer} did not answer at {where}" if where else f"{peer} is at no known address"
             )
+
+    async def _share_attempt(self, info: PeerInfo) -> None:
+        """A merge reaches a peer once for each partition. Separate attempts would each lengthen its backoff."""
+        while (running := self._attempts.get(info.peer)) is not None:
+            await running.ended.wait()
+            if running.is_complete:  # Otherwise its task was cancelled, and another takes over.
+                return
+        attempt = self._attempts[info.peer] = _Attempt()
+        try:
+            await self._dial_or_detour(info)
+            attempt.is_complete = True
+        finally:
+            del self._attempts[info.peer]
+            attempt.ended.set()
 
     async def _dial_or_detour(self, info: PeerInfo) -> None:
         has_failed = trio.Event()

@@ -273,6 +273,23 @@ async def test_reach_connects_or_reports_why_not(world, autojump_clock):
             await node.connections.reach(third.peer)
 
 
+async def test_tasks_that_reach_one_peer_share_the_attempt(world, autojump_clock, monkeypatch):
+    first, absent = IDENTITIES[:2]
+    failures = []
+
+    async def reach():
+        with pytest.raises(PeerUnreachable):
+            await node.connections.reach(absent.peer)
+
+    async with world.node(first, limits=Limits(links_target=0)) as node:
+        node.book.add(absent.peer, [address_of(absent.peer)], "heartbeat")
+        monkeypatch.setattr(node.book, "failed", lambda peer, *_, **__: failures.append(peer))
+        async with trio.open_nursery() as nursery:
+            for _ in range(16):
+                nursery.start_soon(reach)
+        assert failures == [absent.peer]
+
+
 async def test_lan_hint_is_dialled_immediately(world, autojump_clock):
     first, second = IDENTITIES[:2]
     async with world.node(first) as node, world.node(second):
