@@ -583,7 +583,9 @@ class WeightsMode:
     def _state(self) -> bytes:
         if self.volunteering.is_stale:
             return STALE
-        if self.merger.watchdog.is_stuck:
+        # If the voters hang between merges, none comes due, and newcomers have no other way to notice.
+        hangs_unnoticed = self.recipe.earns_vote and self.node.stall_problem()
+        if self.merger.watchdog.is_stuck or hangs_unnoticed:
             return STUCK
         # Earlier releases would not recognize a pause in a state that they do not know.
         return BEHIND if self.merger.lacks_weights and not self.node.pause.is_active else b""

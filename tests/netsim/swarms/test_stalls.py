@@ -169,3 +169,18 @@ def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_vote
         assert hung.contact.local not in healthy.mode.merger.chain.current_round.members
 
     run(script, for_strangers(FRIENDS), machines=3)
+
+
+def test_the_only_voter_reports_a_device_that_hangs_between_merges(monkeypatch):
+    monkeypatch.setattr("gossamer.node.node.STALL_S", 0.0)
+
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: founder.mode.merges.count, 100)
+        volunteer = await world.start(1, bootstrap=0)
+        await trio.sleep(10)
+        world.machines[0].compute.suspend()
+        world.fault_free_since_s = None
+        await until(lambda: founder.contact.local in volunteer.mode.merger.non_voters.stuck, 90)
+
+    run(script, for_strangers(merging_every(60, step_s=3)))
