@@ -209,7 +209,10 @@ def core(scenario: Scenario, seed: int, machines: list[int]) -> tuple[int, ...]:
     count = math.ceil(scenario.liveness.core * len(machines))
     if scenario.jobs and scenario.run.merge.newcomers:
         return (0, *sorted(generator(seed, "core").sample(machines[1:], count - 1)))
-    return tuple(sorted(generator(seed, "core").sample(machines, count)))
+    chosen = sorted(generator(seed, "core").sample(machines, count))
+    if scenario.keepers and chosen[0] >= scenario.nodes - scenario.keepers:
+        chosen[0] = machines[0]  # Keepers alone have nothing to merge.
+    return tuple(chosen)
 
 
 def _target_count(rng: random.Random) -> int:
