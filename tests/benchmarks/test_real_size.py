@@ -17,7 +17,7 @@ SMALL_CASES = (
     "steady-members2-size135-age1",
     "outage-members2-size135-age1-away150",
     "abandoned-members2-size135-age1-away100",
-    "fork-members2-size70-age1",
+    "fork-members3-size70-age1",
     "reboot-members2-size135-age1-away100",
     "pause-members2-size135-age1-away60",
     "finish-members2-size135-age1",

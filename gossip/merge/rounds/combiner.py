@@ -28,6 +28,8 @@ POLL_S = 1.0
 SETTLE_S = 5.0
 """The time that both sides get to see all of each other's members, and to finish a merge that has begun."""
 VERDICTS_MAX = 16
+RESTARTS_MAX = 3
+"""After this many later heads in a row, an outdated one is combined, because its side may never hold back."""
 PAUSE_S = 30.0
 PAUSE_DOUBLINGS_MAX = 7
 """A stranger's next branch waits twice as long each time, up to an hour. Each costs a download and the momentum."""
@@ -47,7 +49,7 @@ class Combiner:
         self._verdicts: dict[bytes, Kept | None] = {}
         """What this node would keep, for the last few rival heads. None if it cannot evaluate them."""
         self._examining = trio.Lock()
-        self._has_restarted = False
+        self._restarts = 0
         self._wanted = b""
         """The rival head whose download began last."""
         self._computed: list[BlobRef] = []
@@ -138,9 +140,8 @@ class Combiner:
         """Examine ``branch``. Return False if that fails, or if a later head of it should be examined instead."""
         is_examined = False
         async with trio.open_nursery() as nursery:
-            if self._rules.decides_forks_by_heads and not self._has_restarted:
+            if self._rules.decides_forks_by_heads and self._restarts < RESTARTS_MAX:
                 nursery.start_soon(self._cancel_if_outdated, branch, followers, nursery.cancel_scope)
-            self._has_restarted = False
             try:
                 await self._examine(branch, followers)
                 is_examined = True
@@ -149,6 +150,7 @@ class Combiner:
                 if isinstance(error, ResultRefused):
                     for peer in followers:
                         self._swarm.report(peer, error.code, error.what)
+            self._restarts = 0
             nursery.cancel_scope.cancel()
         return is_examined
 
@@ -161,7 +163,7 @@ class Combiner:
             for head, peers in self._rivals.to_combine()
         ):
             await self._rivals.found.wait()
-        self._has_restarted = True
+        self._restarts += 1
         scope.cancel()
 
     async def _examine(self, branch: BranchHead, holders: Sequence[PeerId]) -> None:

@@ -46,7 +46,7 @@ class Watchdog:
         self._probed_s = math.inf
         """Since when this node has been waiting for its own workers."""
         self._held_s = -math.inf
-        """When this node last held its merges back on purpose, or was downloading a state."""
+        """When this node last held its merges back on purpose, was downloading a state, or woke up."""
         self.was_held = False
         """True if it has held them back in the current round."""
         self._left_out: dict[PeerId, str] = {}
@@ -55,11 +55,13 @@ class Watchdog:
     async def run(self) -> None:
         """Requests may take as long as their transfers, so their timeouts would reveal a hung member only late."""
         while True:
+            polled_s = trio.current_time()
             await trio.sleep(POLL_S)
+            has_slept = trio.current_time() > polled_s + POLL_S + HUNG_S
             if self._rotation.is_wanted and not self._adopter.is_behind and self._turns.holds_back():
                 self._held_s = trio.current_time()
                 self.was_held = True
-            if self._adopter.is_downloading_state:
+            if has_slept or self._adopter.is_downloading_state:
                 self._held_s = trio.current_time()
             if not self._step.has_contributed and self._step.adopted == self._chain.head:
                 self._rotation.forget_call(trio.current_time() - OVERDUE_S + 2 * POLL_S)
