@@ -79,7 +79,7 @@ class Watchdog:
         if (
             self._rotation.began_s is None
             or self._adopter.is_downloading_state
-            or self._turns.is_problem_routine
+            or (self._turns.is_problem_routine and not self._is_hung)
         ):
             return False
         waited_s = trio.current_time() - max(self._rotation.began_s, self._held_s)
@@ -95,7 +95,11 @@ class Watchdog:
         local, voters = self._swarm.local, self._chain.current_round.members
         if local in self._non_voters.lapses or self._step.adopted != self._chain.head:
             return True
-        return voters == {local} or trio.current_time() > self._probed_s + HUNG_S
+        return voters == {local} or self._is_hung
+
+    @property
+    def _is_hung(self) -> bool:
+        return trio.current_time() > self._probed_s + HUNG_S
 
     def decided(self, record: MergeRecord) -> None:
         """Call this before the lapses of the round are forgotten."""
