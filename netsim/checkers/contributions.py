@@ -28,8 +28,8 @@ Values = npt.NDArray[np.float32]
 
 ROUNDS_TRACKED = 4
 """The number of recent rounds whose contributions are remembered per member."""
-RECORDS_TRACKED = 256
-"""The number of records whose global weights are remembered. No node goes back further."""
+RECORDS_TRACKED = 4096
+"""The number of records that are remembered. A node that restarts loads up to 1,024 of its branch."""
 REF_CACHE_SIZE = 256
 """The number of cached blob references. Several machines fetch and read each blob."""
 

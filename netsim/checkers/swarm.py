@@ -207,6 +207,8 @@ class FinalAgreement(BaseChecker):
         self._agreed_s = -math.inf
         self._height: int | None = None
         """The height at which the core last agreed. Initially, the greatest height at the start of the phase."""
+        self._greatest = 0
+        """The greatest height of the core, or of any combination."""
         self._combinations: set[bytes] = set()
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
@@ -216,7 +218,10 @@ class FinalAgreement(BaseChecker):
                 and (name := record_hash(committed.record)) not in self._combinations
             ):
                 self._combinations.add(name)
-                self._height = None if self._height is None else self._height + 1
+                # A combination continues the height of the longer branch, which the core may not have been on.
+                if self._height is not None:
+                    self._height += max(1, committed.record.height - self._greatest)
+                self._greatest = max(self._greatest, committed.record.height)
 
         self.hook(node.mode.merger.chain.add).after(added)
 
@@ -225,6 +230,7 @@ class FinalAgreement(BaseChecker):
         if not core:
             return
         height = max(node.mode.merger.head_height for _, node in core)
+        self._greatest = max(self._greatest, height)
         if self._height is None:
             self._height = height
         complete = all(
