@@ -103,7 +103,16 @@ class StubWorld:
     async def commit(self, by: int, name: bytes, point: int, contributors: list[int]) -> None:
         """Make machine ``by`` adopt a record."""
         peers = [SimpleNamespace(peer=f"peer-{number}") for number in contributors]
-        record = SimpleNamespace(height=point, point=point, combines=None, contributors=peers)
+        record = SimpleNamespace(
+            height=point,
+            point=point,
+            combines=None,
+            parent=b"",
+            roster=[],
+            absent=[],
+            review=None,
+            contributors=peers,
+        )
         node: Any = self.machines[by].node
         await node.mode.merge_host.adopt(SimpleNamespace(record=record), name, extra=1)
 
