@@ -66,7 +66,7 @@ OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
 COUNTS = ("forks", "combinations", "liveness_commits", "votes_earned", "steps_marked", *LOSSES)
 KEPT_MIN = {"friends": 0.9, "strangers": 0.8}
-"""The share of all marked steps that the models must hold. Strangers lose one side of every long partition."""
+"""The share of all marked steps that the models must hold. Strangers drop a branch that does any harm."""
 
 PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
 PROBE_MERGES = 20
