@@ -79,8 +79,8 @@ def test_adjacent_ranges_yield_everything_once(parts, cuts):
         ".csv",
         ".parquet",
         ".arrow",
-        pytest.param(".jsonl.gz", marks=pytest.mark.slow),
-        pytest.param(".json", marks=pytest.mark.slow),
+        ".jsonl.gz",
+        ".json",
     ],
 )
 def test_an_epoch_has_every_record_once_and_any_part_of_it_is_mixed(tmp_path, home, suffix):
