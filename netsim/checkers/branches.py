@@ -2,11 +2,19 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection
+
 import numpy as np
 import torch
 
 from gossamer.gossip.merge.history.chain import RECORDS
-from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, Combination, CommittedRecord, MergeRecord
+from gossamer.gossip.merge.messages import (
+    WORK_MEMBERS_MAX,
+    BranchHead,
+    Combination,
+    CommittedRecord,
+    MergeRecord,
+)
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.contributions import Values, partitions_of, split_partitions
@@ -14,6 +22,7 @@ from gossamer.netsim.checkers.order import damaged_under
 from gossamer.netsim.checkers.record_graph import RecordGraph, claimed_tokens
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.mode import WeightsNode
+from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.partitions import Partitions
 from gossamer.training.spec.schedules import Schedule
 
@@ -25,8 +34,8 @@ class Combinations(BaseChecker):
     """A combination is the mean of two committed heads, each weighted by the tokens that the other lacks.
 
     Tokens are recounted from the contributions, so no branch can count twice. A branch may be dropped only if it
-    clearly raises some member's loss. Strangers cap a rival's weight, and may drop any branch, which ``marks`` counts.
-    This checker also fills the ``graph``.
+    clearly raises some member's loss. Strangers cap a rival's weight, and drop a branch for any rise, or unseen if a
+    member disbelieves its tokens or has no held-out data. This checker also fills the ``graph``.
     """
 
     name = "combinations"
@@ -34,6 +43,8 @@ class Combinations(BaseChecker):
     def __init__(self, world: WorldView, report: ReportFailure, graph: RecordGraph) -> None:
         super().__init__(world, report)
         self._graph = graph
+        self._unexamined: set[bytes] = set()
+        """The heads that a member may refuse without an evaluation."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         def adding(committed: CommittedRecord) -> None:
@@ -41,7 +52,12 @@ class Combinations(BaseChecker):
             if self._graph.add(committed, machine.number) and (fault := self._fault(record, node)):
                 self.fail(f"record {short_hash(record_hash(record))} {fault}", machine.number)
 
+        def judged(is_believed: bool, branch: BranchHead, followers: Collection[PeerId]) -> None:
+            if not is_believed or "curve" not in node.options.measures:
+                self._unexamined.add(branch.record)
+
         self.hook(node.mode.merger.chain.add).before(adding)
+        self.hook(node.mode.branches.believes).after(judged)
 
     def summary(self) -> dict[str, float]:
         combinations = sum(bool(record.combines) for record in self._graph.records.values())
@@ -77,12 +93,11 @@ class Combinations(BaseChecker):
                 own.point,
                 own.results,
             )
-            return (
-                ""
-                if is_unchanged and self._graph.is_refusal(record)
-                else "takes over a part of a refused branch"
-            )
-        if (record.height, record.point) != (
+            if not (is_unchanged and self._graph.is_refusal(record)):
+                return "takes over a part of a refused branch"
+            if combination.branch.record in self._unexamined:
+                return ""
+        elif (record.height, record.point) != (
             max(own.height, other.height) + 1,
             self._point_of(own, other, combination),
         ):
@@ -103,8 +118,7 @@ class Combinations(BaseChecker):
             self.ref_of(part.tobytes()) for part in split_partitions(partitions, mean)
         ]:
             return f"is not the mean of its branches, which have {leads[0]} and {leads[1]} tokens"
-        needs_harm = combination.kept != "both" and not among_strangers
-        if needs_harm and not self._is_worse(mean, than=ours if keeps_own else theirs):
+        if combination.kept != "both" and not self._is_worse(mean, than=ours if keeps_own else theirs):
             return "drops a branch that does no harm"
         return ""
 
@@ -125,9 +139,10 @@ class Combinations(BaseChecker):
         )
 
     def _is_worse(self, weights: Values, *, than: Values) -> bool:
+        factor = 1.0 if self.world.spec.distrusts_branches else WORSE_FACTOR
         losses = (trainer_of(node).learner.evaluate for _, node in self.running())
         return not all(
-            loss(torch.from_numpy(weights)) <= WORSE_FACTOR * loss(torch.from_numpy(than)) for loss in losses
+            loss(torch.from_numpy(weights)) <= factor * loss(torch.from_numpy(than)) for loss in losses
         )
 
     def _weights_of(self, record: MergeRecord, partitions: Partitions) -> Values | None:

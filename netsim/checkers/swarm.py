@@ -208,13 +208,14 @@ class FinalAgreement(BaseChecker):
         self._height: int | None = None
         """The height at which the core last agreed. Initially, the greatest height at the start of the phase."""
         self._greatest = 0
-        """The greatest height of the core, or of any combination."""
+        """The greatest height that a member of the core has had."""
         self._combinations: set[bytes] = set()
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         def added(_: None, committed: CommittedRecord) -> None:
             if (
                 committed.record.combines
+                and machine.number in self.world.core
                 and (name := record_hash(committed.record)) not in self._combinations
             ):
                 self._combinations.add(name)

@@ -51,6 +51,8 @@ FRAGMENT_SIZE_MIN = 32
 """The moments of smaller fragments vary so much by chance that honest members would ban each other."""
 LOSS_MIN = 1.0
 """Added to every loss, to mimic the irreducible loss of real data."""
+MARKING_LOSS_SCALE = 100.0
+"""Marks need many dimensions, whose summed loss would exceed the 1,000 at which nodes clip a measurement."""
 MUON_BYTES = 5
 """The optimizer state per value in pretraining: Muon's momentum, and AdamW's moments for the embeddings."""
 
@@ -383,6 +385,7 @@ class MarkingQuadratic(Quadratic):
         self._marks = registry.positions
         for values in (self._live, self._optimum, self._centre, self._half_curvature):
             values[self._marks] = 0.0
+        self._half_curvature *= MARKING_LOSS_SCALE / self._half_curvature.sum()
 
     def run_slice(self, steps: int) -> SliceReport:
         marks = self._live[self._marks]

@@ -1,13 +1,18 @@
 """Bugs in the healing of a fork are caught, and the same fork heals without them."""
 
 import pytest
+import trio
 
 from gossamer.netsim.checkers.branches import Combinations
+from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.plan.registry import parse_scenario
 from gossamer.netsim.results import SeedResult
 from gossamer.netsim.run.runner import run_seed
+from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
+from tests.netsim.checked_world import merging_every, simulate
 from tests.sim import planted
+from tests.sim.departures import until
 
 TWO_AND_ONE = """
 name = "fork"
@@ -62,3 +67,22 @@ def test_marks_alone_reveal_a_branch_that_records_claim_to_contain(monkeypatch):
     monkeypatch.setattr(Combinations, "fail", lambda *_: None)
     with planted.branch_left_out():
         assert [(failure.checker, failure.machine) for failure in heal(LATEST).failures] == [("marks", 2)]
+
+
+def test_strangers_that_drop_a_harmless_branch_are_caught():
+    async def script(world):
+        world.measures = ["curve"]
+        world.machines[0].compute.slowness = 0.5
+        founder, voter, _ = await world.start_all()
+        await founder.mode.merges.wait_reported(2)
+        world.fault_free_since_s = None
+        world.network.split(lambda peer: peer == founder.contact.local)
+        await trio.sleep(80)
+        world.network.heal()
+        await until(lambda: voter.mode.merger.head_record.record.combines, 60)
+
+    spec = for_strangers(merging_every(12, step_s=2))
+    problem = QuadraticProblem(heterogeneity=0.1, learning_rate=1e-3)
+    with planted.harmless_branch_dropped():
+        failures = simulate(script, machines=3, spec=spec, problem=problem, step_s=2)
+    assert any("does no harm" in failure.what for failure in failures), failures
