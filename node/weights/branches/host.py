@@ -24,7 +24,7 @@ from gossamer.node.status import KeptBranch
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.branches.lineage import Lineage
 from gossamer.node.weights.branches.means import BranchMeans
-from gossamer.node.weights.branches.verdicts import choose, choose_among_strangers
+from gossamer.node.weights.branches.verdicts import VerdictsAmongStrangers, choose
 from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.pacing.data_sharing import DataSharing
@@ -77,6 +77,7 @@ class NodeBranchHost:
         self._disk = node.runtime.disk
         self._means = BranchMeans(trainer, host, node.store, recorder)
         self.obtain, self.average = self._means.obtain, self._means.average
+        self._among_strangers = VerdictsAmongStrangers()
         self.saved = KeptBranches()
         self._lineage = Lineage()
         self._unsaved = 0
@@ -94,7 +95,7 @@ class NodeBranchHost:
         self._host.progress.branch_dropped(self.saved.tokens_dropped)
         self._lineage = await _LINEAGE.load(self._disk) or Lineage()
         self._reading = self._lineage.head.reading
-        if self._chain.head_record is not None:
+        if self._chain.head_record is not None or self._trainer.step:
             self._away_at_s = -math.inf
         self._follow_chain()
 
@@ -170,7 +171,7 @@ class NodeBranchHost:
         work = self._chain.current_round.work
         is_dominant = lead(branch.work, work) > DOMINANT_RATIO * lead(work, branch.work)
         may_replace = other > own and self._has_no_measure()
-        rule = partial(choose_among_strangers, may_replace=may_replace, is_dominant=is_dominant)
+        rule = partial(self._among_strangers.choose, may_replace=may_replace, is_dominant=is_dominant)
         kept = await self._means.compare(branch, weights, rule)
         if kept is None and not (self._recorder.can_measure or self._trainer.is_released):
             return "both" if self._has_no_measure() else "own"  # This node has no held-out data.
@@ -190,6 +191,8 @@ class NodeBranchHost:
         tokens = self._tokens_lost(own.record, branch, followers)
         if followers and (tokens or own.record.work) and not self._is_behind():
             await self._wait_loaded()
+        if all(each.record.parent != self._chain.head for each in branch):
+            await self._host.save_origin(self._disk)
         is_last = self._host.shape.rules.is_last_point
         if tokens:
             await self._drop(tokens)

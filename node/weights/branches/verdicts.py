@@ -1,7 +1,8 @@
-"""Chooses which of two branches to keep by their held-out losses, as pure functions."""
+"""Chooses which of two branches to keep by their held-out losses. No I/O."""
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from gossamer.gossip.merge.messages import Kept
@@ -9,6 +10,10 @@ from gossamer.node.weights.merging.backstop import is_clearly_worse
 
 RUINED_FACTOR = 2.0
 """Long training on other data may raise a member's loss above that of the initial model, but not by this factor."""
+HARM_SHARE_MAX = 0.001
+"""A stranger's branch may raise the loss by this share, which is about 0.003 nats for a language model."""
+PROGRESS_SHARE = 0.25
+"""While the loss falls steadily, the mean with a shorter honest branch undoes up to a sixth of the progress."""
 
 
 class BranchLosses(NamedTuple):
@@ -41,12 +46,33 @@ def _is_harmful(losses: BranchLosses, *, other_is_longer: bool) -> bool:
     return is_clearly_worse(min(losses.mean, losses.other), limit)
 
 
-def choose_among_strangers(losses: BranchLosses, *, may_replace: bool, is_dominant: bool) -> Kept:
-    """Keep a rival only if it does no harm at all, because a forger could repeat any harm that is tolerated.
+class VerdictsAmongStrangers:
+    """Keeps a rival whose harm fits into a small allowance.
 
-    With ``may_replace``, a better rival is taken whole if the mean is worse than both, or if it dwarfs the own one.
+    A forger could repeat any harm that is tolerated, so each mean uses up the allowance, and only progress restores it.
     """
-    mean_helps = losses.mean <= losses.own
-    if may_replace and losses.other < min(losses.own, losses.mean) and (is_dominant or not mean_helps):
-        return "other"
-    return "both" if mean_helps else "own"
+
+    def __init__(self) -> None:
+        self._allowance = 0.0
+        self._lowest_loss = math.inf
+        """Only a loss below this one counts as progress, so that neither noise nor recovering from harm does."""
+
+    def choose(self, losses: BranchLosses, *, may_replace: bool, is_dominant: bool) -> Kept:
+        """``may_replace`` marks a longer rival whose tokens cannot be checked, and which therefore gets no allowance.
+
+        If it is better, it is taken whole when the mean is worse than both, or when it dwarfs the own branch.
+        """
+        self._note_progress(losses.own)
+        harm = losses.mean - losses.own
+        if may_replace and losses.other < min(losses.own, losses.mean) and (is_dominant or harm > 0):
+            return "other"
+        if harm <= (0.0 if may_replace else self._allowance):
+            self._allowance -= max(0.0, harm)
+            return "both"
+        return "own"
+
+    def _note_progress(self, loss: float) -> None:
+        if loss < self._lowest_loss:
+            earned = PROGRESS_SHARE * (self._lowest_loss - loss)
+            self._allowance = min(self._allowance + earned, HARM_SHARE_MAX * abs(loss))
+            self._lowest_loss = loss

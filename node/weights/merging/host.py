@@ -20,6 +20,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.fetcher import BlobFetcher
 from gossamer.gossip.blobs.store import BlobStore
+from gossamer.gossip.disk import Disk
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import genesis_hash, restored_height
@@ -308,14 +309,27 @@ class NodeMergeHost:
                 ref, holders, RESULT_TIMEOUT_S + ref.size / BYTES_PER_S_MIN, volatile=False
             )
 
+    async def save_origin(self, disk: Disk) -> None:
+        """Keep the adopted merge across a restart, although the chain is about to drop its record.
+
+        The next adoption may be a long download away, and needs that merge to carry the unmerged steps over.
+        """
+        record = self.held.record
+        if record is not None and record.work and self.progress.has_unmerged_steps:
+            with contextlib.suppress(GossamerError, OSError):  # A full disk must not keep the members apart.
+                await self._store.sync(*record.results)
+                await self.live.resumption.save_origin(disk, record)
+
     async def _load_origin(self, find: Callable[[bytes], CommittedRecord | None]) -> None:
+        resumption = self.live.resumption
         committed = find(self.progress.based_on)
-        if committed is not None and committed.record.work and self.live.resumption.origin is None:
-            await self._results.restore(committed.record, find)
+        record = committed.record if committed else resumption.saved_origin
+        if record is not None and record.work and resumption.origin is None:
+            await self._results.restore(record, find)
             # Without that state, the checkpoint's unmerged steps are discarded.
             with contextlib.suppress(GossamerError, OSError):
-                if (state := await self._results.state_after(committed.record)) is not None:
-                    self.live.resumption.origin = Origin(committed.record, state, find)
+                if (state := await self._results.state_after(record)) is not None:
+                    resumption.origin = Origin(record, state, find)
 
     async def last_usable(self, records: Sequence[CommittedRecord]) -> list[CommittedRecord] | None:
         by_hash = {hash_of(each.record): each for each in records}

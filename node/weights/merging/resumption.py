@@ -46,6 +46,7 @@ OwnMerge = tuple[list[int], int]
 """The partitions and the weight of a contribution that was merged."""
 
 _FILE = StoredFile("merges/contribution", SavedContribution, SEALED_CBOR)
+_ORIGIN = StoredFile("merges/origin", MergeRecord, SEALED_CBOR)
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,6 +66,8 @@ class Resumption:
         self._local = local
         self.origin: Origin | None = None
         """The merge of the resumed checkpoint, until the first rebase."""
+        self.saved_origin: MergeRecord | None = None
+        """The record of that merge, if an earlier process saved it when the chain dropped it."""
         self._inherited: SavedContribution | None = None
         self._resumed: tuple[Tensor, int] | None = None
         """The checkpoint's weights and tokens. A contribution that followed it has all of its steps."""
@@ -97,10 +100,16 @@ class Resumption:
                 await _FILE.write(disk, contribution)
                 self._saved_parent = contribution.parent
 
+    async def save_origin(self, disk: Disk, record: MergeRecord) -> None:
+        await _ORIGIN.write(disk, record)
+
     async def restore(self, disk: Disk, based_on: bytes, trainer: TrainerHandle) -> None:
         """Call this once ``trainer`` has resumed a checkpoint that is ``based_on`` that merge."""
         if not (self._values.recipe.combines_branches and trainer.tokens and trainer.has_weights):
             return
+        origin = await _ORIGIN.load(disk)
+        if origin is not None and record_hash(origin) == based_on:
+            self.saved_origin = origin
         saved = await _FILE.load(disk)
         if saved is not None and saved.parent == based_on and saved.tokens <= trainer.tokens:
             self._inherited = saved
@@ -166,4 +175,4 @@ class Resumption:
         return None if others else [(list(shard), tokens)]
 
     def end(self) -> None:
-        self.origin = self._inherited = self._resumed = None
+        self.origin = self.saved_origin = self._inherited = self._resumed = None

@@ -9,6 +9,7 @@ from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.trainer import trainer_of
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
+from tests.sim.departures import until
 
 
 @pytest.fixture(params=["", FOUR_SHARDS], ids=["whole", "shards"])
@@ -141,3 +142,24 @@ def test_member_that_stops_during_a_hung_step_says_which_checkpoint_it_has(simul
         assert f"step {step} " in warning["fix"]
 
     simulate(script)
+
+
+def test_steps_survive_a_restart_during_the_download_of_a_combination():
+    async def script(swarm):
+        world = swarm.world
+        apart = swarm.node(2).mode
+        world.fault_free_since_s = None
+        world.network.split(lambda peer: peer == world.machines[2].peer)
+        await apart.merges.wait_reported(3)
+        override(apart.merger.due, lambda *_, **__: None)
+        await trio.sleep(4)
+        override(apart.merge_host.adopt, lambda *_, **__: trio.sleep_forever())
+        world.network.heal()
+        await until(lambda: not apart.merger.chain.holds(apart.merge_host.head), 60)
+        await apart.checkpointer.take()
+        world.kill(2)
+        node = await world.start(2)
+        await node.mode.merges.wait_reported(apart.merger.head_height)
+        assert swarm.steps_in(trainer_of(node).observe(), 2) == swarm.taken(2)
+
+    simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.node.weights.branches.verdicts import BranchLosses, choose, choose_among_strangers
+from gossamer.node.weights.branches.verdicts import BranchLosses, VerdictsAmongStrangers, choose
 
 CASES = {  # The own, other, mean and initial loss; whether the other is longer; whether the data is the same.
     "the mean is best": ((4.1, 4.1, 4.0, 4.4), False, True, "both"),
@@ -26,6 +26,8 @@ def test_verdict(losses, is_longer, same_data, kept):
     ("other", "mean", "may_replace", "is_dominant", "kept"),
     [
         (2.1, 1.99, False, False, "both"),
+        (2.1, 2.001, False, False, "both"),
+        (2.1, 2.003, False, False, "own"),
         (2.1, 2.001, True, True, "own"),
         (1.5, 1.6, False, True, "both"),
         (1.5, 1.6, True, False, "both"),
@@ -35,6 +37,18 @@ def test_verdict(losses, is_longer, same_data, kept):
         (float("nan"), float("nan"), True, True, "own"),
     ],
 )
-def test_strangers_tolerate_no_harm(other, mean, may_replace, is_dominant, kept):
+def test_strangers_tolerate_little_harm(other, mean, may_replace, is_dominant, kept):
     losses = BranchLosses(own=2.0, other=other, mean=mean, initial=5.0)
-    assert choose_among_strangers(losses, may_replace=may_replace, is_dominant=is_dominant) == kept
+    assert VerdictsAmongStrangers().choose(losses, may_replace=may_replace, is_dominant=is_dominant) == kept
+
+
+@pytest.mark.parametrize("progress", [0.0, 0.0005])
+def test_a_forger_that_repeats_a_small_harm_costs_at_most_a_fifth_of_the_progress(progress):
+    verdicts = VerdictsAmongStrangers()
+    loss = 2.0
+    for _ in range(1000):
+        losses = BranchLosses(own=loss, other=2.1, mean=loss + 0.0009, initial=5.0)
+        if verdicts.choose(losses, may_replace=False, is_dominant=False) == "both":
+            loss = losses.mean
+        loss -= progress
+    assert loss == pytest.approx(2.0 - 0.8 * 1000 * progress, abs=0.002)
