@@ -274,6 +274,9 @@ class Witnesses(Protocol):
     def may_decide(self) -> bool:
         """Return False while this node must neither propose nor commit, as when they may have later merges."""
 
+    def awaits_company(self) -> bool:
+        """Return whether this node has stopped training until it meets a member. A merge would only start a branch."""
+
 
 class NoWitnesses:
     def not_training(self) -> frozenset[PeerId]:
@@ -287,6 +290,9 @@ class NoWitnesses:
 
     def may_decide(self) -> bool:
         return True
+
+    def awaits_company(self) -> bool:
+        return False
 
 
 class BlobPush(Protocol):

@@ -25,6 +25,7 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
+from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.storage import best_of
@@ -585,7 +586,8 @@ class WeightsMode:
             return STALE
         # If the voters hang between merges, none comes due, and newcomers have no other way to notice.
         hangs_unnoticed = self.recipe.earns_vote and self.node.stall_problem()
-        if self.merger.watchdog.is_stuck or hangs_unnoticed:
+        # After a sleep, steps and merges only seem to be overdue.
+        if (self.merger.watchdog.is_stuck or hangs_unnoticed) and self.standby.awake_s > OVERDUE_S:
             return STUCK
         # Earlier releases would not recognize a pause in a state that they do not know.
         return BEHIND if self.merger.lacks_weights and not self.node.pause.is_active else b""

@@ -148,6 +148,15 @@ class StandbyMembers:
         has_contributors = self._node.options.trains or not all(map(is_keeper, self._fresh_heartbeats()))
         return self._has_caught_up() and has_contributors and not self._volunteering.is_stale
 
+    def awaits_company(self) -> bool:
+        return self._volunteering.must_wait
+
+    @property
+    def awake_s(self) -> float:
+        """The time since this node started or woke up."""
+        self._notice_sleep()
+        return trio.current_time() - self._returned_s
+
     def _has_caught_up(self) -> bool:
         self._notice_sleep()
         if not self._is_current:

@@ -2,7 +2,8 @@
 
 A public run may drop a branch, and its founder trains whenever it is online. So a volunteer waits:
 
-* While it is *alone*, because it would take the only copy of its work with it. It still serves the last merge.
+* While it is *alone*, because it would take the only copy of its work with it. It still serves the last merge,
+  but begins another only to stop, to finish or on request.
 * While it is *stale*: it was away, and has not yet met a member that is not stale. The run may have gone on without
   it, so it neither decides a merge nor counts as a follower of its branch.
 

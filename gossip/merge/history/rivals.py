@@ -13,6 +13,7 @@ from gossamer.gossip.merge.messages import BranchHead
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.merge.rules.combination import refuses
 from gossamer.gossip.merge.rules.fork_choice import contains
+from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerId
 
@@ -60,14 +61,20 @@ class Rivals:
 
     def _current(self) -> dict[PeerId, _Rival]:
         """Forget the members that have left or come over, and those whose branch has been combined."""
-        if self._rivals:
-            heads = self._swarm.heads()
-            self._rivals = {
-                peer: rival
-                for peer, rival in self._rivals.items()
-                if peer in heads and self._chain.get(heads[peer]) is None and not self.is_settled(rival.head)
-            }
+        self._rivals = {
+            peer: rival
+            for peer, rival in self._rivals.items()
+            if self._is_still_apart(peer) and not self.is_settled(rival.head)
+        }
         return self._rivals
+
+    def _is_still_apart(self, peer: PeerId) -> bool:
+        """A late heartbeat must not end the wait for a rival, because one more merge makes its combination outdated."""
+        member = self._swarm.members.get(peer, trio.current_time())
+        if member is None or member.state == "left" or self._swarm.reputation.is_blocked(peer):
+            return False
+        is_absent = member.overdue and member.unheard_s > ABSENT_PERIODS * self._rules.period_s
+        return not is_absent and self._chain.get(member.heartbeat.head) is None
 
     def members(self) -> frozenset[PeerId]:
         return frozenset(self._current())
@@ -81,7 +88,8 @@ class Rivals:
         if self.deferred_to():
             return []
         branches: dict[bytes, tuple[BranchHead, list[PeerId]]] = {}
-        for peer, rival in sorted(self._rivals.items()):
+        for peer in sorted(self._rivals.keys() & self._swarm.heads().keys()):
+            rival = self._rivals[peer]
             branches.setdefault(rival.head.record, (rival.head, []))[1].append(peer)
         # A later head of the same branch makes the earlier ones unnecessary.
         return sorted(branches.values(), key=lambda branch: -branch[0].height)

@@ -174,7 +174,9 @@ class ProposerTurns:
 
     def holds_back(self) -> bool:
         """Return whether merges wait in order to heal a fork, or to avoid one."""
-        return self._rivals.holds_back() or (not self.is_urgent and self._attendance.may_be_cut_off())
+        if self._rivals.holds_back():
+            return True
+        return not self.is_urgent and (self._standby.awaits_company() or self._attendance.may_be_cut_off())
 
     def _would_hold_up_others(self) -> bool:
         """A member that cannot store its vote seldom tries, so that the others get their turns and notice it."""

@@ -2,9 +2,11 @@
 
 import trio
 
+from gossamer.gossip.membership.states import STUCK
+from gossamer.netsim.checkers.base import Hook
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S
 from gossamer.training.spec.defaults import for_strangers
-from tests.netsim.checked_world import merging_every, simulate
+from tests.netsim.checked_world import merging_every, simulate, with_merge
 from tests.sim.departures import height, until
 
 PUBLIC = for_strangers(merging_every(12, step_s=3))
@@ -82,3 +84,43 @@ def test_stale_volunteers_combine_the_branch_of_a_founder_that_defers_to_them():
         await until(lambda: len({node.mode.merger.head for node in nodes}) == 1, 60)
 
     assert simulate(script, machines=3, spec=PUBLIC, step_s=3) == []
+
+
+def test_lone_volunteer_does_not_decide_the_first_merge():
+    async def script(world):
+        founder, volunteer = await world.start_all()
+        await until(lambda: volunteer.step > 0, 30)
+        world.fault_free_since_s = None
+        world.network.split(lambda peer: peer == founder.contact.local)
+        await trio.sleep(90)
+        assert height(world, 1) == 0 < height(world, 0)
+
+    assert simulate(script, machines=2, spec=with_merge(PUBLIC, wait_s_max=30), step_s=3) == []
+
+
+def test_lone_volunteer_merges_only_at_the_end_of_a_deadline():
+    async def script(world):
+        _, volunteer = await found(world)
+        await world.leave(0)
+        await until(lambda: volunteer.phase == "waiting", 40)
+        before = height(world, 1)
+        volunteer.mode.request_finish(cancel=False, in_s=120)
+        await until(volunteer.mode.has_final_merge, 240)
+        assert height(world, 1) <= before + 2
+
+    assert simulate(script, machines=2, spec=PUBLIC, step_s=3) == []
+
+
+def test_founder_that_wakes_up_does_not_report_that_it_is_stuck():
+    async def script(world):
+        founder = await world.start(0)
+        await founder.mode.merges.wait_reported(1)
+        states = []
+        Hook(founder.mode.heartbeat, print).after(lambda beat, _: states.append(beat.state))
+        with world.asleep(0):
+            await trio.sleep(1800)
+        await trio.sleep(10)
+        assert states
+        assert STUCK not in states
+
+    simulate(script, machines=1, spec=PUBLIC, step_s=3, checked=False)
