@@ -231,7 +231,9 @@ def _model_of(common: CommandContext, spec: RunSpec, base: Path | None) -> Pretr
             fix="add the model's directory to this command: --base DIRECTORY",
         )
     info = trio.run(
-        partial(inspect_model, from_scratch=spec.is_from_scratch), source, spec.model.revision or None
+        partial(inspect_model, from_scratch=spec.is_from_scratch, size=spec.model.size or None),
+        source,
+        spec.model.revision or None,
     )
     if (
         info.has_attachments and not spec.model.attachments

@@ -5,6 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
+from gossamer.cli.inputs.model_size import size_option
 from gossamer.training.data.parsing.columns import COLUMNS_HELP
 
 TUNING_PANEL = "New run"
@@ -137,6 +138,7 @@ class TuningFlags:
     from_scratch: Annotated[
         bool, typer.Option("--from-scratch", help=FROM_SCRATCH_HELP, rich_help_panel=TUNING_PANEL)
     ] = False
+    size: Annotated[int | None, size_option(TUNING_PANEL)] = None
 
 
 @dataclass(frozen=True, kw_only=True)

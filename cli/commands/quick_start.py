@@ -38,6 +38,7 @@ def request_of(
         model=model,
         full=tuning.full,
         from_scratch=tuning.from_scratch,
+        size=tuning.size,
         share_data=tuning.share_data,
         length=length,
         usage=usage,

@@ -14,6 +14,7 @@ from gossamer.cli.commands.node_options import FROM_SCRATCH_HELP, FULL_HELP
 from gossamer.cli.common import CommandContext, command, path_option
 from gossamer.cli.inputs.data_options import DataOptions, MixOption, ShareDataOption, mixed_data, single_data
 from gossamer.cli.inputs.length_options import LengthOptions
+from gossamer.cli.inputs.model_size import size_option
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
@@ -65,6 +66,7 @@ def new(
     ] = False,
     full: Annotated[bool, typer.Option("--full", help=FULL_HELP)] = False,
     from_scratch: Annotated[bool, typer.Option("--from-scratch", help=FROM_SCRATCH_HELP)] = False,
+    size: Annotated[int | None, size_option()] = None,
     one_byte: Annotated[
         bool,
         typer.Option(
@@ -121,6 +123,7 @@ def new(
         lora=lora,
         full=full,
         from_scratch=from_scratch,
+        size=size,
         one_byte=one_byte,
         public=public,
         share_data=share_data,

@@ -124,7 +124,7 @@ def _size_rows(plan: Plan) -> list[tuple[str, str]]:
     """Say whether the size of the model suits the data and this machine, and what it asks of members."""
     if (model := plan.model) is None:
         return []
-    rows = []
+    rows = [("shape", model.shape)] if model.shape else []
     if is_pretraining(plan.spec):
         ratio = plan.length.tokens / model.parameters
         rows.append(
@@ -145,7 +145,7 @@ def _size_rows(plan: Plan) -> list[tuple[str, str]]:
         rows.append(("needs", f"per member, {model.needs}"))
     if faster := plan.faster:
         rows.append(
-            ("smaller", f"--model {faster.name} would take roughly {rough_duration(faster.duration_s)} here")
+            ("smaller", f"{faster.option} would take roughly {rough_duration(faster.duration_s)} here")
         )
     return rows
 

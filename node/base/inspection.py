@@ -14,6 +14,7 @@ from gossamer.node.downloads import hub
 from gossamer.training.models import huggingface
 from gossamer.training.models.loading.adapter_folder import AdapterFolder, is_adapter
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
+from gossamer.training.models.sized_model import with_size
 from gossamer.training.models.tuning.adapter_start import AdapterStart
 from gossamer.training.models.untrained import untrained, untrained_config
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
@@ -35,6 +36,7 @@ class ModelInfo:
     """The adapters that the run starts from. ``name`` and ``revision`` are then those of their base model."""
     adapter_lora: LoraSpec | None = None
     from_scratch: bool = False
+    size: int | None = None
 
     def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
         """Return the ``[model]`` section of a new run."""
@@ -46,21 +48,22 @@ class ModelInfo:
             towers="frozen" if self.config_info.trains_towers_by_default else UNSET,
             attachments=self.has_attachments or UNSET,
             from_scratch=self.from_scratch or UNSET,
+            size=self.size or UNSET,
         )
 
 
 async def inspect_model(
-    source: str | Path, revision: str | None = None, *, from_scratch: bool = False
+    source: str | Path, revision: str | None = None, *, from_scratch: bool = False, size: int | None = None
 ) -> ModelInfo:
     """Inspect a local or hub model without downloading its weights. Raises GossamerError if it cannot be trained."""
     if isinstance(source, str):
         try:
-            return await _inspect_on_hub(source, revision, from_scratch=from_scratch)
+            return await _inspect_on_hub(source, revision, from_scratch=from_scratch, size=size)
         except AdaptersOnHub as adapters:
             source = await adapters.download()
     if is_adapter(source):
         return await _inspect_adapter(AdapterFolder.read(source))
-    return await _inspect_folder(source, name=None, revision=None, from_scratch=from_scratch)
+    return await _inspect_folder(source, name=None, revision=None, from_scratch=from_scratch, size=size)
 
 
 async def _inspect_adapter(adapter: AdapterFolder) -> ModelInfo:
@@ -77,9 +80,13 @@ async def _inspect_adapter(adapter: AdapterFolder) -> ModelInfo:
     return replace(info, adapter_folder=adapter.path, adapter_lora=section)
 
 
-async def _inspect_on_hub(source: str, revision: str | None, *, from_scratch: bool = False) -> ModelInfo:
+async def _inspect_on_hub(
+    source: str, revision: str | None, *, from_scratch: bool = False, size: int | None = None
+) -> ModelInfo:
     try:
-        if from_scratch:
+        if size:
+            hub_model, folder = await download_definition(source, revision, lambda config: None)
+        elif from_scratch:
             hub_model, folder = await download_definition(source, revision, untrained_config)
         else:
             hub_model, folder, _ = await download_metadata(source, revision, _inspect_config)
@@ -90,9 +97,11 @@ async def _inspect_on_hub(source: str, revision: str | None, *, from_scratch: bo
         log.info("using the cached model", folder=str(cached), why=error.why)
         # The cache may lack some attachments, and the run's id would change once they were downloaded.
         return await _inspect_folder(
-            cached, name=source, revision=cached.name, attachments=False, from_scratch=from_scratch
+            cached, name=source, revision=cached.name, attachments=False, from_scratch=from_scratch, size=size
         )
-    return await _inspect_folder(folder, name=source, revision=hub_model.revision, from_scratch=from_scratch)
+    return await _inspect_folder(
+        folder, name=source, revision=hub_model.revision, from_scratch=from_scratch, size=size
+    )
 
 
 async def _inspect_folder(
@@ -102,16 +111,21 @@ async def _inspect_folder(
     revision: str | None,
     attachments: bool = True,
     from_scratch: bool = False,
+    size: int | None = None,
 ) -> ModelInfo:
     pretrained = plain = await trio.to_thread.run_sync(Pretrained.read, folder)
     if attachments:
         pretrained = await trio.to_thread.run_sync(plain.with_attachments, folder)
+    if size:
+        pretrained = await trio.to_thread.run_sync(with_size, pretrained, size)
     if from_scratch:
         pretrained = await trio.to_thread.run_sync(untrained, pretrained)
     has_attachments = bool(pretrained.attachments) or pretrained.extra_files != plain.extra_files
     sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
     await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
-    return ModelInfo(name, revision, pretrained, sketch, has_attachments, from_scratch=from_scratch)
+    return ModelInfo(
+        name, revision, pretrained, sketch, has_attachments, from_scratch=from_scratch, size=size
+    )
 
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:

@@ -39,7 +39,7 @@ async def spec_with_random_base(
     assert isinstance(model, HuggingFaceSpec)
     if not (origin := source or model.name):
         raise no_model_named()
-    info = await inspect_model(origin, model.revision or None, from_scratch=True)
+    info = await inspect_model(origin, model.revision or None, from_scratch=True, size=model.size or None)
     await trio.to_thread.run_sync(inspect_for_run, spec, model, info.pretrained.config)
     await trio.to_thread.run_sync(check_fits, info.pretrained.config)
     await trio.to_thread.run_sync(_write, spec, info.pretrained, info.config_info.parameters, folder)

@@ -21,7 +21,12 @@ from gossamer.node.planning.data_files import (
     DataSummary,
 )
 from gossamer.node.planning.length import Doing, find_local_model
-from gossamer.node.planning.model_sizes import check_not_too_large, member_needs, smaller_model_fixes
+from gossamer.node.planning.model_sizes import (
+    check_not_too_large,
+    describe_shape,
+    member_needs,
+    smaller_model_fixes,
+)
 from gossamer.node.planning.plan import ModelFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
@@ -75,7 +80,8 @@ def inspect_requested_model(request: RunRequest, config: NodeConfig) -> ModelInf
     folder = Path(request.model).expanduser()
     is_path = folder.is_dir() or folder.is_absolute() or request.model.startswith(".")
     model = trio.run(
-        partial(inspect_model, from_scratch=request.from_scratch), folder if is_path else request.model
+        partial(inspect_model, from_scratch=request.from_scratch, size=request.size),
+        folder if is_path else request.model,
     )
     if request.one_byte and model.adapter_folder:
         raise adapters_in_one_byte_mode(request.model)
@@ -230,6 +236,7 @@ def model_facts(
         if request.asks_for_all_weights
         else None,
         has_large_text=_is_large_text(data, model),
+        shape=describe_shape(work) if request.size else None,
     )
 
 

@@ -1,4 +1,4 @@
-"""What a member needs to train all weights of a model, and which well-known model is small enough for this machine."""
+"""What a member needs to train all weights of a model, and which model is small enough for this machine."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ import contextlib
 import json
 from collections.abc import Iterator
 from dataclasses import dataclass
+from typing import Any
 
 from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.base.footprints import training_footprint
@@ -15,8 +16,11 @@ from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.models.definition.pretrained_config import PretrainedError
+from gossamer.training.models.sized_model import shape_for
 from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sizes import size_text
 
 BASE_BYTES_PER_VALUE = 2
 LONG_S = 30 * 86_400
@@ -43,7 +47,16 @@ _MODELS = {
     "EleutherAI/pythia-70m": (_PYTHIA, (6, 512, 2048, 8, 8)),
     "EleutherAI/pythia-14m": (_PYTHIA, (6, 128, 512, 4, 4)),
 }
-"""Largest first."""
+"""Suggestions for ``--full``, largest first."""
+_SIZES_IN_MILLIONS = (1700, 1000, 600, 360, 200, 135, 70, 30, 20, 10, 3, 1)
+"""Suggestions for ``--from-scratch``."""
+
+
+def describe_shape(work: Workload) -> str:
+    return (
+        f"a Qwen3 of depth {len(work.layers)} and width {work.width:,};"
+        f" its embeddings are {work.other.total / work.parameters:.0%} of the parameters"
+    )
 
 
 def member_needs(spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeeds:
@@ -53,7 +66,7 @@ def member_needs(spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeed
 
 @dataclass(frozen=True, slots=True)
 class FasterModel:
-    name: str
+    option: str
     duration_s: float
 
 
@@ -68,17 +81,17 @@ def check_not_too_large(spec: RunSpec, work: Workload, config: NodeConfig) -> No
 
 
 def smaller_model_fixes(spec: RunSpec, work: Workload, config: NodeConfig) -> list[str]:
-    name = next((name for name, _ in _smaller_models(spec, work, config)), None)
-    fix = f"choose a size that fits: --model {name}" if name else "use a machine with more memory"
+    option = next((option for option, _ in _smaller_models(spec, work, config)), None)
+    fix = f"choose a size that fits: {option}" if option else "use a machine with more memory"
     return [fix] if spec.is_from_scratch else [fix, "or train LoRA adapters instead of --full"]
 
 
 def faster_model(spec: RunSpec, work: Workload, duration_s: float, config: NodeConfig) -> FasterModel | None:
     """Return the largest model that reads as many tokens per parameter within LONG_S, or else the smallest."""
     found = None
-    for name, smaller in _smaller_models(spec, work, config) if duration_s > LONG_S else ():
+    for option, smaller in _smaller_models(spec, work, config) if duration_s > LONG_S else ():
         found = FasterModel(
-            name, duration_s * smaller.active * smaller.parameters / (work.active * work.parameters)
+            option, duration_s * smaller.active * smaller.parameters / (work.active * work.parameters)
         )
         if found.duration_s <= LONG_S:
             break
@@ -88,10 +101,21 @@ def faster_model(spec: RunSpec, work: Workload, duration_s: float, config: NodeC
 def _smaller_models(spec: RunSpec, work: Workload, config: NodeConfig) -> Iterator[tuple[str, Workload]]:
     """Yield those that fit in this machine's memory."""
     machine = detect_capabilities(resolve_device(config.device))
-    for name, (family, sizes) in _MODELS.items():
-        fields = family | dict(zip(_KEYS, sizes, strict=True)) | {"max_position_embeddings": work.context}
-        other = workload_of(spec, json.dumps(fields))
+    for option, fields in _new_models(work) if spec.is_from_scratch else _published_models():
+        other = workload_of(spec, json.dumps(fields | {"max_position_embeddings": work.context}))
         if other and other.parameters < work.parameters:
             with contextlib.suppress(FitError):
                 plan_within_settings(config, spec, other, machine)
-                yield name, other
+                yield option, other
+
+
+def _new_models(work: Workload) -> Iterator[tuple[str, dict[str, Any]]]:
+    with contextlib.suppress(PretrainedError):  # The remaining sizes are too small for the vocabulary.
+        for millions in _SIZES_IN_MILLIONS:
+            size = millions * 10**6
+            yield f"--size {size_text(size)}", shape_for(size, work.vocabulary).config()
+
+
+def _published_models() -> Iterator[tuple[str, dict[str, Any]]]:
+    for name, (family, sizes) in _MODELS.items():
+        yield f"--model {name}", family | dict(zip(_KEYS, sizes, strict=True))

@@ -35,6 +35,8 @@ class ModelFacts:
     """Set if all weights were asked for."""
     has_large_text: bool
     """True if there is more plain text than a fine-tune can absorb."""
+    shape: str | None = None
+    """Describes the architecture that was chosen for ``--size``."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -76,6 +76,8 @@ class RunRequest:
     lora: bool = False
     full: bool = False
     from_scratch: bool = False
+    size: int | None = None
+    """The parameters of a model from scratch, which then takes only the tokenizer of ``model``."""
     one_byte: bool = False
     public: bool = False
     share_data: bool = False
@@ -90,6 +92,8 @@ class RunRequest:
                 raise UsageError(f"{flag} needs a pretrained model: name one with --model")
         if self.mix.paths and not (self.model and self.share_data):
             raise UsageError("--mix needs --model and --share-data: all members train on the same mixture")
+        if self.size and not self.from_scratch:
+            raise UsageError("--size describes a new model: add --from-scratch")
         if self.asks_for_all_weights:
             self._check_all_weights()
         if self.one_byte and self.public:

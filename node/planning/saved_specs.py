@@ -24,8 +24,9 @@ from gossamer.node.runs.past_runs import past_runs
 from gossamer.node.runs.run_options import fixed_path
 from gossamer.node.shared_data.origins import remember_origins
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec
+from gossamer.training.spec.sizes import size_text
 
-NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--full", "--mix"})
+NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full", "--mix"})
 """A command that leaves out one of these asks for another run."""
 NAME_CHARS_MAX = 44
 """Leaves room for a number."""
@@ -84,6 +85,7 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--name": request.name or None,
         "--share-data": "" if request.share_data else None,
         "--from-scratch": _definition(Path(request.model or "")) if request.from_scratch else None,
+        "--size": request.size,
         "--full": "" if request.full else None,
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
@@ -163,8 +165,8 @@ def unused_name(home: Home, request: RunRequest) -> str:
     taken = {past.spec.name for past in past_runs(home)}
     taken |= {file.stem for file in home.specs_folder.glob("*.toml")}
     if not (name := request.name):
-        model = Path(request.model or "").name.lower()
-        stem = re.sub(r"[^a-z0-9._-]+", "-", model)[:NAME_CHARS_MAX].strip("-._") or "model"
+        model = f"model-{size_text(request.size)}" if request.size else Path(request.model or "").name
+        stem = re.sub(r"[^a-z0-9._-]+", "-", model.lower())[:NAME_CHARS_MAX].strip("-._") or "model"
         names = itertools.chain([stem], (f"{stem}-{number}" for number in itertools.count(2)))
         return next(each for each in names if each not in taken)
     if not re.fullmatch(NAME_PATTERN, name):

@@ -196,7 +196,7 @@ def _origin(model: HuggingFaceSpec, base: BaseModel) -> Iterator[tuple[str, str]
     if model.from_scratch:
         yield "Initial weights", f"random, {model.parameters:,} parameters"
         if model.config_from:
-            yield "Config and tokenizer", f"from {_escaped(model.config_from)}"
+            yield "Tokenizer" if model.size else "Config and tokenizer", f"from {_escaped(model.config_from)}"
         yield "Trained context", f"{model.context:,} tokens"
         return
     folder = "a model from a folder" if base.folder is None else f"the folder {_escaped(base.folder.name)}"

@@ -8,10 +8,14 @@ from typing import Annotated, Literal, TypeAlias
 import msgspec
 from msgspec import UNSET, Meta, UnsetType
 
+from gossamer.training.spec.sizes import size_text
 from gossamer.training.spec.tensor_table import unpack_table
 
 PARAMETERS_MAX = 1 << 31
 """Limit on trainable parameters: 8 GiB in fp32, so that the model and every fragment fit in one blob."""
+
+SIZE_MIN, SIZE_MAX = 10_000, 2_100_000_000
+"""The range of ``model.size``. Rounding its shape must not exceed ``PARAMETERS_MAX``."""
 
 BASE_PARAMETERS_MAX = 1 << 40
 """Limit on the frozen base model under adapters. In practice the members' memory is the limit."""
@@ -156,12 +160,18 @@ class HuggingFaceSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag=
     """Take only the model's config and tokenizer. Each member draws the same random weights from `seed`.
     It needs recipe 4 or later, and selects the defaults for training from scratch.
     """
+    size: Annotated[int, Meta(ge=SIZE_MIN, le=SIZE_MAX)] | UnsetType = UNSET
+    """With `from_scratch`, keep only the model's tokenizer, and train a Qwen3 with about this many parameters.
+    It needs recipe 5 or later.
+    """
     config_from: HubModelName | UnsetType = UNSET
     """Replaces `name` when a run from scratch starts, because the Hub does not have its weights. Do not set it."""
 
     def __post_init__(self) -> None:
         if self.from_scratch and self.lora:
             raise ValueError("from_scratch trains all weights: remove the section [model.lora]")
+        if self.size and not self.from_scratch:
+            raise ValueError("size describes a new model: set from_scratch = true, or remove it")
         if self.config_from and not self.from_scratch:
             raise ValueError("config_from is filled in automatically: remove it")
         if not bool(self.files) == bool(self.files_bytes) == bool(self.parameters):
@@ -223,6 +233,8 @@ ModelSpec: TypeAlias = GptSpec | MlpSpec | HuggingFaceSpec | CustomSpec
 def describe_model(model: ModelSpec) -> str:
     """Name ``model`` for users."""
     if isinstance(model, HuggingFaceSpec):
+        if model.size:
+            return f"a {size_text(model.size)} model from scratch"
         method = " from scratch" if model.from_scratch else " with LoRA" if model.lora else ""
         return (model.name or model.config_from or "a local model") + method
     return {"custom": "a program's model", "gpt": "GPT", "mlp": "MLP"}[str(model.__struct_config__.tag)]

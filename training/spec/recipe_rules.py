@@ -26,6 +26,7 @@ class RecipeRules:
     has_one_byte_adapters: bool = True
     has_pretraining: bool = True
     """A Hugging Face model may be trained from scratch."""
+    has_model_sizes: bool = True
     draws_portably: bool = True
     """The random weights of such a model are the same on all CPUs."""
     scales_rate_with_depth: bool = True
@@ -100,6 +101,7 @@ class RecipeRules:
 _FIFTH = RecipeRules()
 _FOURTH = replace(
     _FIFTH,
+    has_model_sizes=False,
     draws_portably=False,
     ends_by_merged_work=False,
     decides_forks_by_heads=False,

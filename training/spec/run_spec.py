@@ -147,6 +147,8 @@ class RunSpec(Section, frozen=True):
         self._check_optimizer()
         if self.is_from_scratch and (self.one_byte or not self.rules.has_pretraining):
             raise ValueError("model.from_scratch needs recipe = 4 or later, and no [one_byte] section")
+        if isinstance(self.model, HuggingFaceSpec) and self.model.size and not self.rules.has_model_sizes:
+            raise ValueError("model.size needs recipe = 5 or later: set that at the top of the file")
         if self.exchange.fragments > self.model.layers:
             raise ValueError(
                 f"exchange.fragments ({self.exchange.fragments}) must not exceed the layers of the model "

@@ -120,14 +120,31 @@ def test_a_bare_config_is_enough_and_editing_it_starts_another_run(gossamer, sta
     assert smaller.model.parameters < first.model.parameters
 
 
-@pytest.mark.parametrize("layers", [20, 200])
-def test_a_large_model_is_refused_before_the_data_is_fetched(gossamer, home, monkeypatch, layers):
+def test_a_size_replaces_the_architecture_and_another_size_starts_another_run(gossamer, home, starts):
+    for size in (["--size", "100k"], ["--size", "0.1M"], []):
+        done = gossamer("run", *INPUTS, "--from-scratch", *size)
+        assert done.code == ExitCode.OK, done.err
+    sized, resumed, plain = (start.spec for start in starts)
+    assert sized == resumed != plain
+    assert sized.model.parameters == pytest.approx(100_000, rel=0.1)
+    base = home.run_folder(run_id(sized)) / "base"
+    assert json.loads((base / "config.json").read_text())["model_type"] == "qwen3"
+    assert (base / "tokenizer.json").read_text() == Path("model/tokenizer.json").read_text()
+
+
+@pytest.mark.parametrize(
+    ("layers", "flag", "advice"),
+    [(20, "--from-scratch", "--size 10M"), (200, "--full", "--model EleutherAI/pythia-14m")],
+)
+def test_a_large_model_is_refused_before_the_data_is_fetched(
+    gossamer, home, monkeypatch, layers, flag, advice
+):
     edit_json(CONFIG, hidden_size=2048, intermediate_size=8192, num_hidden_layers=layers)
     monkeypatch.setenv("GOSSAMER_MEMORY_BYTES_MAX", str(1 << 30))
     monkeypatch.setattr(new_run, "DataToShare", None)
-    done = gossamer("run", *INPUTS, "--from-scratch", "--share-data")
+    done = gossamer("run", *INPUTS, flag, "--share-data")
     assert done.code != ExitCode.OK
-    assert "--model EleutherAI/pythia-14m" in done.err
+    assert advice in done.err
     assert not list(home.specs_folder.glob("*"))
 
 
@@ -136,7 +153,7 @@ def test_a_run_of_months_is_forecast_with_a_smaller_model(gossamer):
     shown = gossamer("train", "new", "run.toml", *INPUTS[:2], "--device", "cpu", "--from-scratch").out
     rows = {line[:8].strip(): line[9:] for line in shown.splitlines()}
     assert "93d" in rows["time"]
-    assert "--model " in rows["smaller"]
+    assert "--size 200M" in rows["smaller"]
     assert "of RAM" in rows["needs"]
 
 
@@ -151,6 +168,8 @@ def test_a_mixture_of_experts_is_refused(gossamer):
     "options",
     [
         ("--full",),
+        ("--size", "1M", *INPUTS),
+        *(("--size", size, "--from-scratch", *INPUTS) for size in ("360", "8B", "360MB", "nan")),
         ("--full", "--lora", *INPUTS),
         ("--from-scratch", "--full", *INPUTS),
         ("--from-scratch", "--one-byte", *INPUTS),
