@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-PASS_S_PER_VALUE = 1 / (16 * 200e6)
-"""A call passes over one of a large model's 16 partitions, at an assumed 200 million values per second."""
+VALUES_PER_S = 200e6
+"""The assumed speed of a call, which passes over one partition."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -18,8 +18,8 @@ class Costs:
     evaluate_s: float = 0.5
 
     @classmethod
-    def of_model(cls, values: int, *, step_s: float) -> Costs:
+    def of_model(cls, values: int, *, step_s: float, partitions: int = 16) -> Costs:
         """Return the costs for a model with this many trained values. A small model gets the defaults."""
         small = cls()
-        pass_s = PASS_S_PER_VALUE * values
+        pass_s = values / partitions / VALUES_PER_S
         return cls(step_s=step_s, copy_s=max(small.copy_s, pass_s), mix_s=max(small.mix_s, pass_s))

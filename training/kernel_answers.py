@@ -29,6 +29,7 @@ from gossamer.training.kernel_library import (
 
 KNOWN_DIGESTS = {
     "nf2_pack": "ddd90151f9029f6b",
+    "sign_pack": "25a48f9a5cf52520",
     "e3m0_pack": "0f5d6bd6952ebb2b",
     "unpack": "e98ec7f98240a5b4",
     "average": "a4e3d11a34815484",
@@ -122,6 +123,17 @@ class _Case:
             yield from self._average(index + 1)
             yield from self._step(packed, self.inputs[3 - index], from_zero=index % 2)
         yield from self._probe()
+        yield from self._signs()
+
+    def _signs(self) -> _Results:
+        """The digest of the encoder also covers the decoding of its output."""
+        outputs = self.scales[0], self.codes[0]
+        packed = Input(None, *map(ctypes.addressof, outputs), None, 8)
+        for subtrahend in (self.vectors[2], None):
+            self.library.sign_pack(self.vectors[0], self.count, subtrahend, None, 1e38, *outputs)
+            yield "sign_pack", b"".join(outputs)
+            for _, decoded in self._decode(packed):
+                yield "sign_pack", decoded
 
     def _encode(self) -> _Results:
         for index, (subtrahend, ternary_limit) in enumerate([(self.vectors[2], 0.0), (None, 0.61)]):

@@ -18,7 +18,7 @@ TILE = 1024
 FOLDER = Path(__file__).parent
 VARIANTS = ("portable", "avx2", "avx512")
 """Each needs more of the CPU than the one before. Only x86-64 has more than the first."""
-INTERFACE_VERSION = 3
+INTERFACE_VERSION = 4
 """Must equal ``interface_version`` in ``kernels.c``. A checkout may hold a library built from older sources."""
 
 POINTER, COUNT, FLOAT, DOUBLE = ctypes.c_void_p, ctypes.c_int64, ctypes.c_float, ctypes.c_double
@@ -56,6 +56,7 @@ class Tally(ctypes.Structure):
 _INPUTS, _TALLY = ctypes.POINTER(Input), ctypes.POINTER(Tally)
 ARGUMENTS = {
     "nf2_pack": (POINTER, COUNT, POINTER, _TALLY, *[FLOAT] * 7, POINTER, POINTER),
+    "sign_pack": (POINTER, COUNT, POINTER, _TALLY, FLOAT, POINTER, POINTER),
     "e3m0_pack": (POINTER, COUNT, POINTER, POINTER),
     "unpack": (_INPUTS, POINTER, COUNT, POINTER),
     "average": (_INPUTS, POINTER, POINTER, ctypes.c_int, DOUBLE, COUNT, *[POINTER] * 4),

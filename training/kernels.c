@@ -18,7 +18,7 @@
 #define INLINE static inline __attribute__((always_inline))
 #define ALIGNED _Alignas(64)
 
-EXPORT const int interface_version = 3; /* Raise it when the arguments of a kernel change. */
+EXPORT const int interface_version = 4; /* Raise it when the arguments of a kernel change. */
 
 #ifdef __x86_64__
 #include <cpuid.h>
@@ -50,6 +50,12 @@ INLINE uint32_t bits_of(float value) {
     uint32_t bits;
     memcpy(&bits, &value, sizeof bits);
     return bits;
+}
+
+INLINE float float_of(uint32_t bits) {
+    float value;
+    memcpy(&value, &bits, sizeof value);
+    return value;
 }
 
 /* Prefetch a later block while the one at `values` is processed. Prefetching past the end is harmless. */
@@ -185,7 +191,7 @@ struct input {
     const float *scales; /* One per block. */
     const uint8_t *packed;
     const float *levels; /* For each byte value, the levels that it encodes. */
-    int64_t each;        /* Values per byte: 2 or 4. */
+    int64_t each;        /* Values per byte: 2, 4 or 8. */
 };
 
 /* A block of NF2 codes, and its two magnitudes. */
@@ -211,6 +217,19 @@ INLINE int are_nf2(const struct input *inputs, int inputs_count) {
     for (int input = 0; input < inputs_count; input++)
         if (inputs[input].each != 4) return 0;
     return 1;
+}
+
+/* A block of 1-bit codes, and the values of a clear and of a set bit. training/codecs/signs.py has the format. */
+struct sign_block {
+    const uint8_t *packed;
+    float clear, set;
+};
+
+INLINE struct sign_block sign_block_at(const struct input *from, int64_t start) {
+    float scale = from->scales[start / BLOCK];
+    const uint8_t *packed = from->packed + start / 8;
+    if (bits_of(scale) <= SIGNLESS) return (struct sign_block){packed, scale, -scale};
+    return (struct sign_block){packed, 0.0f, bits_of(scale) & 1 ? scale : -scale};
 }
 
 /* TRY_AVX2(call) makes the call and is true in the variants that have AVX2. Otherwise it is false. */
@@ -267,8 +286,7 @@ EXPORT int nf2_pack(const float *values, int64_t count, const float *subtrahend,
         int here = at_most(count - start, BLOCK);
         uint32_t bits = largest_of(from);
         if (bits >= INFINITE) return 0;
-        float largest;
-        memcpy(&largest, &bits, sizeof largest);
+        float largest = float_of(bits);
         fetch_ahead(values + start);
         float unit = largest < SMALLEST_NORMAL ? SMALLEST_NORMAL : largest;
         for (int i = 0; i < BLOCK; i++) {
@@ -293,6 +311,74 @@ EXPORT int nf2_pack(const float *values, int64_t count, const float *subtrahend,
     return 1;
 }
 
+/* Set the bit of each of a block's values that has the sign of `side`, which is 1 or -1. */
+INLINE void pack_side(const float *values, float side, uint8_t *packed) {
+    if (TRY_AVX2(pack_side_avx2(values, side, packed))) return;
+    uint8_t codes[BLOCK];
+    for (int i = 0; i < BLOCK; i++) codes[i] = values[i] * side > 0.0f;
+    for (int i = 0; i < BLOCK / 8; i++) {
+        uint64_t eight;
+        memcpy(&eight, codes + 8 * i, sizeof eight);
+        packed[i] = (uint8_t)(eight * UINT64_C(0x0102040810204080) >> 56); /* Gathers each byte's lowest bit. */
+    }
+}
+
+INLINE int count_set(const uint8_t *packed, int count) {
+    int set = count % 8 ? __builtin_popcount(packed[count / 8] & ((1u << count % 8) - 1)) : 0;
+    for (int i = 0; i < count / 8; i++) set += __builtin_popcount(packed[i]);
+    return set;
+}
+
+/* `sum` is that of `count` magnitudes, each divided by BLOCK. */
+INLINE float mean_size(float sum, int count, float scale_max) {
+    float mean = sum / ((float)(count ? count : 1) / BLOCK);
+    return mean < scale_max ? mean : scale_max;
+}
+
+INLINE float sum_of_side(const float *values, const float *sizes, float side) {
+    ALIGNED float chosen[BLOCK];
+    for (int i = 0; i < BLOCK; i++) chosen[i] = values[i] * side > 0.0f ? sizes[i] : 0.0f;
+    return sum_by_halves(chosen);
+}
+
+/* Write the bits of a one-sided block, and return its stored scale. */
+INLINE float pack_one_sided(const float *values, const float *sizes, float scale_max, uint8_t *packed) {
+    float above = sum_of_side(values, sizes, 1.0f);
+    float below = sum_of_side(values, sizes, -1.0f);
+    uint32_t is_negative = below > above;
+    pack_side(values, is_negative ? -1.0f : 1.0f, packed);
+    float scale = mean_size(is_negative ? below : above, count_set(packed, BLOCK), scale_max);
+    return float_of((bits_of(-scale) & ~1u) | is_negative);
+}
+
+/* Like nf2_pack, with one bit per value. */
+EXPORT int sign_pack(const float *values, int64_t count, const float *subtrahend, struct tally *tally, float scale_max,
+                     float *scales, uint8_t *packed) {
+    ALIGNED float buffer[BLOCK], sizes[BLOCK];
+    uint8_t codes[BLOCK / 8];
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        const float *from = subtrahend ? difference_at(values, subtrahend, start, count, buffer)
+                                       : block_at(values, start, count, buffer);
+        int here = at_most(count - start, BLOCK);
+        fetch_ahead(values + start);
+        for (int i = 0; i < BLOCK; i++) sizes[i] = fabsf(from[i]) / BLOCK;
+        float sum = sum_by_halves(sizes);
+        if (bits_of(sum) >= INFINITE) return 0;
+        if (subtrahend) fetch_ahead(subtrahend + start);
+        int nonzero = count_nonzero(from);
+        if (0 < nonzero && nonzero < here) {
+            scales[start / BLOCK] = pack_one_sided(from, sizes, scale_max, codes);
+        } else {
+            scales[start / BLOCK] = mean_size(sum, here, scale_max);
+            pack_side(from, -1.0f, codes);
+        }
+        if (here == BLOCK) memcpy(packed + start / 8, codes, sizeof codes);
+        else memcpy(packed + start / 8, codes, (size_t)(here + 7) / 8);
+        tally_tiles(tally, subtrahend, start + here, count);
+    }
+    return 1;
+}
+
 /* Encode `values` as E3M0. Return 0 if a value is not finite. */
 EXPORT int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t *packed) {
     ALIGNED float buffer[BLOCK];
@@ -301,8 +387,7 @@ EXPORT int e3m0_pack(const float *values, int64_t count, float *scales, uint8_t 
         const float *from = block_at(values, start, count, buffer);
         uint32_t bits = largest_of(from);
         if (bits >= INFINITE) return 0;
-        float largest;
-        memcpy(&largest, &bits, sizeof largest);
+        float largest = float_of(bits);
         scales[start / BLOCK] = largest;
         float inverse = 1.0f / largest;
         if (bits_of(inverse) >= INFINITE) inverse = 0.0f;
@@ -340,7 +425,7 @@ INLINE void decode_e3m0(const struct input *from, int64_t start, int64_t count, 
 }
 
 /* Decode whole NF2 blocks, 16 values at a time, from their magnitude and sign bits without the table. */
-INLINE void decode_signed(const struct input *from, int64_t start, int64_t count, float *restrict values) {
+INLINE void decode_nf2_blocks(const struct input *from, int64_t start, int64_t count, float *restrict values) {
     static const uint32_t places[LANES] = {
         1u << 0,  1u << 2,  1u << 4,  1u << 6,  1u << 8,  1u << 10, 1u << 12, 1u << 14,
         1u << 16, 1u << 18, 1u << 20, 1u << 22, 1u << 24, 1u << 26, 1u << 28, 1u << 30,
@@ -370,13 +455,35 @@ INLINE float nf2_value(struct nf2_block block, int at) {
 
 INLINE void decode_nf2(const struct input *from, int64_t start, int64_t count, float *values) {
     int64_t whole = count / BLOCK * BLOCK;
-    decode_signed(from, start, whole, values);
+    decode_nf2_blocks(from, start, whole, values);
     for (int i = 0; i < count - whole; i++) values[whole + i] = nf2_value(nf2_block_at(from, start + whole), i);
+}
+
+/* Decode a whole block of 1-bit codes, four values at a time. */
+INLINE void decode_sign_block(struct sign_block block, float *restrict values) {
+    if (TRY_AVX2(decode_signs_avx2(block, values))) return;
+    float fours[16][4];
+    for (int code = 0; code < 16; code++)
+        for (int i = 0; i < 4; i++) fours[code][i] = code >> i & 1 ? block.set : block.clear;
+    for (int i = 0; i < BLOCK / 8; i++) {
+        memcpy(values + 8 * i, fours[block.packed[i] & 15], sizeof *fours);
+        memcpy(values + 8 * i + 4, fours[block.packed[i] >> 4], sizeof *fours);
+    }
+}
+
+INLINE void decode_signs(const struct input *from, int64_t start, int64_t count, float *values) {
+    int64_t whole = count / BLOCK * BLOCK;
+    for (int64_t at = 0; at < whole; at += BLOCK) decode_sign_block(sign_block_at(from, start + at), values + at);
+    for (int i = 0; i < count - whole; i++) {
+        struct sign_block last = sign_block_at(from, start + whole);
+        values[whole + i] = last.packed[i / 8] >> i % 8 & 1 ? last.set : last.clear;
+    }
 }
 
 /* `start` must be a multiple of BLOCK. */
 INLINE void unpack_at(const struct input *from, int64_t start, int64_t count, float *values) {
-    if (from->each == 4) decode_nf2(from, start, count, values);
+    if (from->each == 8) decode_signs(from, start, count, values);
+    else if (from->each == 4) decode_nf2(from, start, count, values);
     else decode_e3m0(from, start, count, values);
 }
 
@@ -554,8 +661,21 @@ EXPORT void subtract(const float *values, const struct input *subtrahend, int64_
     }
 }
 
+INLINE void sign_squares(const struct input *from, int64_t count, double *sums) {
+    for (int64_t start = 0; start < count; start += BLOCK) {
+        struct sign_block block = sign_block_at(from, start);
+        int here = at_most(count - start, BLOCK);
+        int nonzero = block.clear == 0.0f ? count_set(block.packed, here) : here;
+        sums[start / BLOCK] = nonzero * (double)block.set * (double)block.set;
+    }
+}
+
 /* Compute each quantized block's sum of squares. */
 EXPORT void squares(const struct input *from, int64_t count, double *sums) {
+    if (from->each == 8) {
+        sign_squares(from, count, sums);
+        return;
+    }
     double of_byte[256] = {0.0};
     for (int byte = 0; byte < 256; byte++)
         for (int i = 0; i < from->each; i++) {

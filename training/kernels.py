@@ -38,7 +38,7 @@ from gossamer.training.kernel_library import (
 class PackedValues:
     """Quantized values that have not been decoded yet.
 
-    Each byte of ``codes`` holds two or four values. ``levels`` maps a byte to those values, which are then
+    Each byte of ``codes`` holds two, four or eight values. ``levels`` maps a byte to those values, which are then
     multiplied by their block's scale.
     """
 

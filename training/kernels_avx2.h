@@ -35,6 +35,22 @@ AVX2 void decode_avx2(struct nf2_block from, float *values) {
     }
 }
 
+AVX2 void pack_side_avx2(const float *values, float side, uint8_t *packed) {
+    for (int i = 0; i < BLOCK / 8; i++) {
+        __m256 turned = _mm256_mul_ps(_mm256_loadu_ps(values + 8 * i), _mm256_set1_ps(side));
+        packed[i] = (uint8_t)_mm256_movemask_ps(_mm256_cmp_ps(turned, _mm256_setzero_ps(), _CMP_GT_OQ));
+    }
+}
+
+AVX2 void decode_signs_avx2(struct sign_block from, float *values) {
+    __m256 levels = _mm256_unpacklo_ps(_mm256_set1_ps(from.clear), _mm256_set1_ps(from.set));
+    __m256i shifts = _mm256_setr_epi32(0, 1, 2, 3, 4, 5, 6, 7);
+    for (int i = 0; i < BLOCK / 8; i++) {
+        __m256i codes = _mm256_srlv_epi32(_mm256_set1_epi32(from.packed[i]), shifts);
+        _mm256_storeu_ps(values + 8 * i, _mm256_permutevar_ps(levels, codes));
+    }
+}
+
 AVX2 void add_four_avx2(__m256 halves, double *sums) {
     _mm256_storeu_pd(sums, _mm256_add_pd(_mm256_loadu_pd(sums), _mm256_castps_pd(halves)));
 }

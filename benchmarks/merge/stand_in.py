@@ -24,5 +24,5 @@ class PooledQuadratic(Quadratic):
     """Takes its noise from a shared pool, which is much cheaper than drawing it."""
 
     def _draw(self, step: int) -> Floats:
-        start = self._normal.integers(len(_noise_pool()) - VALUES)
-        return _noise_pool()[start : start + VALUES]
+        start = self._normal.integers(len(_noise_pool()) - self.problem.dimension)
+        return _noise_pool()[start : start + self.problem.dimension]

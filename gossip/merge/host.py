@@ -143,6 +143,8 @@ class BlobHost(Protocol):
     ) -> None:
         """Fetch and store a blob. A ``volatile`` one need not survive a restart. Raises GossamerError or OSError."""
 
+    def holds(self, ref: BlobRef) -> bool: ...
+
     def bytes_fetched(self) -> int:
         """Return the size of all chunks that have arrived since the start."""
 

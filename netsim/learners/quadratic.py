@@ -147,7 +147,10 @@ class Quadratic:
 
     def read_data(self, peer: str) -> None:
         """From now on, read data that lasts for ``train.steps``: the run's if it is shared, or else its own."""
-        data = NamedData("" if self.spec.shared_data else peer, self.spec.train.steps * self.spec.train.batch)
+        train = self.spec.train
+        data = NamedData(
+            "" if self.spec.shared_data else peer, train.steps * train.batch * (train.accumulate or 1)
+        )
         self.reader, self._reads = SharedReader(data, run=self._run, peer=peer), True
 
     @property

@@ -36,8 +36,8 @@ def _written_spec(scenario: Scenario, job: Job) -> RunSpec:
     spec = fine_tuning_run(own.name, model=model, source="text", parameters=PARAMETERS, accelerated=True)
     if job.kind == "from-scratch":
         spec = Pretraining(parameters=PARAMETERS, width=WIDTH, for_gpus=True).applied_to(spec)
-    if own.model_shards > 1:
-        spec = replace(spec, outer=replace(spec.outer, shards=own.model_shards))
+    shards = own.model_shards if own.model_shards > 1 else UNSET  # A small learner may have too few values.
+    spec = replace(spec, outer=replace(spec.outer, shards=shards))
     steps = own.train.steps * (2 if job.share_data else 1)
     return replace(
         spec,

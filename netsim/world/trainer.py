@@ -145,8 +145,13 @@ class SimTrainer(BuiltinHandle):
         await self._wait_for_trainer()
         if self.runs_ahead:
             self._limit = self.step + steps_max
+        process = self.process
+        batches = self.spec.train.accumulate or 1
+        cost_s = steps * self.costs.step_s / batches
+        for _ in range(batches - 1):  # Like a real trainer, it serves commands between the batches of a step.
+            await self._compute.run(process.end_step, worker="train", cost_s=cost_s)
         return await self._compute.run(
-            partial(self._take_slice, self.process, steps), worker="train", cost_s=steps * self.costs.step_s
+            partial(self._take_slice, process, steps), worker="train", cost_s=cost_s
         )
 
     def _take_slice(self, process: SimLink, steps: int) -> SliceReport:

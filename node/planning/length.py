@@ -79,7 +79,7 @@ class Length:
     def epochs_max(self) -> float | None:
         """The limit on the epochs with the planned members."""
         shared = self.spec.shared_data
-        return shared.epochs_for(self.members) if shared and shared.epochs else None
+        return self.spec.epochs_for(self.members) if shared and shared.epochs else None
 
     @property
     def _steps_taken(self) -> int:
@@ -131,9 +131,9 @@ class Length:
         spec = with_warmup_for(self.spec, steps)
         if spec.schedule.preset in ("every", "adaptive"):
             every = spec.exchange.every_steps
-            is_default = every in (MERGE_STEPS_MIN, merge_steps(self.spec.train.steps))
+            is_default = every in (MERGE_STEPS_MIN, merge_steps(self.spec.train.steps, spec.model_shards))
             if is_default and spec.schedule.preset == "adaptive" and spec.rules.fits_merges_to_length:
-                every = merge_steps(steps)
+                every = merge_steps(steps, spec.model_shards)
             every = min(every, max(1, steps // MERGES_MIN))
             spec = msgspec.structs.replace(
                 spec, exchange=msgspec.structs.replace(spec.exchange, every_steps=every)

@@ -12,7 +12,7 @@ from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import CONTINUED_RUNS_MAX
+from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of
 
 
 def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:
@@ -31,6 +31,8 @@ def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:
     optimizer = replace(
         with_learning_rate(spec.optimizer, reached), min_rate_fraction=min(1.0, final / reached)
     )
+    if share := decay_share_of(optimizer):
+        optimizer = replace(optimizer, decay_share=min(1.0, share * total / (total - done)))
     return with_warmup_for(replace(spec, optimizer=optimizer), total - done)
 
 

@@ -18,6 +18,7 @@ from gossamer.training.codecs.blocks import E3M0
 from gossamer.training.codecs.codec import Codec, NotFinite
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.registry import UPDATE_CODECS
+from gossamer.training.codecs.signs import Signs
 from gossamer.training.codecs.streaming import STREAM_BLOCK, EncodedValues, encode_difference
 from gossamer.training.kernel_library import VARIANTS, open_variant, supported_variants
 from gossamer.training.layout import TensorSpan
@@ -43,7 +44,7 @@ T = TypeVar("T")
 COUNTS = st.sampled_from([1, 2, 3, 5, 255, 256, 257, 1023, 1025, 4096 + 3])
 SIZES = st.sampled_from([0.0, 1e-45, 1e-38, 1e-3, 1.0, 1e30])
 NF2Z = NF2(keeps_zeros=True)
-CODECS = [NF2(), NF2Z, E3M0()]
+CODECS = [NF2(), NF2Z, E3M0(), Signs()]
 
 
 @pytest.fixture(scope="module", autouse=True, params=VARIANTS)
@@ -84,7 +85,9 @@ def test_codecs_match_torch(codec: Codec, seed: int, count: int, size: float) ->
 @given(seed=st.integers(0, 99), count=COUNTS, size=SIZES)
 def test_encoded_difference_matches_torch(seed: int, count: int, size: float) -> None:
     values, subtrahend = random_values(seed, count, size), random_values(seed + 1, count, size)
-    assert NF2().encode_difference(values, subtrahend) == by_torch(lambda: NF2().encode(values - subtrahend))
+    for codec in (NF2(), Signs()):
+        expected = by_torch(lambda codec=codec: codec.encode(values - subtrahend))
+        assert codec.encode_difference(values, subtrahend) == expected
 
 
 @pytest.mark.parametrize("codec", CODECS, ids=repr)

@@ -1,4 +1,4 @@
-"""Block-wise quantization: int8, 4-bit E3M0, and the decoder that E3M0 shares with NF2.
+"""Block-wise quantization: int8, 4-bit E3M0, and what the codecs of 1, 2 and 4 bits share.
 
 All store the fp32 scales of all blocks, followed by the codes. Each block has its own scale, so an outlier
 reduces precision only within that block.
@@ -6,15 +6,18 @@ reduces precision only within that block.
 
 from __future__ import annotations
 
+from abc import abstractmethod
 from dataclasses import dataclass
 from typing import ClassVar
 
 import torch
 from torch import Tensor
 
+from gossamer.common.buffers import allocate_buffer
 from gossamer.training import kernels
 from gossamer.training.codecs.codec import (
     BlockCodec,
+    NotFinite,
     bytes_of,
     check_finite,
     check_scales,
@@ -35,6 +38,13 @@ _LARGEST = 127
 _LEVELS = torch.tensor([0.0, *(2.0**-power for power in range(6, -1, -1))])
 _VALUES = torch.cat([_LEVELS, -_LEVELS])
 _PAIRS = torch.stack([_VALUES.repeat(16), _VALUES.repeat_interleave(16)], dim=1)
+
+
+def sum_by_halves(rows: Tensor) -> Tensor:
+    """Sum each row pairwise, in the same order on every CPU. The row length must be a power of two."""
+    while (half := rows.shape[1] // 2) > 0:
+        rows = rows[:, :half] + rows[:, half:]
+    return rows[:, 0]
 
 
 def _inverse(scales: Tensor) -> Tensor:
@@ -85,6 +95,10 @@ class SubByteCodec(BlockCodec):
     table: ClassVar[Tensor]
     """Maps each byte to the bits of its ``per_byte`` unscaled fp32 values."""
 
+    @property
+    def has_kernel(self) -> bool:
+        return self.block == kernels.BLOCK and kernels.available()
+
     def sections(self, count: int) -> tuple[int, ...]:
         return 4 * -(-count // self.block), -(-count // self.per_byte)
 
@@ -102,7 +116,7 @@ class SubByteCodec(BlockCodec):
         return values.flatten()[:count]
 
     def packed(self, data: bytes | memoryview, count: int) -> kernels.PackedValues | None:
-        if self.block != kernels.BLOCK or not kernels.available():
+        if not self.has_kernel:
             return None
         return kernels.PackedValues(*self._read(data, count), self.table.view(torch.float32), count)
 
@@ -120,6 +134,43 @@ class SubByteCodec(BlockCodec):
         levels.mul_(scales[:, None])
 
 
+class DifferenceCodec(SubByteCodec):
+    """A codec whose kernel can subtract while it encodes."""
+
+    kernel: ClassVar[str]
+
+    @property
+    @abstractmethod
+    def _constants(self) -> tuple[float, ...]:
+        """The kernel's own arguments."""
+
+    @abstractmethod
+    def _encode_in_torch(self, values: Tensor) -> bytes: ...
+
+    def encode(self, values: Tensor) -> bytes:
+        """Raises NotFinite."""
+        if not self.has_kernel:
+            return self._encode_in_torch(values)
+        size_bytes = self.size_bytes(len(values))
+        return require_finite(
+            kernels.encode(self.kernel, values, None, None, *self._constants, size_bytes=size_bytes)
+        )
+
+    def encode_difference(
+        self, values: Tensor, subtrahend: Tensor, counter: kernels.MomentCounter | None = None
+    ) -> memoryview:
+        """Encode ``values - subtrahend`` in one pass, into a pooled buffer. Needs the kernel. Raises NotFinite.
+
+        The same pass feeds the subtrahend to ``counter``.
+        """
+        assert subtrahend.shape == values.shape
+        data = allocate_buffer(self.size_bytes(len(values)))
+        tally = None if counter is None else counter.tally
+        if not kernels.encode_into(data, self.kernel, values, subtrahend, tally, *self._constants):
+            raise NotFinite("a value is not finite")
+        return data
+
+
 class E3M0(SubByteCodec):
     """Four bits per value: a sign, and either 0 or the block's largest magnitude times 1, 1/2, ..., 1/64.
 
@@ -133,7 +184,7 @@ class E3M0(SubByteCodec):
     table = _PAIRS.view(torch.float64).flatten()  # One opaque fp64 is faster to look up than two fp32 values.
 
     def encode(self, values: Tensor) -> bytes:
-        if self.block == kernels.BLOCK and kernels.available():
+        if self.has_kernel:
             size_bytes = self.size_bytes(len(values))
             return require_finite(kernels.encode("e3m0_pack", values, size_bytes=size_bytes))
         rows = in_blocks(values, self.block)

@@ -11,16 +11,12 @@ from dataclasses import dataclass
 import torch
 from torch import Tensor
 
-from gossamer.common.buffers import allocate_buffer
-from gossamer.training import kernels
-from gossamer.training.codecs.blocks import ROWS_AT_ONCE, SubByteCodec
+from gossamer.training.codecs.blocks import ROWS_AT_ONCE, DifferenceCodec, sum_by_halves
 from gossamer.training.codecs.codec import (
-    NotFinite,
     bytes_of,
     check_finite,
     check_scales,
     in_blocks,
-    require_finite,
 )
 
 SMALL, LARGE = 0.4528, 1.5104
@@ -35,7 +31,7 @@ _KERNEL_CONSTANTS = SMALL, LARGE - SMALL, LIMIT, LARGE**2 - SMALL**2, SMALL**2, 
 
 
 @dataclass(frozen=True)
-class NF2(SubByteCodec):
+class NF2(DifferenceCodec):
     """Two bits per value: the block's scale times 0.4528 or 1.5104, with a sign.
 
     The scale is a least-squares fit. Each byte holds four values, the first in its lowest bits. There is no
@@ -49,10 +45,7 @@ class NF2(SubByteCodec):
     per_byte = 4
     scale_max = _LARGEST_SCALE
     table = _LEVELS[torch.arange(256)[:, None].bitwise_right_shift(torch.arange(0, 8, 2)).bitwise_and(3)]
-
-    @property
-    def has_kernel(self) -> bool:
-        return self.block == kernels.BLOCK and kernels.available()
+    kernel = "nf2_pack"
 
     @property
     def _constants(self) -> tuple[float, ...]:
@@ -66,27 +59,7 @@ class NF2(SubByteCodec):
         levels[is_ternary] = levels[is_ternary].trunc()
         levels.mul_(torch.where(is_ternary, -scales, scales)[:, None])
 
-    def encode_difference(
-        self, values: Tensor, subtrahend: Tensor, counter: kernels.MomentCounter | None = None
-    ) -> memoryview:
-        """Encode ``values - subtrahend`` in one pass, into a pooled buffer. Needs the kernel. Raises NotFinite.
-
-        The same pass feeds the subtrahend to ``counter``.
-        """
-        assert subtrahend.shape == values.shape
-        data = allocate_buffer(self.size_bytes(len(values)))
-        tally = None if counter is None else counter.tally
-        if not kernels.encode_into(data, "nf2_pack", values, subtrahend, tally, *self._constants):
-            raise NotFinite("a value is not finite")
-        return data
-
-    def encode(self, values: Tensor) -> bytes:
-        """Raises NotFinite."""
-        if self.has_kernel:
-            size_bytes = self.size_bytes(len(values))
-            return require_finite(
-                kernels.encode("nf2_pack", values, None, None, *self._constants, size_bytes=size_bytes)
-            )
+    def _encode_in_torch(self, values: Tensor) -> bytes:
         rows = in_blocks(values, self.block)
         counts = torch.full((len(rows),), float(self.block))
         counts[-1:] -= -len(values) % self.block
@@ -109,25 +82,18 @@ class NF2(SubByteCodec):
         magnitudes = rows.abs().div_(largest[:, None].clamp(min=torch.finfo(torch.float32).tiny))
         counted = torch.where(largest > 0, rows.count_nonzero(1), counts) if self.keeps_zeros else counts
         is_ternary = counted < counts
-        typical = _sum_by_halves(magnitudes.square()).div_(counted).sqrt_()
+        typical = sum_by_halves(magnitudes.square()).div_(counted).sqrt_()
         is_large = magnitudes > typical.mul_(torch.where(is_ternary, TERNARY_LIMIT, LIMIT))[:, None]
         fitted = _fit_scales(magnitudes, is_large.float(), counts)
         ones = is_large[is_ternary]
-        fitted[is_ternary] = -_sum_by_halves(magnitudes[is_ternary] * ones) / ones.sum(1)
+        fitted[is_ternary] = -sum_by_halves(magnitudes[is_ternary] * ones) / ones.sum(1)
         return fitted.mul_(largest).clamp_(-_LARGEST_SCALE, _LARGEST_SCALE), is_large
 
 
 def _fit_scales(magnitudes: Tensor, is_large: Tensor, counts: Tensor) -> Tensor:
     """Return each row's least-squares scale for the first ``counts`` of its magnitudes."""
     large = is_large.sum(1)
-    product = (_sum_by_halves(magnitudes) * SMALL).add_(
-        _sum_by_halves(magnitudes * is_large).mul_(LARGE - SMALL)
+    product = (sum_by_halves(magnitudes) * SMALL).add_(
+        sum_by_halves(magnitudes * is_large).mul_(LARGE - SMALL)
     )
     return product.div_(large.mul_(LARGE**2 - SMALL**2).add_(counts * SMALL**2))
-
-
-def _sum_by_halves(rows: Tensor) -> Tensor:
-    """Sum each row pairwise, in the same order on every CPU. The row length must be a power of two."""
-    while (half := rows.shape[1] // 2) > 0:
-        rows = rows[:, :half] + rows[:, half:]
-    return rows[:, 0]

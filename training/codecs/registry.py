@@ -6,6 +6,7 @@ from gossamer.training.codecs.blocks import E3M0, Int8
 from gossamer.training.codecs.codec import BlockCodec, Codec
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import BF16, FP32
+from gossamer.training.codecs.signs import Signs
 from gossamer.training.codecs.sparse import TopK
 from gossamer.training.spec.sections import UpdateWire, Wire
 
@@ -19,6 +20,7 @@ UPDATE_CODECS: dict[UpdateWire, BlockCodec] = {
     "e3m0": E3M0(),
     "nf2": NF2(),
     "nf2z": NF2(keeps_zeros=True),
+    "sign": Signs(),
     "top64": TopK(one_in=64),
 }
 """Codecs for pseudo-gradients, whose compression error is sent later through error feedback."""

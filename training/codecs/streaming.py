@@ -14,8 +14,8 @@ import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, allocate_buffer
+from gossamer.training.codecs.blocks import DifferenceCodec
 from gossamer.training.codecs.codec import BlockCodec, check_finite, check_size, memory_of, tensor_in
-from gossamer.training.codecs.normal import NF2
 from gossamer.training.kernels import Values, as_tensor
 from gossamer.training.moments import MomentAccumulator
 from gossamer.training.pooled_tensors import pooled_empty
@@ -88,7 +88,7 @@ def encode_difference(
     codec: BlockCodec, values: Tensor, subtrahend: Tensor, accumulator: MomentAccumulator | None = None
 ) -> Data:
     """Encode ``values - subtrahend``, and feed the subtrahend to ``accumulator``. Raises NotFinite."""
-    if isinstance(codec, NF2) and codec.has_kernel:
+    if isinstance(codec, DifferenceCodec) and codec.has_kernel:
         return codec.encode_difference(
             values, subtrahend, None if accumulator is None else accumulator.counter
         )

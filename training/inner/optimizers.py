@@ -23,7 +23,14 @@ from gossamer.training.inner.muon import orthogonalise_
 from gossamer.training.inner.rate_rules import RATE_FACTOR_MAX, UNSCALED, RateFactors
 from gossamer.training.layout import ParameterLayout, TensorSpan
 from gossamer.training.outer.swarm_scaling import scaled_momentum
-from gossamer.training.spec.sections import AdamWSpec, MuonSpec, OptimizerSpec, SgdSpec, WhitenedSpec
+from gossamer.training.spec.sections import (
+    AdamWSpec,
+    MuonSpec,
+    OptimizerSpec,
+    SgdSpec,
+    WhitenedSpec,
+    decay_share_of,
+)
 
 MOMENTUM_MIN = 1e-30
 """Smaller momentum values are flushed to zero."""
@@ -312,8 +319,15 @@ def learning_rate(spec: OptimizerSpec, steps: int, step: int) -> float:
     """Return the rate for 0-based ``step`` of ``steps``: linear warm-up, then linear or cosine decay."""
     if step < spec.warmup_steps:
         return spec.learning_rate * (step + 1) / spec.warmup_steps
-    progress = min(1.0, (step - spec.warmup_steps) / max(1, steps - spec.warmup_steps))
-    left = 1 - progress if isinstance(spec, WhitenedSpec) else 0.5 * (1 + math.cos(math.pi * progress))
+    length = max(1, steps - spec.warmup_steps)
+    progress = min(1.0, (step - spec.warmup_steps) / length)
+    if share := decay_share_of(spec):
+        # Members that await the final merge keep the last step's rate, which is above zero.
+        left = min(1.0, max(1 - progress, 1 / length) / share)
+    elif isinstance(spec, WhitenedSpec):
+        left = 1 - progress
+    else:
+        left = 0.5 * (1 + math.cos(math.pi * progress))
     return spec.learning_rate * (spec.min_rate_fraction + (1 - spec.min_rate_fraction) * left)
 
 

@@ -21,8 +21,16 @@ PARTITIONS_MAX = 8
 LARGE_PARTITIONS_MAX = 16
 """The same limit for a model that has fine partitions."""
 PARTITIONS_STREAMED_MAX = 48
-"""Limit across several shards. The first and last merges cover all partitions, and a message
+"""Limit across streamed fragments. The first and last merges cover all partitions, and a message
 that lists them for 1,000 contributors must fit in ``merge_frame_bytes_max``.
+"""
+SHARD_PARTITIONS_MAX = 32
+"""With ``outer.shards``, every member of a full swarm can own a part of each merge."""
+PARTITIONS_SHARDED_MAX = 128
+"""Limit across those shards, because every record lists all partitions."""
+SHARD_PARTITION_VALUES = 1 << 21
+"""Beyond PARTITIONS_MAX, a shard gets a partition for this many values. More would add more to the record than they
+take off an owner's uplink.
 """
 PARTITION_VALUES_MIN = 1 << 14
 """A smaller partition is not worth a separate request."""
@@ -30,6 +38,8 @@ _ALIGNMENT = 4096
 """Partition alignment, a multiple of every codec's block size. Only a fragment's last partition is unaligned."""
 _SCALED_ALIGNMENT = 256
 """A small learner that stands in for a large model needs a finer alignment to get partitions of similar sizes."""
+_SCALED_VALUES_MIN = 1024
+"""It gets the further partitions of a large shard only if each has enough values for robust aggregation."""
 STATE_VALUES_MAX = 1 << 27
 """The largest partition whose global weights and momentum together fit in 1 GiB, the blob limit of earlier releases."""
 
@@ -65,7 +75,7 @@ class Partitions:
         sections = list(layout.bounds[:-1] if layout.has_buffers else layout.bounds)
         if shards > 1:
             sections = [0, *_even_ends(0, sections[-1], min(shards, sections[-1]), scale)]
-            count_max = min(total_max, PARTITIONS_STREAMED_MAX // shards)
+            count_max = _partitions_per_shard(layout.total, shards, scale)
         elif layout.has_buffers:
             count_max = total_max - 1
         elif streaming:
@@ -109,6 +119,11 @@ class Partitions:
     def spans(self, partition: int) -> tuple[TensorSpan, ...]:
         """Return the tensors, or parts of tensors, in the partition, flattened and relative to its start."""
         return self._spans[partition]
+
+
+def _partitions_per_shard(values: int, shards: int, scale: Scale) -> int:
+    by_size = min(scale.up(values) // SHARD_PARTITION_VALUES, values // _SCALED_VALUES_MIN) // shards
+    return min(max(PARTITIONS_MAX, by_size), SHARD_PARTITIONS_MAX, PARTITIONS_SHARDED_MAX // shards)
 
 
 def _partition_ends(start: int, stop: int, count_max: int, scale: Scale, *, states: bool) -> list[int]:

@@ -71,7 +71,7 @@ def adapted_momentum(dispersion: float, contributors: int) -> float:
 def may_overshoot(spec: RunSpec, weights: Sequence[int]) -> bool:
     """Return whether rescaling the average can take the outer rate past its stable range."""
     outer = spec.outer
-    if not isinstance(outer, NesterovSpec) or outer.variance_correction is not True:
+    if not isinstance(outer, NesterovSpec) or outer.variance_correction is not True or spec.sends_signs:
         return False
     rate = outer.rate * math.sqrt(effective_contributors(weights))
     return rate > nesterov_rate_max(outer.momentum * momentum_share(spec, weights))

@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe import PRETRAINING
+from gossamer.training.spec.recipe import LINEAR_DECAY, PRETRAINING
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, NesterovSpec
 
@@ -36,6 +36,11 @@ BATCH_TOKENS_MAX = 1 << 14
 CPU_STEP_TOKENS_MAX = 1 << 13
 """Enough that Muon's own arithmetic is a small part of a step."""
 
+SHARDS = 4
+"""More would gain little, and each merge has its round trips and its record."""
+SHARDED_VALUES_MIN = 1 << 25
+"""From this size, sending a shard at 20 Mbit/s takes longer than a merge's round trips and a GPU's step."""
+
 LARGE_TEXT_BYTES, LARGE_TEXT_BYTES_PER_PARAMETER = 40_000_000, 40
 """About 10 million tokens, or 10 per parameter. Training a pretrained model on less is a fine-tune."""
 
@@ -47,7 +52,7 @@ def is_large_text(text_bytes: int, parameters: int) -> bool:
 def is_pretraining(spec: RunSpec) -> bool:
     """A fine-tune scales its learning rate to the base model's weights, and has another outer step."""
     trains_all = isinstance(spec.model, HuggingFaceSpec) and spec.lora is None
-    is_continued = trains_all and spec.adapts_momentum and not spec.scales_with_weights
+    is_continued = trains_all and (spec.adapts_momentum or spec.sends_signs) and not spec.scales_with_weights
     return spec.is_from_scratch or (is_continued and spec.rules.has_pretraining)
 
 
@@ -69,6 +74,8 @@ class Pretraining:
         """Turn a fine-tune of all weights into pretraining. A CPU would need an hour to evaluate what a GPU does."""
         data = replace(spec.data, held_out_bytes=1 << 20 if self.for_gpus else 64 << 10)
         outer = msgspec.convert(PRETRAINING["outer"], NesterovSpec)
+        if self.for_gpus and self.parameters >= SHARDED_VALUES_MIN:
+            outer = replace(outer, shards=SHARDS)
         return self.sized(replace(spec, data=data, outer=outer), self.usual_tokens)
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
@@ -107,7 +114,7 @@ class Pretraining:
     def _adamw(self, tokens: float) -> AdamWSpec:
         """A short run cannot recover from a high rate, so its rate approaches that of a fine-tune."""
         rate = CONTINUED_RATE_BY_WIDTH / self.width * min(1.0, tokens / self.parameters) ** 0.25
-        return AdamWSpec(learning_rate=_rounded(rate), beta2=0.99, scale_with_weights=False)
+        return AdamWSpec(learning_rate=_rounded(rate), beta2=0.99, scale_with_weights=False, **LINEAR_DECAY)
 
 
 def _rounded(rate: float) -> float:

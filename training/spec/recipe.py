@@ -65,7 +65,16 @@ _FROM_SCRATCH: Table = _DILOCO | {
     "outer": _OUTER | {"momentum": 0.6, "warmup": 0.3, "scale_with_swarm": True},
 }
 
-PRETRAINING: Table = _FROM_SCRATCH | {"outer": _STABLE_OUTER | {"scale_with_swarm": True}}
+_WITH_MOMENTUM: Table = _FROM_SCRATCH | {"outer": _STABLE_OUTER | {"scale_with_swarm": True}}
+
+LINEAR_DECAY: Table = {"decay_share": 0.5, "min_rate_fraction": 0.0}
+
+# Signs allow twice as many merges again. They also shorten each step, so that variance correction does not overshoot.
+# Scaling the inner rate or momentum with the swarm gains nothing on top of that.
+PRETRAINING: Table = _FROM_SCRATCH | {
+    "optimizer": _FROM_SCRATCH["optimizer"] | LINEAR_DECAY,
+    "outer": _OUTER | {"wire": "sign", "scale_with_swarm": False},
+}
 
 _CLASSIFIER: Table = {
     "optimizer": {"kind": "sgd"},
@@ -118,13 +127,24 @@ def _asks_for_adamw(fields: Table) -> bool:
     return False
 
 
-def merge_steps(steps: int) -> int:
+def merge_steps(steps: int, shards: int = 1) -> int:
     """Return the shortest interval between the merges of a run.
 
     Beyond several hundred merges, more gain little. The margin is for members that divide the steps between them, and
-    the square root keeps the members of a very long run from drifting apart.
+    the square root keeps the members of a very long run from drifting apart. Shards arrive so soon that twice as many
+    rotations still help.
     """
-    return max(MERGE_STEPS_MIN, min(steps // 2000, math.isqrt(steps) // 4))
+    interval = min(steps // 2000, math.isqrt(steps) // 4)
+    if shards > 1:
+        interval //= 2 * shards
+    return max(MERGE_STEPS_MIN, interval)
+
+
+def _shards(fields: Table) -> int:
+    match fields:
+        case {"outer": {"shards": int(shards)}}:
+            return shards
+    return 1
 
 
 def with_recipe(fields: Table) -> Table:
@@ -142,7 +162,7 @@ def recipe_defaults(fields: Table) -> Table:
         case {"one_byte": _}:
             defaults = {"init": "shared"}
         case {"model": {"from_scratch": True}}:
-            defaults = PRETRAINING
+            defaults = PRETRAINING if rules.has_model_shards else _WITH_MOMENTUM
         case {"model": {"kind": "huggingface"} as model}:
             defaults = _fine_tuning(has_adapters="lora" in model)
             if "lora" in model and rules.has_whitening and not _asks_for_adamw(fields):
@@ -156,12 +176,12 @@ def recipe_defaults(fields: Table) -> Table:
         case _ if not rules.has_adaptive_momentum:
             defaults = _FROM_SCRATCH
         case _:
-            defaults = PRETRAINING
+            defaults = _WITH_MOMENTUM
     match fields:
         case {"train": {"steps": int(steps)}} if (
             rules.fits_merges_to_length and steps > 0 and "schedule" in defaults
         ):
-            defaults = defaults | {"exchange": {"every_steps": merge_steps(steps)}}
+            defaults = defaults | {"exchange": {"every_steps": merge_steps(steps, _shards(fields))}}
     match fields:
         case {"data": {"source": "text" | "jsonl"}}:
             return with_defaults(defaults, {"data": {"reader": 2}})

@@ -73,6 +73,7 @@ class RecipeRules:
     credits_all_steps: bool = True
     """A branch's work counts as many of a fast friend's tokens as the sums do, instead of twice the median."""
     has_model_shards: bool = True
+    """Merges may rotate through shards and send signs, and pretraining holds its rate before a linear decay."""
     has_closing_merges: bool = True
     has_fine_partitions: bool = True
     omits_unused_momentum: bool = True

@@ -7,6 +7,7 @@ local file, but the caller must compare ``run_id`` to verify that they belong to
 
 from __future__ import annotations
 
+import math
 from pathlib import Path
 from typing import Annotated, Any
 
@@ -55,8 +56,16 @@ from gossamer.training.spec.sections import (
     TextDataSpec,
     TrainSpec,
     WhitenedSpec,
+    decay_share_of,
 )
-from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec, check_mixture, first_share
+from gossamer.training.spec.shared_data import (
+    EXTRA_READING_POWER,
+    SHARDED_READING_POWER,
+    MixedSourceSpec,
+    SharedDataSpec,
+    check_mixture,
+    first_share,
+)
 
 FORMAT = 4
 """Version of the canonical form. It is part of the run id, and other versions are rejected."""
@@ -159,8 +168,7 @@ class RunSpec(Section, frozen=True):
                 "outer.streaming merges one fragment at a time and needs at least two fragments: "
                 f"set exchange.fragments from 2 to {self.model.layers}"
             )
-        if self.model_shards > 1 and not self.rules.has_model_shards:
-            raise ValueError("outer.shards needs recipe = 5 or later: set that at the top of the file")
+        self._check_fifth_recipe()
         if self.adapts_momentum and not self.rules.has_adaptive_momentum:
             raise ValueError(
                 "outer.variance_correction = momentum needs recipe = 3 or later: set that at the top of the file"
@@ -236,6 +244,10 @@ class RunSpec(Section, frozen=True):
         return (self.outer.shards or 1) if isinstance(self.outer, NesterovSpec) else 1
 
     @property
+    def sends_signs(self) -> bool:
+        return isinstance(self.outer, NesterovSpec) and self.outer.wire == "sign"
+
+    @property
     def has_deadlines(self) -> bool:
         return self.rules.has_deadlines and self.schedule.preset == "adaptive"
 
@@ -303,11 +315,29 @@ class RunSpec(Section, frozen=True):
         """The data that all members download, or None if no data travels between them."""
         return (self.data.shared or None) if isinstance(self.data, TextDataSpec | JsonlDataSpec) else None
 
+    def epochs_for(self, machines: float) -> float:
+        """Return the limit on the epochs for a swarm that is ``machines`` times as fast as its fastest member."""
+        shared = self.shared_data
+        if not (shared and shared.epochs and shared.epochs_max):
+            return math.inf
+        power = SHARDED_READING_POWER if self.model_shards > 1 else EXTRA_READING_POWER
+        return min(shared.epochs * math.pow(machines, power), shared.epochs_max)
+
     @property
     def scales_with_weights(self) -> bool:
         return (
             isinstance(self.optimizer, AdamWSpec | WhitenedSpec) and self.optimizer.scale_with_weights is True
         )
+
+    def _check_fifth_recipe(self) -> None:
+        uses = {
+            "outer.shards": self.model_shards > 1,
+            "outer.wire = sign": self.sends_signs,
+            "optimizer.decay_share": decay_share_of(self.optimizer),
+        }
+        for key, is_used in uses.items():
+            if is_used and not self.rules.has_model_shards:
+                raise ValueError(f"{key} needs recipe = 5 or later: set that at the top of the file")
 
     def _check_optimizer(self) -> None:
         if isinstance(self.optimizer, WhitenedSpec) and (self.lora is None or not self.rules.has_whitening):

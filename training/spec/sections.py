@@ -29,7 +29,7 @@ Wire = Literal["fp32", "bf16", "int8"]
 PartnerChoice = Literal["random", "fast"]
 Init = Literal["per-peer", "shared"]
 Outliers = Literal["leave-out", "keep"]
-UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "top64"]
+UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "sign", "top64"]
 
 
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
@@ -88,11 +88,12 @@ Steps: TypeAlias = Annotated[int, Meta(ge=0, le=1_000_000)]
 Decay: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
 ClipNorm: TypeAlias = Annotated[float, Meta(gt=0, le=1000)]
 Fraction: TypeAlias = Annotated[float, Meta(ge=0, le=1)]
+DecayShare: TypeAlias = Annotated[float, Meta(gt=0, le=1)]
 Momentum: TypeAlias = Annotated[float, Meta(ge=0, lt=1)]
 
 
 class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw"):
-    """AdamW with linear warm-up, cosine decay and gradient clipping. The usual choice for full fine-tuning."""
+    """AdamW with linear warm-up, a decaying rate and gradient clipping. The usual choice for full fine-tuning."""
 
     learning_rate: LearningRate = 2e-3
     """Peak learning rate, reached at the end of the warm-up. Lower it if the loss spikes or diverges."""
@@ -107,7 +108,11 @@ class AdamWSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="adamw
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
+    """Final learning rate, as a fraction of the peak. 1 disables the decay."""
+    decay_share: DecayShare | UnsetType = UNSET
+    """From recipe 5, hold the peak rate, and let it fall linearly during this last share of the steps after the
+    warm-up. If it is not set, the rate follows a cosine.
+    """
     scale_with_weights: bool | UnsetType = UNSET
     """For a Hugging Face model: multiply the learning rate by a factor from 1 to 12, because small models need
     several times the rate of large ones (docs/ALGORITHMS.md). The node logs the resulting rate.
@@ -160,7 +165,11 @@ class MuonSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="muon")
     clip_norm: ClipNorm = 1.0
     """Gradients whose global L2 norm exceeds this value are scaled down to it."""
     min_rate_fraction: Fraction = 0.1
-    """Final learning rate of the cosine decay, as a fraction of the peak. 1 disables the decay."""
+    """Final learning rate, as a fraction of the peak. 1 disables the decay."""
+    decay_share: DecayShare | UnsetType = UNSET
+    """From recipe 5, hold the peak rate, and let it fall linearly during this last share of the steps after the
+    warm-up. If it is not set, the rate follows a cosine.
+    """
 
 
 class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="whitened"):
@@ -195,6 +204,10 @@ class WhitenedSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="wh
 
 
 OptimizerSpec: TypeAlias = AdamWSpec | SgdSpec | MuonSpec | WhitenedSpec
+
+
+def decay_share_of(optimizer: OptimizerSpec) -> float | None:
+    return (optimizer.decay_share or None) if isinstance(optimizer, AdamWSpec | MuonSpec) else None
 
 
 RunId = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]
@@ -367,8 +380,8 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     their set values. A fixed momentum hurts early in training.
     """
     wire: UpdateWire = "e3m0"
-    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value. `top64` is experimental
-    and not recommended.
+    """The codec for pseudo-gradients (docs/ALGORITHMS.md). `nf2z` takes 2 bits per value, and `sign` (from recipe 5)
+    takes 1. `top64` is experimental and not recommended.
     """
     streaming: bool = False
     """Streaming DiLoCo (arXiv 2501.18512): each merge except the first and last covers one fragment, in
@@ -380,8 +393,8 @@ class NesterovSpec(Section, frozen=True, kw_only=True, tag_field="kind", tag="ne
     sooner. Unlike `streaming`, it works with any model.
     """
     variance_correction: bool | Literal["momentum"] | UnsetType = UNSET
-    """Restore the length that a step loses in averaging. `true` rescales each tensor, which suits fine-tuning but
-    overshoots in other large swarms. `"momentum"` (from recipe 3) adapts the outer momentum instead, and is stable.
+    """Restore the length that a step loses in averaging. `true` rescales each tensor, which suits fine-tuning and
+    `wire = "sign"`, but can otherwise overshoot. `"momentum"` (from recipe 3) adapts the outer momentum instead.
     """
     scale_with_swarm: bool | UnsetType = UNSET
     """Adapt the inner learning rate and both momenta to the number of contributors and the merge interval. Set

@@ -22,6 +22,8 @@ _Word = Annotated[str, Meta(pattern=r"^[A-Za-z0-9_][A-Za-z0-9_.+=, -]*\Z", max_l
 
 EXTRA_READING_POWER = 0.4
 """N equal members need about N to this power times one machine's tokens for its loss. This is an empirical fit."""
+SHARDED_READING_POWER = 0.3
+"""The same if they merge shards in rotation."""
 
 
 class SharedDataSpec(Section, frozen=True, kw_only=True):
@@ -74,12 +76,6 @@ class SharedDataSpec(Section, frozen=True, kw_only=True):
     def epochs_max(self) -> float | None:
         """The most that any number of members read."""
         return max(self.epochs, self.swarm_epochs_max or 0.0) if self.epochs else None
-
-    def epochs_for(self, machines: float) -> float:
-        """Return the limit for a swarm that is ``machines`` times as fast as its fastest member."""
-        return min(
-            (self.epochs or math.inf) * math.pow(machines, EXTRA_READING_POWER), self.epochs_max or math.inf
-        )
 
     @property
     def is_large(self) -> bool:

@@ -105,7 +105,7 @@ class Case:
             spec,
             data=replace(spec.data, shared=replace(ONE_EPOCH, swarm_epochs_max=4.0)),
             train=replace(spec.train, steps=steps),
-            exchange=replace(spec.exchange, every_steps=merge_steps(steps)),
+            exchange=replace(spec.exchange, every_steps=merge_steps(steps, spec.model_shards)),
         )
         if self.shards > 1:
             spec = replace(spec, outer=replace(spec.outer, shards=self.shards))

@@ -141,14 +141,19 @@ class AllReduce:
             sources = [*owners_of.get(partition, []), *holders]
             await self._obtain(record, partition, sources, timeout_s, may_lack_updates=may_lack_updates)
 
-        for error in (await run_transfers(range(len(record.results)), obtain_one)).values():
+        for error in (await run_transfers(self._partitions_to_obtain(record), obtain_one)).values():
             raise error
 
     def blobs_to_fetch(self, record: MergeRecord) -> list[BlobRef]:
         """Return the blobs that ``obtain`` fetches: updates if they can be applied here, otherwise full results."""
         if not self._host.holds_global_weights(record.parent):
             return list(record.results)
-        return [update_of(record, partition) or result for partition, result in enumerate(record.results)]
+        return [update_of(record, at) or record.results[at] for at in self._partitions_to_obtain(record)]
+
+    def _partitions_to_obtain(self, record: MergeRecord) -> list[int]:
+        """The results of other shards are the parent's, so they are usually stored already."""
+        moved = set(record.moved)
+        return [at for at, ref in enumerate(record.results) if at in moved or not self._host.blobs.holds(ref)]
 
     async def prefetch(self, record: MergeRecord, timeout_s: float) -> None:
         """Fetch the results from their owners in case ``record`` is proposed. Cancels any previous prefetch."""

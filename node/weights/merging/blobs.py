@@ -27,6 +27,9 @@ class MergeBlobs:
             blob = await self._fetcher.fetch_blob(ref, holders, timeout_s=timeout_s)
             await self._store.put(blob, volatile=volatile)
 
+    def holds(self, ref: BlobRef) -> bool:
+        return self._store.holds(ref)
+
     def bytes_fetched(self) -> int:
         return self._fetcher.bytes_fetched.total()
 

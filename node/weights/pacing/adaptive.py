@@ -35,12 +35,12 @@ from gossamer.node.weights.pacing.epoch_limit import EpochLimit
 from gossamer.node.weights.pacing.intervals import (
     SLOW_FACTOR,
     SLOW_S_MIN,
-    STEPS_PER_MERGE,
     Interval,
     MemberPace,
     MergeTraffic,
     SwarmPace,
     own_interval,
+    step_parts,
 )
 from gossamer.node.weights.pacing.newcomers import Uplinks
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
@@ -85,6 +85,7 @@ class AdaptivePace:
         self._schedule = schedule
         self._shape = shape
         self._every_steps = node.spec.exchange.every_steps
+        self._step_parts = step_parts(node.spec)
         self._absent = StoredShares(node.spec, node.runtime)
         self.shares = SharePace(node.spec, self._absent.shares)
         self._disk = DiskPace(node.spec, shape, node.write_budget)
@@ -147,7 +148,7 @@ class AdaptivePace:
 
     def _progress(self) -> MemberProgress:
         """Return ``swarm().progress`` without this node's interval, which is too costly to compute for every step."""
-        own = MemberPace(self._own_progress(), interval_s=0.0)
+        own = self._own_steps()
         return self._swarm_with({self._contact.local: own} | self._others(), self.shares.limit).progress
 
     def _members(self) -> dict[PeerId, MemberPace]:
@@ -161,7 +162,7 @@ class AdaptivePace:
                 speed = beat.steps_per_s and max(beat.steps_per_s, self.imposed_steps_per_s)
                 step = beat.step + beat.pace.steps_skipped + speed * age_s
                 members[peer] = MemberPace(
-                    MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s
+                    MemberProgress(step, total, beat.steps_per_s), beat.pace.interval_s, self._step_parts
                 )
         return members
 
@@ -169,10 +170,13 @@ class AdaptivePace:
         return "this node" if peer == self._contact.local else f"member {peer[-8:]}"
 
     def _own(self) -> MemberPace:
-        return MemberPace(self._own_progress(), self._own_interval().seconds)
+        return MemberPace(self._own_progress(), self._own_interval().seconds, self._step_parts)
+
+    def _own_steps(self) -> MemberPace:
+        return MemberPace(self._own_progress(), interval_s=0.0, step_parts=self._step_parts)
 
     def _own_step_s(self) -> float:
-        return MemberPace(self._own_progress(), interval_s=0.0).step_s
+        return self._own_steps().step_s
 
     def _own_progress(self) -> MemberProgress:
         return MemberProgress(
@@ -316,9 +320,9 @@ class AdaptivePace:
         reader = self._trainer.reader  # A paused node has none.
         if not self.epoch_limit and reader and spec.shared_data and spec.shared_data.epochs:
             self.epoch_limit = (
-                EpochLimit(spec, spec.shared_data, reader.count, self._contact.local)
+                EpochLimit(spec, reader.count, self._contact.local)
                 if spec.rules.ends_by_merged_work
-                else ReportedEpochs(spec, spec.shared_data, reader.count)
+                else ReportedEpochs(spec, reader.count)
             )
         if isinstance(self.epoch_limit, EpochLimit):
             point = merger.chain.current_round.point
@@ -439,7 +443,7 @@ class AdaptivePace:
             await self._wait_until(lambda: self._trainer.step >= total, timeout_s=IDLE_WAIT_S)
 
     def _has_long_steps(self, swarm: SwarmPace) -> bool:
-        return STEPS_PER_MERGE * self._own_step_s() > swarm.tolerated_s
+        return self._own_steps().stepping_s > swarm.tolerated_s
 
     def handover_interval_s(self) -> float:
         """A handover takes a single upload of the contribution, which is a fraction of a merge's traffic."""
@@ -469,7 +473,7 @@ class AdaptivePace:
 
     async def before_slice(self, merger: Merger) -> None:
         is_paced = await self._wait_for_shares()
-        may_be_slow = STEPS_PER_MERGE * self._own_step_s() > SLOW_S_MIN
+        may_be_slow = self._own_steps().stepping_s > SLOW_S_MIN
         has_long_steps = may_be_slow and self._has_long_steps(self.swarm())
         self.pauses_between_steps = has_long_steps or is_paced
         if has_long_steps:

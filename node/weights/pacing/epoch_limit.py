@@ -20,7 +20,6 @@ from gossamer.node.time_remaining import sequences_per_step
 from gossamer.node.weighting import weighting_of
 from gossamer.training.outer.unequal_steps import LEAD_AMONG_STRANGERS
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.shared_data import SharedDataSpec
 
 RECENT_MERGES = 5
 """The merges from which the swarm's speed is estimated. Their median ignores a member's return with much work."""
@@ -36,9 +35,9 @@ class Gain(NamedTuple):
 class EpochLimit:
     """One member's count of the merged work. ``sequences`` is the size of an epoch."""
 
-    def __init__(self, spec: RunSpec, shared: SharedDataSpec, sequences: int, local: str) -> None:
+    def __init__(self, spec: RunSpec, sequences: int, local: str) -> None:
         self._local = local
-        self._shared = shared
+        self._epochs_for = spec.epochs_for
         self._total = spec.train.steps
         self._steps_per_epoch = sequences / sequences_per_step(spec)
         self._among_strangers = bool(spec.merge.newcomers)
@@ -115,7 +114,7 @@ class EpochLimit:
         recent: Counter[str] = Counter()
         for credit in self._credits:
             recent.update(credit)
-        return self._shared.epochs_for(recent.total() / max(recent.values()) if recent else 1.0)
+        return self._epochs_for(recent.total() / max(recent.values()) if recent else 1.0)
 
 
 def _merges_since(ancestor: bytes, chain: MergeChain) -> list[tuple[MergeRecord, MergeRound]]:

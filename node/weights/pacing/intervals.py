@@ -18,6 +18,7 @@ from gossamer.node.contact import Allowance
 from gossamer.node.status import PaceLimit
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
+from gossamer.training.spec.run_spec import RunSpec
 
 OVERHEAD_BYTES_PER_PEER = 8 << 10
 """The records, manifests and heartbeats that one merge costs, for each other member."""
@@ -108,6 +109,8 @@ class MemberPace(NamedTuple):
     progress: MemberProgress
     """The member's steps, including those that it skipped because it is slower or joined late."""
     interval_s: float
+    step_parts: int = 1
+    """See ``step_parts``."""
 
     @property
     def step_s(self) -> float:
@@ -115,8 +118,21 @@ class MemberPace(NamedTuple):
         return 1 / self.progress.steps_per_s if self.progress.steps_per_s else 0.0
 
     @property
+    def stepping_s(self) -> float:
+        """The time that its steps need in each merge."""
+        return STEPS_PER_MERGE * self.step_s / self.step_parts
+
+    @property
     def needed_s(self) -> float:
-        return max(self.interval_s, STEPS_PER_MERGE * self.step_s)
+        return max(self.interval_s, self.stepping_s)
+
+
+def step_parts(spec: RunSpec) -> int:
+    """Return the number of merges that may share one step.
+
+    A trainer serves merges between the batches of a step, and needs a new step only once in a rotation.
+    """
+    return min(spec.model_shards, spec.train.accumulate or 1)
 
 
 @dataclass(frozen=True, slots=True)

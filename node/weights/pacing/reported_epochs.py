@@ -18,7 +18,6 @@ from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
 from gossamer.node.weights.pacing.shares import Reading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.shared_data import SharedDataSpec
 
 LEAD_AMONG_FRIENDS = 100
 """A friend counts with at most this many times the median speed."""
@@ -27,9 +26,9 @@ LEAD_AMONG_FRIENDS = 100
 class ReportedEpochs:
     """One member's count of the reading. ``sequences`` is the size of an epoch."""
 
-    def __init__(self, spec: RunSpec, shared: SharedDataSpec, sequences: int) -> None:
+    def __init__(self, spec: RunSpec, sequences: int) -> None:
         self._batch = sequences_per_step(spec)
-        self._shared = shared
+        self._epochs_for = spec.epochs_for
         self._sequences = sequences
         self._lead_max = (
             spec.rules.reading_lead_among_strangers if spec.merge.newcomers else LEAD_AMONG_FRIENDS
@@ -65,7 +64,7 @@ class ReportedEpochs:
             added += counted[peer] - before
         self._counted, self._updated_s = counted, now_s
         speeds = [min(speed, speed_max) for speed in speeds]
-        epochs = self._shared.epochs_for(sum(speeds) / max(speeds) if speeds else 1.0)
+        epochs = self._epochs_for(sum(speeds) / max(speeds) if speeds else 1.0)
         steps_per_sequence = self._total / (epochs * self._sequences)
         self.step = min(self._total, max(self.step + added * steps_per_sequence, reached_step))
         self.steps_per_s = sum(speeds) * self._batch * steps_per_sequence

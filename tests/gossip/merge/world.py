@@ -120,6 +120,9 @@ class IntegerHost:
     async def apply_update(self, parent: bytes, partition: int, update: BlobRef) -> BlobRef:
         raise AssertionError
 
+    def holds(self, ref: BlobRef) -> bool:
+        return ref.root in self.member.blobs
+
     def bytes_fetched(self) -> int:
         return 0
 

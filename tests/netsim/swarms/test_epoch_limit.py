@@ -228,7 +228,7 @@ def test_the_time_remaining_counts_all_members():
 @pytest.mark.parametrize(("recipe", "lead"), [(3, 4), (4, 8)])
 def test_a_false_report_counts_for_a_bounded_speed(recipe, lead):
     spec = for_strangers(spec_with(1, recipe=recipe))
-    limit = ReportedEpochs(spec, spec.shared_data, SEQUENCES)
+    limit = ReportedEpochs(spec, SEQUENCES)
 
     def reading(peer, read, steps_per_s):
         return Reading(

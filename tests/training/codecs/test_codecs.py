@@ -15,6 +15,7 @@ from gossamer.training.codecs.blocks import E3M0, Int8
 from gossamer.training.codecs.codec import Codec, NotFinite, all_finite
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import BF16, FP32
+from gossamer.training.codecs.signs import Signs
 from gossamer.training.codecs.sparse import BLOCK, TopK
 
 CODECS: list[Codec] = [
@@ -27,6 +28,7 @@ CODECS: list[Codec] = [
     NF2(),
     NF2(keeps_zeros=True),
     NF2(block=32),
+    Signs(),
     TopK(),
     TopK(one_in=8),
 ]
@@ -139,6 +141,28 @@ def test_nf2z_keeps_zeros_and_loses_at_most_a_fifth_of_the_variance(share):
     assert codec.encode(dense) == NF2().encode(dense)
     with pytest.raises(ValueError, match="negative"):
         NF2().decode(codec.encode(flat), len(flat))
+
+
+def test_signs_have_the_mean_magnitude_of_their_block():
+    data = Signs().encode(torch.tensor([1.0, -2.0, 6.0]))
+    assert data == struct.pack("<fB", 3.0, 0b010)
+    assert Signs().decode(data, 3).tolist() == [3.0, -3.0, 3.0]
+
+
+@pytest.mark.parametrize("side", [1.0, -1.0])
+def test_signs_beside_a_zero_carry_the_larger_side(side):
+    back = Signs().decode(Signs().encode(side * torch.tensor([2.0, 0.0, -5.0, 4.0])), 4)
+    assert back.tolist() == pytest.approx([3 * side, 0, 0, 3 * side])
+
+
+@pytest.mark.parametrize("share", [0.0, 0.01, 0.5, 0.99])
+def test_error_feedback_delivers_signs_and_never_moves_a_zero(share):
+    flat = random_values(10_001) * (torch.rand(10_001, generator=torch.Generator().manual_seed(1)) >= share)
+    error = flat.clone()
+    for _ in range(12):
+        error -= Signs().decode(Signs().encode(error), len(flat))
+        assert not error[flat == 0].any()
+    assert error.square().sum() < 0.1 * flat.square().sum()
 
 
 def test_nf2_loses_an_eighth_of_the_variance_of_normal_values() -> None:
