@@ -5,11 +5,12 @@ import importlib.metadata
 import pytest
 import torch
 
-from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.pretraining import swarms, workload
-from benchmarks.quality.pretraining.__main__ import SWARMS, tables
-from benchmarks.quality.pretraining.baselines import Baseline
-from benchmarks.quality.pretraining.swarms import ALONE_S, Swarm
+from benchmarks.quality.pretraining import workload
+from benchmarks.quality.pretraining.baselines import Baseline, trainer_of
+from benchmarks.quality.pretraining.report import Report
+from benchmarks.quality.pretraining.rows import ROWS, Row
+from benchmarks.quality.pretraining.swarms import ALONE_S, Member, Swarm
+from benchmarks.quality.pretraining.timing import Cycle, Input, TimedMerge
 from benchmarks.quality.worth.store import Outcome
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 
@@ -23,27 +24,51 @@ pytestmark = pytest.mark.skipif(
 def own_folder(tmp_path_factory):
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(workload, "FOLDER", tmp_path_factory.mktemp("pretraining"))
+        patch.setattr(workload, "TEXT_CHARACTERS", 600_000)
         yield
 
 
 def test_the_fast_forward_pass_equals_that_of_transformers():
-    model = Baseline(is_continued=False, share=0.01, batch=4, rate=0.1).train(seed=1).task.model
+    model = Baseline(length=0.01, rate=5).train(seed=1).task.model
     two_documents = PackedInputs(torch.arange(100, 120)[None], torch.arange(20)[None] % 12)
     fast = model(two_documents)
     del model.model.forward
     torch.testing.assert_close(fast, model(two_documents), atol=1e-3, rtol=1e-3)
 
 
-def test_a_swarm_learns_with_the_written_spec(monkeypatch):
-    monkeypatch.setattr(swarms, "REAL_PARAMETERS", 1_000_000)
-    monkeypatch.setattr(swarms, "ALONE_S", ALONE_S / 40)
-    swarm = Swarm("two", (1, 1))
-    spec = swarm.spec(1)
-    assert spec.train.steps * spec.train.batch * workload.CONTEXT == pytest.approx(workload.TOKENS, rel=0.01)
-    assert swarm.train(with_overrides(spec, ["train.steps=20"])).loss < 6
+ALONE = Cycle(
+    duration_s=40,
+    merges=[TimedMerge([at], [Input(0, 10 * at + 1, 99)], [10 * at + 8]) for at in range(4)],
+    busy_share=1,
+    away_s=0,
+    sent_bytes_per_s=0,
+)
 
 
-def test_four_members_that_learn_half_as_much_per_token_are_worth_two(monkeypatch):
-    monkeypatch.setattr(Baseline, "loss", lambda baseline, *_: 4 - baseline.share)
-    monkeypatch.setattr(Swarm, "outcome", lambda *_: Outcome(loss=3.5, time_s=ALONE_S / 4))
-    assert "| 3.500 | **2.0** (2.0, 2.0) | 3.000 | **4.0** (4.0, 4.0) |" in tables(SWARMS[:1], None, ())
+def test_merges_of_signs_in_rotation_cost_a_member_alone_nothing():
+    row = Row(Swarm((Member(),), alone_s=400), changes=("train.steps=40",))
+    spec = row.spec(1)
+    assert spec.sends_signs
+    trainer = trainer_of(spec, is_continued=False)
+    trainer.run_slice(40)
+    assert row.replay(spec, ALONE).loss == pytest.approx(trainer.evaluate(), abs=0.01)
+
+
+def test_a_replay_agrees_with_whole_nodes(tmp_path):
+    swarm = Swarm((Member(up_mbit=1),) * 2, millions=34, alone_s=400)
+    row = Row(swarm, changes=("train.steps=100",), times_tiny_steps=True)
+    replayed = row.outcome("two", 1, tmp_path / "kept.jsonl")
+    on_nodes = row.train_nodes(row.spec(1))
+    assert replayed.loss < 5
+    assert replayed.loss == pytest.approx(on_nodes.loss, abs=0.25)
+
+
+def test_four_members_that_learn_as_much_as_in_a_longer_run_are_worth_its_length(monkeypatch, tmp_path):
+    monkeypatch.setattr(Baseline, "loss", lambda baseline, *_: 4 - baseline.length)
+    monkeypatch.setattr(Row, "outcome", lambda *_: Outcome(loss=2.5, time_s=ALONE_S / 2))
+    monkeypatch.setattr(Row, "cycle", lambda *_: ALONE)
+    report = Report(tmp_path / "kept.jsonl", [1])
+    report.add_swarm("four", ROWS["four"])
+    report.add_data_parallel("four", ROWS["four"])
+    assert "| 2.500 | 3.00 |" in report.tables()
+    assert "| 3.000 | 4.00 |" in report.tables()

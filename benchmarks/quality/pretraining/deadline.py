@@ -15,7 +15,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from benchmarks.quality.pretraining.baselines import trainer_of
-from benchmarks.quality.pretraining.swarms import Swarm
+from benchmarks.quality.pretraining.swarms import Member, Swarm
 from benchmarks.quality.worth.__main__ import set_up_trials
 from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.world.determinism import SimClock
@@ -25,14 +25,15 @@ from gossamer.node.costs import Costs
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.spec.run_spec import RunSpec
 
-PAIR, SEEDS = Swarm("pair", (1, 1)), (1, 2)
+PAIR = Swarm((Member(),) * 2)
+SEEDS = (1, 2)
 PLANNED_S = 1000.0
 ASKED, RESTARTED, ENDED = 0.30, 0.32, 0.36
 ENDINGS = ("finish --in", "finish", "planned")
 
 
 def spec_for(ending: str, seed: int) -> RunSpec:
-    spec = PAIR.spec(seed, ["exchange.every_steps=8"])
+    spec = PAIR.tiny_spec(seed, ["exchange.every_steps=4"])
     spec = with_shared_data(spec, replace(spec.shared_data, swarm_epochs_max=UNSET))
     if ending != "planned":
         return spec
@@ -74,7 +75,7 @@ async def trial(spec: RunSpec, ending: str, step_s: float) -> tuple[float, float
             learners=lambda machine: trainer_of(spec, is_continued=False, peer=machine.peer),
         )
         world.measures = []
-        for _ in range(PAIR.members):
+        for _ in PAIR.members:
             world.add_machine(costs=Costs(step_s=step_s))
         with trio.fail_after(PLANNED_S):
             await end_early(world, ending)
@@ -86,7 +87,7 @@ async def trial(spec: RunSpec, ending: str, step_s: float) -> tuple[float, float
 def main() -> None:
     set_up_trials()
     for seed in SEEDS:
-        step_s = PLANNED_S * PAIR.members / PAIR.spec(seed).train.steps
+        step_s = PLANNED_S * PAIR.machines / PAIR.tiny_spec(seed).train.steps
         for ending in ENDINGS:
             spec = spec_for(ending, seed)
             with simulating(seed):

@@ -1,107 +1,98 @@
-"""Production nodes in the simulator, with the spec that ``gossamer train new`` writes for the tiny model.
-
-The run lasts as long as a 360M model's, and its merges are as large.
-"""
+"""The swarms of the benchmark, and their specs for the real model and for the tiny one."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 from dataclasses import dataclass
-from functools import cache, partial
+from functools import cache
 
-import msgspec
-from blake3 import blake3
+from msgspec import UNSET
+from msgspec.structs import replace
 
+from benchmarks.merge.real_size.cases import MILLIONS, Case
 from benchmarks.quality.lockstep import with_overrides
-from benchmarks.quality.pretraining.baselines import trainer_of
-from benchmarks.quality.pretraining.workload import (
-    CONTEXT,
-    HELD_OUT_BYTES,
-    NETWORKX,
-    SYMPY,
-    TOKENS,
-    model_folder,
-)
-from benchmarks.quality.trials import LATENCY_S, LINK_BITS_PER_S
-from benchmarks.quality.worth.store import Outcome, Trials
-from benchmarks.stored_results import probe_digest
-from gossamer.netsim.run.runner import simulating
-from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
-from gossamer.netsim.world.signer import machine_peer
+from benchmarks.quality.pretraining.workload import HELD_OUT_BYTES, TINY, Llama, code_for
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import RunRequest
 from gossamer.training.spec.defaults import for_strangers
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
+from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
+from gossamer.training.spec.recipe import merge_steps
+from gossamer.training.spec.run_spec import RunSpec, spec_from_fields
 
-REAL_PARAMETERS, REAL_TOKENS_PER_S = 362_000_000, 60_000
-"""SmolLM2-360M, at an assumed speed of an RTX 4090."""
-ALONE_S = 20 * REAL_PARAMETERS / REAL_TOKENS_PER_S
+REAL_TOKENS_PER_S = 38_000
+"""An RTX 4090 on a 360M model, by the trace of ``benchmarks.throughput.roofline``."""
+ALONE_S = TOKENS_PER_PARAMETER * MILLIONS * 1e6 / REAL_TOKENS_PER_S
+
+
+@dataclass(frozen=True, slots=True)
+class Member:
+    slowdown: int = 1
+    """How many times as long its steps take as the single machine's."""
+    up_mbit: float = 20.0
 
 
 @dataclass(frozen=True, slots=True)
 class Swarm:
-    name: str
-    slowdowns: tuple[int, ...]
-    """For each member, how many times as long its steps take as the single machine's."""
-    is_continued: bool = False
+    """Everything that determines when merges happen."""
+
+    members: tuple[Member, ...]
     is_public: bool = False
+    has_recipe_4: bool = False
+    latency_s: float = 0.03
+    visit_s: float = 0.0
+    """The time after which a member leaves and another joins, or 0 if all stay."""
+    bytes_per_day: float = 0.0
+    """Each member's limit on its uploads and on its downloads, or 0."""
+    millions: int = MILLIONS
+    """The size of the real model."""
+    alone_s: float = ALONE_S
+    """The time in which one machine reads the usual tokens."""
 
     @property
-    def members(self) -> int:
-        return len(self.slowdowns)
+    def machines(self) -> float:
+        return sum(1 / member.slowdown for member in self.members)
 
-    @property
-    def options(self) -> str:
-        return ("--full" if self.is_continued else "--from-scratch") + " --public" * self.is_public
+    def real_spec(self) -> RunSpec:
+        return self._with_rules(Case("join", size=self.millions).spec)
 
-    def spec(self, seed: int, changes: Sequence[str] = ()) -> RunSpec:
-        spec = _written_spec(is_continued=self.is_continued)
-        spec = for_strangers(spec) if self.is_public else spec
-        return with_overrides(spec, [f"seed={seed}", f"data.held_out_bytes={HELD_OUT_BYTES}", *changes])
+    def tiny_spec(
+        self, seed: int, changes: Sequence[str] = (), *, model: Llama = TINY, is_continued: bool = False
+    ) -> RunSpec:
+        """Return the spec that ``gossamer train new`` writes for ``model``, with the real model's outer step."""
+        spec = self._with_rules(written_spec(model, is_continued=is_continued))
+        spec = replace(spec, outer=self.real_spec().outer)
+        return with_overrides(spec, [f"seed={seed}", *changes])
 
-    def outcome(self, trials: Trials, seed: int, changes: Sequence[str] = ()) -> Outcome:
-        spec = self.spec(seed, changes)
-        scale = (self.slowdowns, ALONE_S, REAL_PARAMETERS)
-        key = blake3(msgspec.msgpack.encode((canonical_bytes(spec), scale, probe_digest(_probe)))).hexdigest()
-        return trials.outcome(
-            key, ", ".join([self.name, *changes, f"seed {seed}"]), partial(self.train, spec)
-        )
+    def _with_rules(self, spec: RunSpec) -> RunSpec:
+        spec = _as_recipe_4(spec) if self.has_recipe_4 else spec
+        return for_strangers(spec) if self.is_public else spec
 
-    def train(self, spec: RunSpec) -> Outcome:
-        """Raises RuntimeError unless it ends with one model."""
-        peers = [machine_peer(spec.seed, number) for number in range(self.members)]
-        trainers = [trainer_of(spec, is_continued=self.is_continued, peer=peer) for peer in peers]
-        link = LinkSpec(LINK_BITS_PER_S / 8, LATENCY_S)
-        step_s = ALONE_S * spec.train.batch * CONTEXT / TOKENS
-        with simulating(spec.seed):
-            result = train_swarm(
-                spec,
-                trainers,
-                link,
-                seed=spec.seed,
-                step_s=[step_s * each for each in self.slowdowns],
-                model_values=REAL_PARAMETERS,
-            )
-        if not result.together:
-            raise RuntimeError(f"{self.name} did not end with one model that all members contributed to")
-        return Outcome(loss=result.loss, time_s=result.time_s, merges=result.merges)
+
+def _as_recipe_4(spec: RunSpec) -> RunSpec:
+    """Return ``spec`` with that recipe's merges and decay. The model and the peak rates stay."""
+    fields = {"name": spec.name, "recipe": 4, "model": {"kind": "huggingface", "from_scratch": True}}
+    earlier = spec_from_fields(fields, origin="of recipe 4")
+    final_rate = earlier.optimizer.min_rate_fraction
+    return replace(
+        spec,
+        recipe=4,
+        outer=earlier.outer,
+        optimizer=replace(spec.optimizer, decay_share=UNSET, min_rate_fraction=final_rate),
+        exchange=replace(spec.exchange, every_steps=merge_steps(spec.train.steps)),
+    )
 
 
 @cache
-def _written_spec(*, is_continued: bool) -> RunSpec:
+def written_spec(model: Llama, *, is_continued: bool) -> RunSpec:
     request = RunRequest(
         name="pretraining",
-        model=str(model_folder()),
-        data=(NETWORKX if is_continued else SYMPY).file(),
+        model=str(model.folder()),
+        data=code_for(is_continued=is_continued).file(),
         full=is_continued,
         from_scratch=not is_continued,
         share_data=True,
         sized_for="gpu",
     )
-    return plan_run(request, NodeConfig(device="cpu"), lambda _: None).spec
-
-
-def _probe() -> tuple[float, ...]:
-    swarm = Swarm("probe", (1, 1, 2), is_public=True)
-    return msgspec.structs.astuple(swarm.train(swarm.spec(1, ["train.steps=16"])))
+    spec = plan_run(request, NodeConfig(device="cpu"), lambda _: None).spec
+    return replace(spec, data=replace(spec.data, held_out_bytes=HELD_OUT_BYTES))

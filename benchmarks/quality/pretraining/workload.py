@@ -7,7 +7,6 @@ import json
 import sys
 import tempfile
 from dataclasses import dataclass
-from functools import cache
 from pathlib import Path
 
 import msgspec
@@ -24,11 +23,14 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 
 FOLDER = Path(tempfile.gettempdir()) / "gossamer-pretraining-benchmark"
-VOCABULARY, CONTEXT, PARAMETERS = 512, 64, 43_168
-TOKENS = 20 * PARAMETERS
-"""What all machines of a run read together."""
+VOCABULARY = 512
+CONTEXT = 64
+LAYERS = 2
+HEAD_SIZE = 16
 HELD_OUT_BYTES = 128 << 10
-DOCUMENT_CHARACTERS, TEXT_CHARACTERS = 4000, 3_000_000
+DOCUMENT_CHARACTERS = 4000
+TEXT_CHARACTERS = 14_000_000
+"""Enough that no run from scratch reads a token twice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -37,6 +39,8 @@ class Code:
 
     package: str
     version: str
+    part: tuple[int, int] = (0, 1)
+    """The index of a contiguous part, and the number of parts."""
 
     def documents(self) -> list[str]:
         found = importlib.metadata.distribution(self.package)
@@ -44,10 +48,14 @@ class Code:
             sys.exit(f"this benchmark trains on one release: pip install {self.package}=={self.version}")
         files = [file for file in found.files or () if file.suffix == ".py" and "tests" not in file.parts]
         text = "".join(file.read_text() for file in sorted(files, key=str))
-        return [text[at : at + DOCUMENT_CHARACTERS] for at in range(0, TEXT_CHARACTERS, DOCUMENT_CHARACTERS)]
+        index, parts = self.part
+        size = min(len(text), TEXT_CHARACTERS) // parts
+        starts = range(index * size, (index + 1) * size, DOCUMENT_CHARACTERS)
+        return [text[at : at + DOCUMENT_CHARACTERS] for at in starts]
 
     def file(self) -> Path:
-        file = FOLDER / f"{self.package}-{self.version}.jsonl"
+        index, parts = self.part
+        file = FOLDER / f"{self.package}-{self.version}-{index + 1}-of-{parts}.jsonl"
         if not file.exists():
             FOLDER.mkdir(exist_ok=True)
             lines = "".join(json.dumps({"text": text}) + "\n" for text in self.documents())
@@ -58,33 +66,57 @@ class Code:
 SYMPY, NETWORKX = Code("sympy", "1.14.0"), Code("networkx", "3.6.1")
 
 
-@cache
-def model_folder() -> Path:
-    """Return a folder with the model's config and tokenizer."""
-    folder = FOLDER / "llama"
+def code_for(*, is_continued: bool) -> Code:
+    return NETWORKX if is_continued else SYMPY
+
+
+@dataclass(frozen=True, slots=True)
+class Llama:
+    width: int
+
+    @property
+    def parameters(self) -> int:
+        return (VOCABULARY + 2 * LAYERS + 1) * self.width + 13 * LAYERS * self.width**2
+
+    def folder(self) -> Path:
+        """Return a folder with the model's config and tokenizer."""
+        folder = FOLDER / f"llama-{self.width}"
+        if not (folder / "config.json").exists():
+            _write_model(folder, self.width)
+        return folder
+
+
+TINY = Llama(32)
+WIDE = Llama(64)
+
+
+def _write_model(folder: Path, width: int) -> None:
     bpe = ByteLevelBPETokenizer()
-    bpe.train_from_iterator(SYMPY.documents()[::8], VOCABULARY, special_tokens=["<eos>"], show_progress=False)
+    bpe.train_from_iterator(
+        SYMPY.documents()[::32], VOCABULARY, special_tokens=["<eos>"], show_progress=False
+    )
     tokenizer = transformers.PreTrainedTokenizerFast(tokenizer_object=bpe._tokenizer, eos_token="<eos>")
     tokenizer.save_pretrained(folder)
     transformers.LlamaConfig(
         architectures=["LlamaForCausalLM"],
         vocab_size=VOCABULARY,
-        hidden_size=32,
-        intermediate_size=96,
-        num_hidden_layers=2,
-        num_attention_heads=2,
+        hidden_size=width,
+        intermediate_size=3 * width,
+        num_hidden_layers=LAYERS,
+        num_attention_heads=width // HEAD_SIZE,
         max_position_embeddings=CONTEXT,
         tie_word_embeddings=True,
         bos_token_id=None,
         eos_token_id=0,
     ).save_pretrained(folder)
-    return folder
 
 
-def trainer_of(spec: RunSpec, code: Code, start: torch.Tensor | None, peer: str = "") -> WorthTrainer:
+def trainer_of(
+    spec: RunSpec, llama: Llama, code: Code, start: torch.Tensor | None, peer: str = ""
+) -> WorthTrainer:
     """Return the production trainer, with the weights ``start``, or else random ones that the seed determines."""
-    model = HuggingFaceSpec(context=CONTEXT, files="0" * 64, files_bytes=1, parameters=PARAMETERS)
-    pretrained, seed = Pretrained.read(model_folder()), b"%d" % spec.seed
+    model = HuggingFaceSpec(context=CONTEXT, files="0" * 64, files_bytes=1, parameters=llama.parameters)
+    pretrained, seed = Pretrained.read(llama.folder()), b"%d" % spec.seed
     data = DataLocation(code.file(), cache=FOLDER / "tokens")
     torch.manual_seed(spec.seed)
     task = LanguageTask(

@@ -27,6 +27,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     time_s: float = 0.0
     merges: int = 0
     bytes_per_member: float = 0.0
+    rejected_share: float = 0.0
+    """Of all contributions, where that was counted."""
 
 
 class TrialRow(StoredRow, frozen=True, kw_only=True):

@@ -1,0 +1,112 @@
+"""Turns the outcomes of swarms into worths, and trains one machine for as many lengths as that takes."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+from dataclasses import replace
+from pathlib import Path
+from statistics import fmean
+
+from benchmarks.quality.pretraining.baselines import Baseline
+from benchmarks.quality.pretraining.rows import Row
+from benchmarks.quality.worth.store import Outcome, Trials
+from benchmarks.sim.experiments import as_markdown
+from gossamer.netsim.run.worth import worth_of
+
+SHORTER = (1.0, 0.6, 0.35, 0.2)
+LONGER = (1.0, 1.5, 2.25, 3.4)
+"""The lengths of one machine's runs, as multiples of the default."""
+FIRST_BATCH = 2.0
+"""The search starts here, because the written batch is that of one member among several."""
+
+
+class Report:
+    def __init__(self, file: Path, seeds: Sequence[int]) -> None:
+        self._file = file
+        self._trials = Trials(file)
+        self._seeds = seeds
+        self._rows: list[list[str]] = []
+        self._alone: dict[Baseline, list[float]] = {}
+
+    def add_swarm(self, name: str, row: Row) -> None:
+        outcomes = [row.outcome(name, seed, self._file) for seed in self._seeds]
+        cycle = row.cycle(self._file)
+        details = [
+            f"{fmean(each.merges for each in outcomes):,.0f}",
+            f"{fmean(each.bytes_per_member for each in outcomes) / 1e9:.1f}",
+            f"{cycle.interval_s:.0f}",
+            f"{cycle.delay_s:.0f}",
+            f"{fmean(each.rejected_share for each in outcomes):.2%}",
+        ]
+        self._add(name, row, outcomes, details[:2] if row.on_nodes else details)
+
+    def add_data_parallel(self, name: str, row: Row) -> None:
+        """All machines together read one machine's tokens, each in batches of a member's size or less."""
+        machines = row.swarm.machines
+        parallel = Baseline(row.model, row.is_continued, batch=machines).with_best_rate(self._trials)
+        time_s = row.swarm.alone_s / machines
+        outcomes = [Outcome(loss=parallel.loss(self._trials, seed), time_s=time_s) for seed in self._seeds]
+        self._add(f"{name}, data-parallel", row, outcomes, [])
+
+    def _add(self, name: str, row: Row, outcomes: Sequence[Outcome], details: Sequence[str]) -> None:
+        """All worths refer to the mean of one machine's losses."""
+        loss = fmean(each.loss for each in outcomes)
+        time_s = fmean(each.time_s for each in outcomes)
+        curve = self._curve(row, [each.loss for each in outcomes])
+        cells = [
+            name,
+            f"{time_s / 3600:.1f}",
+            _listed([each.loss for each in outcomes]),
+            worth_of(loss, time_s, curve).text(2),
+            ", ".join(worth_of(each.loss, each.time_s, curve).text(2) for each in outcomes),
+        ]
+        self._rows.append([*cells, *details])
+
+    def _curve(self, row: Row, losses: Sequence[float]) -> dict[float, float]:
+        """Return one machine's loss by its time, on both sides of ``losses``. It is tuned at the default length."""
+        tuned = Baseline(row.model, row.is_continued, batch=FIRST_BATCH).with_best_rate_and_batch(
+            self._trials
+        )
+        curve: dict[float, float] = {}
+
+        def loss_at(length: float) -> float:
+            baseline = replace(tuned, length=length)
+            self._alone[baseline] = [baseline.loss(self._trials, seed) for seed in self._seeds]
+            return curve.setdefault(length * row.swarm.alone_s, fmean(self._alone[baseline]))
+
+        for length in SHORTER:
+            if loss_at(length) >= max(losses):
+                break
+        for length in LONGER:
+            if loss_at(length) <= min(losses):
+                break
+        return curve
+
+    def tables(self) -> str:
+        header = [
+            "Row",
+            "Hours",
+            "Loss by seed",
+            "Worth",
+            "By seed",
+            "Merges",
+            "GB sent",
+            "Interval, s",
+            "Delay, s",
+            "Rejected",
+        ]
+        swarms = [cells + [""] * (len(header) - len(cells)) for cells in self._rows]
+        alone = [
+            [
+                f"width {each.model.width}" + ", continued" * each.is_continued,
+                *(f"{factor:g}" for factor in (each.length, each.batch, each.rate)),
+                _listed(losses),
+            ]
+            for each, losses in self._alone.items()
+        ]
+        alone_header = ["One machine", "Length", "Batch", "Rate", "Loss by seed"]
+        return f"{as_markdown([header, *swarms])}\n\n{as_markdown([alone_header, *sorted(alone)])}"
+
+
+def _listed(losses: Sequence[float]) -> str:
+    return ", ".join(f"{loss:.3f}" for loss in losses)
