@@ -125,7 +125,8 @@ class Marks(BaseChecker):
             erased = self._missing(machine, node) & ~before
             lost = int((erased & merged & ~self._excused["rejected"] & ~self._excused["interrupted"]).sum())
             self._dropped[number] += lost
-            self._excused["dropped"] |= erased
+            if (erased & merged).any() or not node.spec.combines_branches:
+                self._excused["dropped"] |= erased
             reported = host.progress.discarded["branch"] / node.spec.train.batch
             if (
                 lost
