@@ -10,6 +10,8 @@ is reported too. The first merges, which also open connections, are excluded, as
     python -m benchmarks.merge.duration [--swarms NODESxMILLIONS ...] [--wire NAME ...] [--merges N]
         [--rivals FOLDER] [--against NAME ...]
 
+``--wire sign`` merges shards in rotation, as pretraining does. Its figures are sums over a rotation.
+
 With ``--rivals``, torchft and hivemind average the same number of values in turn, from environments in that folder.
 ``--against torchft`` leaves out hivemind. CPU time and memory include a node's child processes.
 """
@@ -42,6 +44,7 @@ from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.heap import use_large_pages
 from gossamer.training.spec.defaults import default_run, for_strangers
 from gossamer.training.spec.models import GptSpec
+from gossamer.training.spec.pretraining import pretraining_outer
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import NesterovSpec
 
@@ -57,7 +60,7 @@ MODELS = {10: (8, 320), 67: (8, 832), 133: (12, 960), 600: (12, 2048)}
 """Layers and width, by millions of values."""
 SWARMS = ("2x10", "4x10", "8x10", "4x67", "4x133")
 LARGE_MILLIONS, LARGE_MERGES = 50, 3
-"""Larger models get this many merges, in the first wire format only. In fp32, four nodes need over 24 GB."""
+"""Larger models get this many merges, and fp32 only if it is the only format. In fp32, four nodes need over 24 GB."""
 RULES: dict[str, Callable[[RunSpec], RunSpec]] = {
     "plain": lambda spec: replace(spec, merge=replace(spec.merge, robust=False)),
     "private": lambda spec: spec,
@@ -111,15 +114,17 @@ def spec_of(
     """Return the default run with the given model size and wire format."""
     spec = RULES[rules](default_run("merge-bench"))
     assert isinstance(spec.outer, NesterovSpec)
+    if wire == "sign":
+        spec = replace(spec, outer=pretraining_outer(is_sharded=True))
     model = GptSpec(layers=layers, width=width, heads=width // 64, context=64)
     pause_s = min(PAUSE_S * nodes * model.parameters / 1e7, PAUSE_S_MAX)
-    every_steps = round(pause_s / model.parameters / stub_trainer.STEP_S)
+    every_steps = round(pause_s / model.parameters / stub_trainer.STEP_S / spec.model_shards)
     return msgspec.convert(
         msgspec.to_builtins(spec)
         | {
             "model": msgspec.to_builtins(model),
             "train": {
-                "steps": every_steps * (merges + WARM_UP_MERGES + 2),
+                "steps": every_steps * spec.model_shards * (merges + WARM_UP_MERGES + 2),
                 "batch": 1,
                 "sampling": "disjoint",
             },
@@ -167,30 +172,36 @@ async def measure_merges(
     """Measure ``merges`` merges in the middle of a run."""
     layers, width = MODELS[millions]
     spec = spec_of(merges, nodes=nodes, layers=layers, width=width, wire=wire, rules=rules)
+    first = WARM_UP_MERGES * spec.model_shards
+    last = first + merges * spec.model_shards
     async with swarm_of(spec, nodes, StubNode) as swarm:
         memory = MemoryPeaks()
         with trio.fail_after(RUN_S_MAX):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(memory.sample, [node.row().pid for node in swarm])
-                began_s, before = await _spent_after(swarm, WARM_UP_MERGES)
-                _, after = await _spent_after(swarm, WARM_UP_MERGES + merges)
+                began_s, before = await _spent_after(swarm, first)
+                _, after = await _spent_after(swarm, last)
                 nursery.cancel_scope.cancel()
         events = [event for node in swarm for event in node.events() if event.at_s > began_s]
         pauses = [event.took_s for event in events if event.what == "paused"]
-        counted = [event for event in events if event.height <= WARM_UP_MERGES + merges]
+        counted = [event for event in events if event.height <= last]
         seconds, from_due_s = zip(*_durations(counted, nodes), strict=True)
         sent, cpu_s = ((now - then) / nodes / merges for now, then in zip(after, before, strict=True))
         assert swarm[0].status is not None
         return MergeCosts(
             parameters=swarm[0].status.parameters,
-            seconds=seconds,
-            from_due_s=from_due_s,
+            seconds=_by_rotation(seconds, spec.model_shards),
+            from_due_s=_by_rotation(from_due_s, spec.model_shards),
             sent_mb=sent / 1e6,
             cpu_s=cpu_s,
             memory=memory,
             held_up_s=sum(pauses) / nodes / merges,
             pause_s=max(pauses, default=0.0),
         )
+
+
+def _by_rotation(seconds: Sequence[float], rotation: int) -> tuple[float, ...]:
+    return tuple(sum(seconds[end - rotation : end]) for end in range(rotation, len(seconds) + 1, rotation))
 
 
 async def _spent_after(swarm: Sequence[StubNode], height: int) -> tuple[float, list[float]]:
@@ -257,7 +268,8 @@ def main() -> None:
         nodes, millions = map(int, swarm.split("x"))
         wires, merges = arguments.wire, arguments.merges
         if millions > LARGE_MILLIONS:
-            wires, merges = wires[:1], min(merges, LARGE_MERGES)
+            wires = [wire for wire in wires if wire != "fp32"] or wires
+            merges = min(merges, LARGE_MERGES)
         _print_swarm(nodes, millions, wires, merges, arguments.rivals, arguments.against)
 
 

@@ -32,7 +32,8 @@ LOGGED_PAUSE_S_MIN = 0.002
 
 _ready_s: list[float] = []
 """The end time of the last step, if there was one."""
-_changes_at = {CHANGED_AFTER_STEPS}
+_changes_at = {CHANGED_AFTER_STEPS: slice(None)}
+"""The range that changes at each step: the one that was merged before it."""
 
 
 def run_slice(trainer: Trainer, steps: int) -> SliceReport:
@@ -59,15 +60,16 @@ def run_slice(trainer: Trainer, steps: int) -> SliceReport:
 def _change(trainer: Trainer) -> None:
     generator = torch.Generator().manual_seed(trainer.step + 1000 * os.getpid())
     noise = torch.randn(NOISE_LENGTH, generator=generator).mul_(CHANGE)
-    for part in trainer._live.split(NOISE_LENGTH):
+    for part in trainer._live[_changes_at[trainer.step]].split(NOISE_LENGTH):
         part.add_(noise[: len(part)])
 
 
 def _logged(apply: Callable[..., None]) -> Callable[..., None]:
-    def logged(trainer: Trainer, *arguments: object) -> None:
-        apply(trainer, *arguments)
+    def logged(trainer: Trainer, values: torch.Tensor, *start: int) -> None:
+        apply(trainer, values, *start)
         log_event(StubEvent("applied", time.perf_counter()))
-        _changes_at.add(trainer.step + CHANGED_AFTER_STEPS)
+        first = start[0] if start else 0
+        _changes_at[trainer.step + CHANGED_AFTER_STEPS] = slice(first, first + len(values))
 
     return logged
 

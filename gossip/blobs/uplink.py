@@ -57,11 +57,13 @@ class UplinkEstimator:
         self._busy_bytes += size
         busy_s = now_s - self._busy_since_s
         if busy_s >= BUSY_S_MIN and self._busy_bytes >= BUSY_BYTES_MIN:
-            rate = max(self._busy_bytes / busy_s, self._rate_of_uploads() or 0.0)
-            while self._periods and self._periods[-1][1] <= rate:
-                self._periods.pop()
-            self._periods.append((now_s, rate))
+            self._add_period(now_s, max(self._busy_bytes / busy_s, self._rate_of_uploads() or 0.0))
             self.begin_period(now_s)
+
+    def _add_period(self, end_s: float, rate: float) -> None:
+        while self._periods and self._periods[-1][1] <= rate:
+            self._periods.pop()
+        self._periods.append((end_s, rate))
 
     def merged(self, now_s: float) -> None:
         """Forget the periods before this merge. Until now, a slow reader may have been the only one."""
@@ -69,6 +71,9 @@ class UplinkEstimator:
         while self._periods and self._periods[0][0] < oldest_s:
             self._periods.popleft()
         self._merged_s = now_s
+        if len(self._uploads) == UPLOADS_MAX and (rate := self._rate_of_uploads()):
+            # In the middle of the next merge, the latest uploads will have shared the link with unfinished ones.
+            self._add_period(now_s, rate)
 
     def add(self, upload: Upload) -> None:
         """Add an upload that its reader has just confirmed."""

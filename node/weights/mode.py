@@ -490,9 +490,9 @@ class WeightsMode:
             self.node.blob_server.uplink.merged(trio.current_time())
 
     def _report_daily_costs(self) -> None:
-        """Tell every member of a long run what it costs, at the second merge, when the swarm's speed is known."""
+        """Tell every member of a long run what it costs, after two rotations, when the swarm's speed is known."""
         self._merges_settled += 1
-        if self._merges_settled == 2 and (
+        if self._merges_settled == 2 * self.shape.rotation and (
             costs := DailyCosts.of(self.node.spec, self.shape, self.node.write_budget)
         ):
             log.info("daily costs", sent=costs.sent, written=costs.written, brief=[("per day", str(costs))])

@@ -56,6 +56,11 @@ def is_pretraining(spec: RunSpec) -> bool:
     return spec.is_from_scratch or (is_continued and spec.rules.has_pretraining)
 
 
+def pretraining_outer(*, is_sharded: bool) -> NesterovSpec:
+    outer = msgspec.convert(PRETRAINING["outer"], NesterovSpec)
+    return replace(outer, shards=SHARDS) if is_sharded else outer
+
+
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Pretraining:
     parameters: int
@@ -73,9 +78,7 @@ class Pretraining:
     def applied_to(self, spec: RunSpec) -> RunSpec:
         """Turn a fine-tune of all weights into pretraining. A CPU would need an hour to evaluate what a GPU does."""
         data = replace(spec.data, held_out_bytes=1 << 20 if self.for_gpus else 64 << 10)
-        outer = msgspec.convert(PRETRAINING["outer"], NesterovSpec)
-        if self.for_gpus and self.parameters >= SHARDED_VALUES_MIN:
-            outer = replace(outer, shards=SHARDS)
+        outer = pretraining_outer(is_sharded=self.for_gpus and self.parameters >= SHARDED_VALUES_MIN)
         return self.sized(replace(spec, data=data, outer=outer), self.usual_tokens)
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:

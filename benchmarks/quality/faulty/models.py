@@ -1,4 +1,4 @@
-"""The two models of the table, and the trainer of each member."""
+"""The models of the table, and the trainer of each member."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ from benchmarks.quality.worth.workloads import CODE_14M, task_of, trainer_of
 from gossamer.netsim.run.trained_swarm import MeasuredTrainer
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.training.spec.defaults import default_run, for_strangers
+from gossamer.training.spec.pretraining import pretraining_outer
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import TextDataSpec
 
-Model = Literal["scratch", "lora"]
-MODELS: tuple[Model, ...] = ("scratch", "lora")
+Model = Literal["scratch", "signs", "lora"]
+MODELS: tuple[Model, ...] = ("scratch", "signs", "lora")
 
 SCRATCH_SIZE = ("model.layers=2", "model.width=48", "model.heads=2", "model.context=32", "train.steps=240")
 HELD_OUT_BYTES = 32 << 10
@@ -40,6 +41,8 @@ def spec_of(model: Model, case: Case, seed: int) -> RunSpec:
     else:
         sizes = [*SCRATCH_SIZE, f"data.held_out_bytes={HELD_OUT_BYTES}", f"seed={seed}"]
         spec = with_overrides(default_run("faulty"), sizes)
+    if model == "signs":
+        spec = msgspec.structs.replace(spec, outer=pretraining_outer(is_sharded=True))
     if case.rules == "plain":
         return msgspec.structs.replace(spec, merge=msgspec.structs.replace(spec.merge, robust=UNSET))
     return for_strangers(spec) if case.rules == "public" else spec

@@ -94,7 +94,7 @@ def measure(trials: Iterable[Trial], file: Path, jobs: int) -> dict[Trial, Outco
 
 
 def models_of(case: Case, models: Sequence[Model]) -> list[Model]:
-    return [model for model in models if model == "scratch" or not case.from_scratch_only]
+    return [model for model in models if model != "lora" or not case.from_scratch_only]
 
 
 def reference_of(case: Case) -> str:
@@ -144,7 +144,7 @@ def table(
     ]
     outcomes = {trial._replace(changes=()): each for trial, each in measure(trials, file, jobs).items()}
     rows = [row_of(case, models, seeds, outcomes) for case in cases if models_of(case, models)]
-    titles = {"scratch": "From scratch", "lora": "LoRA"}
+    titles = {"scratch": "From scratch", "signs": "Shards of signs", "lora": "LoRA"}
     header = ["Swarm", "Rules", *map(titles.__getitem__, models), "Honest left out", "Faulty left out"]
     lines = [f"| {' | '.join(header)} |", "|---" * len(header) + "|", *(row for row, _ in rows)]
     print_costs(outcomes)

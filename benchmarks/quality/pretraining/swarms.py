@@ -20,8 +20,8 @@ from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.recipe import merge_steps
 from gossamer.training.spec.run_spec import RunSpec, spec_from_fields
 
-REAL_TOKENS_PER_S = 38_000
-"""An RTX 4090 on a 360M model, by the trace of ``benchmarks.throughput.roofline``."""
+REAL_TOKENS_PER_S = 40_900
+"""An RTX 4090 on a 360M model, by the trace of ``benchmarks.throughput.pretraining_estimate``."""
 ALONE_S = TOKENS_PER_PARAMETER * MILLIONS * 1e6 / REAL_TOKENS_PER_S
 
 

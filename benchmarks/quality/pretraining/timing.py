@@ -37,8 +37,8 @@ from gossamer.training.spec.run_spec import RunSpec, run_id
 
 VALUES = 1 << 17
 """A stand-in of this size gets all partitions of the real model."""
-SETTLING_MERGES = 3
-"""Members need these to measure their uplinks and to agree on an interval."""
+SETTLING_MERGES = 2
+"""Members need these and one rotation to measure their uplinks and to agree on an interval."""
 ROTATIONS = 3
 TIMEOUT_S = 6 * 3600.0
 
@@ -122,13 +122,14 @@ class _Recorder:
 
     async def run(self) -> Cycle:
         await self._start_together()
-        await self._reach(SETTLING_MERGES)
+        rotation = len(self._partitions.shards)
+        first = SETTLING_MERGES + rotation
+        await self._reach(first)
         began_s = trio.current_time()
         steps, sent = self._totals()
         away_s = await self._replace_last_member() if self._swarm.visit_s else 0.0
-        rotation = len(self._partitions.shards)
-        rotations = max(ROTATIONS, (max(self._records) - SETTLING_MERGES) // rotation + 1)
-        last = SETTLING_MERGES + rotations * rotation
+        rotations = max(ROTATIONS, (max(self._records) - first) // rotation + 1)
+        last = first + rotations * rotation
         await self._reach(last)
         duration_s = trio.current_time() - began_s
         steps_after, sent_after = self._totals()
@@ -136,7 +137,7 @@ class _Recorder:
         machine_s = self._swarm.machines * duration_s - away_s / self._swarm.members[-1].slowdown
         return Cycle(
             duration_s=duration_s,
-            merges=[self._timed(height + 1, began_s) for height in range(SETTLING_MERGES, last)],
+            merges=[self._timed(height + 1, began_s) for height in range(first, last)],
             busy_share=min(1.0, (steps_after - steps) * self._step_s / machine_s),
             away_s=away_s,
             sent_bytes_per_s=(sent_after - sent) / len(self._swarm.members) / duration_s,

@@ -10,7 +10,6 @@ import contextlib
 import math
 from collections import deque
 from collections.abc import Sequence
-from functools import partial
 
 import structlog
 import trio
@@ -31,6 +30,10 @@ HELD_MAX = 8
 """The members whose inputs a node holds at a time."""
 HELD_ROTATIONS = 4
 """Unmerged inputs may be released after this many rotations. Their author offers them as soon as it is called."""
+FETCHES_MAX = 8
+"""Handovers last for several merges, so they must leave the fetcher's other slots to those."""
+FETCHES_PER_AUTHOR = 3
+"""Enough to keep a slow uplink busy between two inputs."""
 HOLDERS_TRIED_MAX = 3
 """Each attempt may cost a whole upload. After this many, the author serves its inputs itself."""
 
@@ -103,6 +106,7 @@ class HeldInputs:
         self._shape = shape
         self._sources = sources
         self._timeout_s = timeout_s
+        self._slots = trio.CapacityLimiter(FETCHES_MAX)
         self._merges_left: dict[PeerId, float] = {}
         """For how long each author's inputs are still needed: infinite while they arrive, and 0 once merged."""
 
@@ -122,16 +126,23 @@ class HeldInputs:
         try:
             for peer in (*evicted, author):
                 await self._host.blobs.release_held(peer)
-            distinct = list(dict.fromkeys(inputs))  # Partitions without progress have the same input.
-            for error in (await run_transfers(distinct, partial(self._fetch, author))).values():
-                raise error
+            await self._fetch(author, inputs)
             merges = HELD_ROTATIONS * self._shape.rotation
         finally:
             self._merges_left[author] = merges
 
-    async def _fetch(self, author: PeerId, ref: BlobRef) -> None:
-        await self._sources.fetch(ref, [author], self._timeout_s)
-        self._host.blobs.pin_held(author, ref)
+    async def _fetch(self, author: PeerId, inputs: Sequence[BlobRef]) -> None:
+        own_slots = trio.CapacityLimiter(FETCHES_PER_AUTHOR)
+        deadline_s = trio.current_time() + self._timeout_s
+
+        async def fetch_one(ref: BlobRef) -> None:
+            async with own_slots, self._slots:
+                await self._sources.fetch(ref, [author], max(0.0, deadline_s - trio.current_time()))
+            self._host.blobs.pin_held(author, ref)
+
+        distinct = list(dict.fromkeys(inputs))  # Partitions without progress have the same input.
+        for error in (await run_transfers(distinct, fetch_one)).values():
+            raise error
 
     def decided(self, record: MergeRecord) -> None:
         merged = {contribution.peer for contribution in record.contributors}

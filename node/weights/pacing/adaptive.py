@@ -135,7 +135,7 @@ class AdaptivePace:
         if not 0 < swarm.progress.steps_per_s < self.imposed_steps_per_s:
             return swarm
         # Merge points now pass faster than members take steps, but merges must not.
-        interval_s = max(swarm.interval_s, self._every_steps / swarm.progress.steps_per_s)
+        interval_s = max(swarm.interval_s, swarm.steps_s)
         progress = swarm.progress._replace(steps_per_s=self.imposed_steps_per_s)
         return dataclasses.replace(swarm, progress=progress, interval_s=interval_s)
 

@@ -8,7 +8,7 @@ a majority does, so a majority is never slow and can always commit a merge by it
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
@@ -145,6 +145,8 @@ class SwarmPace:
     tolerated_s: float
     """A member that needs more time than this for a merge is slow."""
     slow: frozenset[PeerId]
+    steps_s: float = 0.0
+    """The time that ``exchange.every_steps`` take."""
 
     @classmethod
     def of(
@@ -159,12 +161,18 @@ class SwarmPace:
         counted = {peer: member for peer, member in members.items() if peer != newcomer} or members
         progress = limit(_middle([member.progress for member in counted.values()]))
         majority_s = sorted(member.needed_s for member in counted.values())[len(counted) // 2]
-        steps_s = every_steps / progress.steps_per_s if progress.steps_per_s else math.inf
+        steps_s = _steps_s(every_steps, progress.steps_per_s, counted.values())
         tolerated_s = max(SLOW_S_MIN, SLOW_FACTOR * max(majority_s, steps_s))
         slow = frozenset(peer for peer, member in members.items() if member.needed_s > tolerated_s)
         interval_s = max(member.interval_s for peer, member in counted.items() if peer not in slow)
         interval_s = max(interval_s, INTERVAL_S_PER_MEMBER * len(counted))
-        return cls(progress, interval_s, tolerated_s, slow)
+        return cls(progress, interval_s, tolerated_s, slow, steps_s)
+
+
+def _steps_s(every_steps: int, usual_speed: float, members: Iterable[MemberPace]) -> float:
+    """If several merges can share a step, a slow majority need not keep a fast member from merging often."""
+    speeds = (min(member.progress.steps_per_s, usual_speed * member.step_parts) for member in members)
+    return every_steps / max(usual_speed, *speeds) if usual_speed else math.inf
 
 
 def _middle(members: Sequence[MemberProgress]) -> MemberProgress:

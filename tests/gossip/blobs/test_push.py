@@ -17,7 +17,7 @@ from gossamer.gossip.blobs.push import (
     ANNOUNCEMENT_WAIT_S,
     PUSHES_PER_PEER_MAX,
 )
-from gossamer.gossip.blobs.uplink import UplinkEstimator
+from gossamer.gossip.blobs.uplink import UplinkEstimator, Upload
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from tests.gossip.blobs.peers import LATENCY_S, LIMITS, Peer
@@ -153,6 +153,16 @@ def test_a_slow_reader_lowers_the_estimate_only_if_a_whole_merge_is_as_slow():
     uplink.confirmed(10_000_000, 310)
     uplink.merged(310)
     assert uplink.bytes_per_s() == 0.5e6
+
+
+def test_the_estimate_does_not_dip_in_the_middle_of_a_merge_of_many_blobs():
+    uplink = UplinkEstimator()
+    for _ in range(32):
+        uplink.add(Upload("reader", 250_000, began_s=0, confirmed_s=4))
+    uplink.merged(5)
+    for _ in range(32):  # These share the link with as many unfinished ones.
+        uplink.add(Upload("reader", 250_000, began_s=10, confirmed_s=18))
+    assert uplink.bytes_per_s() == 2e6
 
 
 async def test_a_long_download_keeps_holders_that_are_all_slow_for_a_while(autojump_clock):

@@ -6,6 +6,7 @@ from functools import partial
 
 import pytest
 import trio
+from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import DataClaim
 from gossamer.gossip.reputation import ROUTINE
@@ -19,7 +20,10 @@ from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.pacing.shares import Reading
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
+from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.pretraining import pretraining_outer
+from gossamer.training.spec.recipe import LINEAR_DECAY
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from gossamer.training.spec.shared_data import EXTRA_READING_POWER
@@ -164,6 +168,25 @@ def test_the_gain_is_what_slow_members_add_to_the_batch_of_a_fast_one(recipe, ba
 
     read_in(spec_with(1, recipe=recipe), [12, 2, 2], script)
     assert statistics.median(gains) == pytest.approx(batches**0.5, abs=0.15)
+
+
+@pytest.mark.parametrize("ends_in_s", [None, 60])
+def test_the_decay_completes_in_rotation_although_the_turnout_changes(ends_in_s):
+    spec = spec_with(1, "swarm_epochs_max = 4,")
+    optimizer = replace(spec.optimizer, **LINEAR_DECAY)
+    spec = replace(spec, outer=pretraining_outer(is_sharded=True), optimizer=optimizer)
+
+    async def script(world):
+        node, *_ = await world.start_all()
+        await trio.sleep(60)
+        await world.leave(2)
+        if ends_in_s:
+            node.mode.request_finish(cancel=False, in_s=ends_in_s)
+        await node.mode.wait_finished()
+        assert learning_rate(optimizer, STEPS, node.mode.trainer.stage[0]) < 0.07 * optimizer.learning_rate
+        return [node]
+
+    read_in(spec, [1, 1, 1], script)
 
 
 def test_members_come_and_go_and_the_founder_leaves():

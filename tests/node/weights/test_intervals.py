@@ -13,10 +13,10 @@ from gossamer.node.weights.pacing.schedule import MemberProgress
 MB = 1_000_000
 
 
-def swarm_of(*members):
+def swarm_of(*members, step_parts=1):
     """Each member is (step, steps per second, interval)."""
     paces = {
-        str(number): MemberPace(MemberProgress(step, 1000, speed), interval_s)
+        str(number): MemberPace(MemberProgress(step, 1000, speed), interval_s, step_parts)
         for number, (step, speed, interval_s) in enumerate(members)
     }
     return SwarmPace.of(paces, every_steps=2)
@@ -86,3 +86,15 @@ def test_a_newcomer_arrives_at_the_pace_of_the_voters_who_do_not_count_it():
     theirs = SwarmPace.of(voters, every_steps=2)
     own = SwarmPace.of(voters | {"c": member(100, 0.2)}, every_steps=2, newcomer="c")
     assert (own.progress, own.interval_s, own.slow) == (theirs.progress, theirs.interval_s, {"c"})
+
+
+def test_a_member_with_one_step_in_each_rotation_is_not_slow():
+    members = (0, 1 / 4, 15), (0, 1 / 4, 15), (0, 1 / 48, 15)
+    assert swarm_of(*members).slow == {"2"}
+    assert not swarm_of(*members, step_parts=4).slow
+
+
+@pytest.mark.parametrize(("fastest_s", "step_parts", "expected_s"), [(4, 1, 48), (4, 4, 12), (24, 4, 48)])
+def test_shards_let_a_fast_member_merge_often_beside_a_slow_majority(fastest_s, step_parts, expected_s):
+    swarm = swarm_of((0, 1 / fastest_s, 0), (0, 1 / 24, 0), (0, 1 / 24, 0), step_parts=step_parts)
+    assert swarm.steps_s == pytest.approx(expected_s)

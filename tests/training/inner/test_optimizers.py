@@ -155,3 +155,9 @@ def test_faster_and_slower_members_follow_the_swarm_after_their_warm_up() -> Non
     assert rate_in_run(spec, 100, 3, (40, 50)) == learning_rate(spec, 100, 3)
     # A member that joins late does not warm up beyond the swarm's current rate.
     assert rate_in_run(spec, 100, 9, (98, 99)) == learning_rate(spec, 100, 98)
+
+
+def test_a_held_rate_falls_linearly_to_almost_zero():
+    spec = MuonSpec(learning_rate=1.0, warmup_steps=10, decay_share=0.5, min_rate_fraction=0.0)
+    rates = [learning_rate(spec, 1010, step) for step in (4, 10, 510, 760, 1009, 2000)]
+    assert rates == pytest.approx([0.5, 1, 1, 0.5, 0.002, 0.002])

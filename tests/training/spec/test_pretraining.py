@@ -35,3 +35,21 @@ def test_any_length_gives_a_valid_spec_that_can_be_continued(text, tokens):
 def test_random_weights_need_a_recent_recipe_and_merges_of_all_weights(text):
     with pytest.raises(SpecError, match="from_scratch"):
         parse_run_spec(text)
+
+
+@pytest.mark.parametrize("text", [FULL, SCRATCH])
+@pytest.mark.parametrize(("millions", "for_gpus", "shards"), [(360, True, 4), (360, False, 1), (10, True, 1)])
+def test_shards_are_chosen_where_sending_takes_most_of_a_merge(text, millions, for_gpus, shards):
+    rules = Pretraining(parameters=millions * 10**6, width=960, for_gpus=for_gpus)
+    spec = rules.applied_to(parse_run_spec(text))
+    assert spec.model_shards == shards
+    assert spec.sends_signs
+    assert not spec.stores_momentum
+
+
+@pytest.mark.parametrize("line", ['outer.wire = "sign"', "optimizer.decay_share = 0.5"])
+def test_recipe_4_keeps_its_rule_and_refuses_the_keys_that_its_nodes_do_not_know(line):
+    earlier = SCRATCH.replace(f"recipe = {LATEST}", "recipe = 4")
+    assert parse_run_spec(earlier).adapts_momentum
+    with pytest.raises(SpecError, match="needs recipe = 5"):
+        parse_run_spec(earlier + line)
