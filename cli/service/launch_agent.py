@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import plistlib
 import subprocess
+import time
 from collections.abc import Sequence
 from pathlib import Path
 from xml.parsers.expat import ExpatError
@@ -16,6 +17,7 @@ from gossamer.common.system import shell
 from gossamer.node.home.folder import Home
 
 RESTART_S = 60
+POLL_S = 1
 LOG = "service.log"
 
 
@@ -70,7 +72,18 @@ class LaunchAgent:
         return None if is_stopped else "a node is still running in this home: gossamer stop"
 
     def _unload(self) -> bool:
-        return not _launchctl("bootout", f"{self._domain}/{self._label}").returncode
+        """Return whether the agent was loaded. ``bootout`` may return while the node is still saving its work."""
+        target = f"{self._domain}/{self._label}"
+        was_loaded = not _launchctl("bootout", target).returncode
+        for _ in range(int(STOP_S_MAX / POLL_S)):
+            if _launchctl("print", target).returncode:
+                return was_loaded
+            time.sleep(POLL_S)
+        raise ServiceError(
+            f"{self._label} has not stopped",
+            why="launchd is still waiting for the node to exit",
+            fix=f"end it: launchctl kill KILL {target}",
+        )
 
 
 def _launchctl(*words: str) -> subprocess.CompletedProcess[str]:

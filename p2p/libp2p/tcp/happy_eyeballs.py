@@ -2,7 +2,10 @@
 
 from __future__ import annotations
 
+import errno
+import ipaddress
 import os
+import sys
 from collections.abc import Awaitable, Callable, Sequence
 
 import trio
@@ -12,6 +15,12 @@ from gossamer.p2p.transport import PeerId
 
 STAGGER_S = 0.25
 """Delay before the next address is tried. A failed attempt starts the next one immediately."""
+
+HAS_LOCAL_NETWORK_PRIVACY = sys.platform == "darwin"
+LOCAL_NETWORK_ADVICE = (
+    "macOS may be blocking the local network: allow Python under System Settings > Privacy & Security >"
+    " Local Network, or start the node in Terminal"
+)
 
 
 async def race(
@@ -51,7 +60,18 @@ def unreachable(peer: PeerId, failures: Sequence[tuple[str, BaseException]]) -> 
     kinds = [type(error) for _, error in failures if isinstance(error, PeerUnreachable)]
     kind = kinds[-1] if kinds else PeerUnreachable
     tried = "; ".join(f"{address}: {_reason(error)}" for address, error in failures)
+    if HAS_LOCAL_NETWORK_PRIVACY and any(_may_be_blocked(*failure) for failure in failures):
+        tried = f"{LOCAL_NETWORK_ADVICE}; {tried}"
     return kind(f"cannot reach {peer} ({tried or 'no address answered in time'})")
+
+
+def _may_be_blocked(address: str, error: BaseException) -> bool:
+    """From macOS 15, a program without that permission is told that there is no route."""
+    try:
+        is_local = ipaddress.ip_address(address.split("/")[2]).is_private
+    except (IndexError, ValueError):
+        return False
+    return is_local and _reason(error) == os.strerror(errno.EHOSTUNREACH)
 
 
 def _reason(error: BaseException) -> str:

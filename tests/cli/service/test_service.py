@@ -36,6 +36,7 @@ echo "$@" >> {log}
 case "$*" in
     --version) echo "systemd {version} (made up)" ;;
     *show*) cat {state}; printf '%s\\n' SubState=running UnitFileState=enabled NRestarts=3 MainPID=42 StatusText=a=b ;;
+    print*) rm {state} ;;  # For launchctl: the job is still there when it is first asked for.
     *enable*) {enable} ;;
 esac
 """
@@ -470,6 +471,7 @@ def test_a_mac_gets_a_launch_agent(gossamer, systemd, ready, tmp_path, monkeypat
     (programs / "systemctl").rename(programs / "launchctl")
     monkeypatch.setenv("HOME", str(tmp_path))
     monkeypatch.setattr("gossamer.cli.service.sign_in.launcher_of", LaunchAgent)
+    monkeypatch.setattr("gossamer.cli.service.launch_agent.POLL_S", 0.01)
     file = tmp_path / "Library" / "LaunchAgents" / "local.gossamer.plist"
     assert gossamer("service", "install", "--now").code == ExitCode.OK
     assert plistlib.loads(file.read_bytes())["ProgramArguments"][-3:] == [
@@ -477,10 +479,11 @@ def test_a_mac_gets_a_launch_agent(gossamer, systemd, ready, tmp_path, monkeypat
         "--home",
         str(ready.data_folder),
     ]
+    assert [call.split()[0] for call in systemd.calls()] == ["bootout", "print", "print", "bootstrap"]
     assert systemd.calls()[-1] == f"bootstrap gui/{os.getuid()} {file}"
     assert "inactive" in gossamer("service", "status").out
     assert gossamer("service", "uninstall").code == ExitCode.OK
-    assert systemd.calls()[-1] == f"bootout gui/{os.getuid()}/local.gossamer"
+    assert systemd.calls()[-2] == f"bootout gui/{os.getuid()}/local.gossamer"
     assert not file.exists()
     file.write_bytes(plistlib.dumps({"Label": "local.gossamer"}))
     assert "not written by gossamer" in gossamer("service", "install").err
