@@ -16,6 +16,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from gossamer.common.errors import DiskFull
+from gossamer.training.data import sharing
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.remote import RETRY_PAUSES_S, DataUnavailable
 from gossamer.training.data.loading.location import DataLocation
@@ -300,3 +301,17 @@ def test_a_preview_says_how_much_it_counted(tmp_path):
     counts = preview.count_bytes("jsonl", location)
     assert 0 < counts.records < LARGE / 2
     assert "cover 4 of" in counts.notes[-1]
+
+
+def test_a_member_that_has_read_much_prepares_further_ahead(tmp_path, home, monkeypatch):
+    monkeypatch.setattr(sharing, "STRIPES_MAX", 1)  # As in large data, a stripe then has many shards.
+    member = Member(home, write(tmp_path, range(4 * LARGE)))
+    data = member.tokens.sequences
+
+    def shards_wanted():
+        member.reader.prepare(1)
+        return len(data.loader._wanted)
+
+    assert shards_wanted() <= 5
+    member.read(20 * data.slots)
+    assert shards_wanted() >= 12

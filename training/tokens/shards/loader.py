@@ -11,7 +11,8 @@ from gossamer.training.data.files.remote import with_retries
 
 T = TypeVar("T")
 
-WANTED_MAX, KEPT = 6, 12
+WANTED_MAX, SPARE = 36, 8
+"""The most shards that are prepared ahead, and the number that are kept beside the wanted ones."""
 
 
 class ShardLoader(Generic[T]):
@@ -62,6 +63,6 @@ class ShardLoader(Generic[T]):
                 result = error
             with self._changed:
                 self._ready[shard] = result
-                if len(self._ready) > KEPT:
+                while len(self._ready) > len(self._wanted) + SPARE:
                     del self._ready[next(each for each in self._ready if each not in self._wanted)]
                 self._changed.notify_all()

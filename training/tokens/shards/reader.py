@@ -21,7 +21,10 @@ from gossamer.training.tokens.shards.order import ShardOrder
 from gossamer.training.tokens.shards.remainder import Remainder
 from gossamer.training.tokens.shards.sequences import ROWS_MAX, ShardedSequences
 
-SHARDS_AHEAD = 3
+SHARDS_AHEAD, SHARDS_AHEAD_MAX = 3, 32
+"""The maximum lasts a fast GPU for the 90 s in which a window arrives at 20 Mbit/s."""
+LISTED_SHARDS = 6
+"""A step reads from only a few shards."""
 
 
 def reader_of(sequences: Sequences, *, run: bytes, peer: str) -> SharedReader:
@@ -42,8 +45,8 @@ class ShardReader(SharedReader):
         self._noted: set[int] = set()
         self._remainder: Remainder | None = None
         self._within: tuple[int, int, int] | None = None
-        self._listing = lru_cache(WANTED_MAX)(self._list)
-        self._repacked = lru_cache(WANTED_MAX)(self._repack)
+        self._listing = lru_cache(LISTED_SHARDS)(self._list)
+        self._repacked = lru_cache(LISTED_SHARDS)(self._repack)
         data.remainder_of = lambda shard: self._repacked(shard)[1]
         if self._notes:
             self._notes.begin(self._version)
@@ -80,10 +83,14 @@ class ShardReader(SharedReader):
         if self._data.shards == 1:
             return True
         # What lies further ahead may yet go to another member.
-        ahead = min(SHARDS_AHEAD * self._data.slots, int(self._sizes[0]) // 2)
+        ahead = min(self._shards_ahead() * self._data.slots, int(self._sizes[0]) // 2)
         upcoming = list(islice(self._upcoming(count + ahead), WANTED_MAX))
         self._data.loader.want([shard for shard, _ in upcoming])
         return all(self._data.loader.is_ready(shard) for shard, distance in upcoming if distance < count)
+
+    def _shards_ahead(self) -> int:
+        """A member that has read much prepares more, so that it can go on while the next window is downloaded."""
+        return min(SHARDS_AHEAD + self.read // (2 * self._data.slots), SHARDS_AHEAD_MAX)
 
     def _upcoming(self, count: int) -> Iterator[tuple[int, int]]:
         """Yield the shards of the next ``count`` slots, each with the number of slots before it."""
