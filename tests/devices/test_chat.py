@@ -2,7 +2,12 @@
 
 import torch
 
+from gossamer.node.model.chat_request import Chat, Message
+from gossamer.node.model.requests import AdvanceAnswer, BeginAnswer
+from gossamer.node.model.service import ModelService
 from gossamer.training.chat.decoding import Decoder, with_weights
+from tests.devices.runs import make_run
+from tests.devices.stand_in import NAME
 
 
 def test_decoding_with_weights_from_the_cpu(device, lora_run):
@@ -14,3 +19,15 @@ def test_decoding_with_weights_from_the_cpu(device, lora_run):
         torch.testing.assert_close(
             on_device.next_logits(tokens), on_cpu.next_logits(tokens), atol=1e-3, rtol=0
         )
+
+
+def test_an_answer_with_all_weights_trained_leaves_the_device_to_the_step(stand_in, tmp_path):
+    trainer = make_run(tmp_path, lora="").trainer(NAME)
+    service = ModelService(trainer.spec, trainer.scorer, "a")
+    weights = trainer.layout.views(trainer.read())
+    begin = BeginAnswer(1, Chat(messages=(Message(role="user", content="file 1"),), max_tokens=1), "live")
+    assert not service.needs_training_thread(begin)
+    with stand_in.with_free_memory(0):
+        service.answer(begin, weights)
+        assert service.answer(AdvanceAnswer(1), {}).reply is not None
+    assert trainer.run_slice(1).steps == 1

@@ -34,6 +34,15 @@ def with_weights(model: nn.Module, weights: Mapping[str, Tensor]) -> nn.Module:
     return result
 
 
+def for_cpu_weights(model: nn.Module) -> nn.Module:
+    """Return a copy of ``model`` on the CPU, whose trained parameters are placeholders for ``with_weights``."""
+    replacements = {
+        id(each): nn.Parameter(torch.empty(0) if each.requires_grad else each.cpu(), requires_grad=False)
+        for each in model.parameters()
+    }
+    return _copy_modules(model, replacements).cpu()
+
+
 def _copy_modules(module: nn.Module, replacements: Mapping[int, nn.Parameter]) -> nn.Module:
     result = copy.copy(module)
     vars(result).pop("forward", None)  # Activation checkpointing and streaming bind this to the original.
