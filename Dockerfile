@@ -36,6 +36,12 @@ RUN pip install --no-deps -c constraints.txt libp2p .
 
 FROM python:3.11-slim-bookworm
 
+# Triton needs a C compiler for torch.compile on a GPU.
+ARG ACCELERATOR=cpu
+RUN if [ "$ACCELERATOR" = cuda ]; then \
+        apt-get update && apt-get install -y --no-install-recommends gcc libc6-dev && rm -r /var/lib/apt/lists; \
+    fi
+
 RUN useradd --uid 10001 --user-group --no-create-home --home-dir /data --shell /usr/sbin/nologin gossamer \
     && install -d -m 0700 -o gossamer -g gossamer /data
 

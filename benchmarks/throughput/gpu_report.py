@@ -24,13 +24,15 @@ import torch
 import transformers
 
 from benchmarks.harness import ratios
-from benchmarks.throughput import rival, streaming
+from benchmarks.throughput import pretraining_step, rival, streaming
 from benchmarks.throughput.on_device import GPT2, compare
+from benchmarks.throughput.pretraining_estimate import README_SIZE, SizedRun
 from benchmarks.throughput.random_llama import LlamaShape, write_llama
 from gossamer.common.errors import GossamerError
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.torch_builds import find_gpus
+from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.models.huggingface import first_line
 
@@ -38,6 +40,8 @@ ROUNDS, STEPS = 3, 20
 RIVAL_LLAMA = LlamaShape(
     vocabulary=128_256, width=1536, mlp_width=6144, layers=16, heads=24, key_value_heads=8
 )
+PRETRAINING_SIZES = (README_SIZE, 135_000_000)
+"""The first that fits is timed."""
 FAILURES_SHOWN = 10
 TESTS_S_MAX = 1800
 
@@ -50,10 +54,10 @@ def main(test_paths: Sequence[str]) -> int:
     structlog.configure(wrapper_class=structlog.make_filtering_bound_logger(logging.WARNING))
     transformers.logging.set_verbosity_error()
     transformers.logging.disable_progress_bar()
-    print("Testing the GPU takes a few minutes. Please send us the following lines, even if all is well.\n")
+    print("Testing the GPU takes a while. Please send us the following lines, even if all is well.\n")
     _describe_machine(device)
     results = [_run_tests(test_paths), *(_measure_speed(device, adapters) for adapters in (True, False))]
-    results += [_measure_streaming(device), _compare_with_trl(device)]
+    results += [_measure_streaming(device), _compare_with_trl(device), _measure_pretraining(device)]
     return int(not all(results))
 
 
@@ -149,10 +153,29 @@ def _measure_streaming(device: torch.device) -> bool:
     return True
 
 
-def _compare_with_trl(device: torch.device) -> bool:
+def _measure_pretraining(device: torch.device) -> bool:
+    _free_memory(device)
+    for size in PRETRAINING_SIZES:
+        try:
+            for number, text in enumerate(pretraining_step.report(device, SizedRun.of(size))):
+                _line("" if number else "pretraining", text)
+            break
+        except FitError as error:
+            _line("pretraining", f"{size:,} parameters: {error.what}")
+        except (GossamerError, RuntimeError) as error:
+            _line("pretraining", f"FAILED: {first_line(error)}")
+            return False
+    return True
+
+
+def _free_memory(device: torch.device) -> None:
     gc.collect()
-    if device.type in ("cuda", "mps"):  # The trainers run in processes of their own.
+    if device.type in ("cuda", "mps"):
         torch.get_device_module(device).empty_cache()
+
+
+def _compare_with_trl(device: torch.device) -> bool:
+    _free_memory(device)  # The trainers run in processes of their own.
     try:
         with tempfile.TemporaryDirectory() as folder:
             write_llama(base := Path(folder, "base"), RIVAL_LLAMA)

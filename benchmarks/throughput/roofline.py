@@ -85,7 +85,7 @@ def _arithmetic(operator: Any, args: Any, card: Card) -> tuple[str, float]:
     if operator.overloadpacket in (aten.mm, aten.addmm, aten.addmm_):
         left, right = args[-2:]
         return "products", 2 * left.numel() * right.shape[1] / PRODUCT_SHARE / card.operations_per_s
-    if operator.overloadpacket in (aten.bmm, aten.baddbmm_):
+    if operator.overloadpacket in (aten.bmm, aten.baddbmm, aten.baddbmm_):
         left, right = args[-2:]
         rate = card.fp32_operations_per_s if left.dtype == torch.float32 else card.operations_per_s
         return "products", 2 * left.numel() * right.shape[2] / PRODUCT_SHARE / rate

@@ -34,6 +34,7 @@ class _SelfTestOutput(msgspec.Struct):
     result: _SelfTest | None = None
     error: _SelfTestError | None = None
     unused: _SelfTestError | None = None
+    compiler: _SelfTestError | None = None
 
 
 async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
@@ -42,7 +43,8 @@ async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
     query = ModuleQuery("gossamer.training.inner.self_test", _SelfTestOutput, (device,))
     try:
         with trio.move_on_after(TEST_S_MAX):
-            return [_interpret(await query.ask_async(trio.run_process))]
+            outcome = await query.ask_async(trio.run_process)
+            return [_interpret(outcome), *_compiler_warnings(outcome.compiler, context)]
     except NoAnswer as error:
         fix = 'install a torch build that matches the driver, or train on the CPU: device = "cpu" in config.toml'
         return [_failed(f"computing on {device} {error.what}", fix)]
@@ -70,6 +72,14 @@ def _interpret(outcome: _SelfTestOutput) -> Finding:
         where += f" ({unused.what}: {unused.why})"
     found = f"{tested.device}: {where}; accurate to {tested.error:.0e} in {tested.seconds:.2f} s"
     return Finding(check="accelerator", level="ok", found=found)
+
+
+def _compiler_warnings(obstacle: _SelfTestError | None, context: CheckContext) -> list[Finding]:
+    if obstacle is None or not obstacle.fix or context.config.compile is False:
+        return []
+    return [
+        Finding(check="accelerator", level="warn", found=obstacle.what, why=obstacle.why, fix=obstacle.fix)
+    ]
 
 
 def _failed(found: str, fix: str) -> Finding:

@@ -19,7 +19,7 @@ from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
-from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, step_cost
+from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, is_itemized, step_cost
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.tuning.tuned_model import BaseDtype
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -96,6 +96,7 @@ def plan_within_settings(
         base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
         fast_paths=config.fast_paths,
+        can_be_keeper=_is_existing_run(spec, config) and not spec.one_byte,
         earlier_dtype=earlier,
     )
     if not (spec.one_byte and spec.lora):
@@ -106,8 +107,14 @@ def plan_within_settings(
     return plan_memory(machine, work, replace(preferences, forward_only=True, fast_paths=False))
 
 
+def _is_existing_run(spec: RunSpec, config: NodeConfig) -> bool:
+    """A founder plans before it pins the model, unless it fine-tunes a local one."""
+    is_pinned = isinstance(spec.model, HuggingFaceSpec) and bool(spec.model.files)
+    return is_pinned and (spec.is_from_scratch or config.base_path is None)
+
+
 def measure_cost(
-    work: Workload, plan: MemoryPlan, device: torch.device, folder: Path | None
+    work: Workload, plan: MemoryPlan, device: torch.device, folder: Path | None, *, is_compiled: bool = False
 ) -> tuple[StepCost, float | None]:
     """Predict a step from brief measurements. Also return the speed at which streamed layers arrive, if it is known."""
     operations_per_s = speed.operations_per_s(
@@ -121,7 +128,15 @@ def measure_cost(
             bytes_per_s = speed.read_bytes_per_s(folder)
         except OSError as error:
             log.warning("cannot measure the disk, so the cost of streaming is unknown", reason=str(error))
-    cost = step_cost(work, plan, operations_per_s, bytes_per_s or float("inf"), speed.operator_s(device))
+    cost = step_cost(
+        work,
+        plan,
+        operations_per_s,
+        bytes_per_s or float("inf"),
+        speed.operator_s(device),
+        memory_bytes_per_s=speed.memory_bytes_per_s(device) if is_itemized(work, plan) else None,
+        is_compiled=is_compiled,
+    )
     return cost, bytes_per_s
 
 

@@ -2,6 +2,7 @@
 
 Real steps are timed if the model's weights are here and a few steps fit in the time allowed. Otherwise the
 time is estimated from the model's size and the device's speed at multiplying and at launching kernels.
+A run that will be compiled is timed that way if its length depends on the result, and estimated otherwise.
 """
 
 from __future__ import annotations
@@ -9,7 +10,7 @@ from __future__ import annotations
 import contextlib
 import dataclasses
 import gc
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
@@ -21,12 +22,15 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.base.execution_plan import measure_cost, plan_execution
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.epoch import SAMPLE_SPEC, sample_in, save_sample
+from gossamer.node.trainer.compiling import compile_model, wants_compilation
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.documents import Text
 from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.speed import TIMED_CALLS_MIN, median_s
 from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.step_cost import is_itemized
 from gossamer.training.inner.tasks import TaskData, load_data
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import Workload, workload_of
@@ -55,6 +59,8 @@ class Effort:
     """Steps are timed for at least this long."""
     total_s_max: float
     """No step is taken if loading the model and STEPS_MIN steps are predicted to need longer."""
+    run_s: float | None = None
+    """The time that the run is to fill, if its steps are not known yet."""
 
 
 BRIEF = Effort(timed_s=0.2, total_s_max=15.0)
@@ -64,7 +70,7 @@ TIMING_SHARE_MAX = 0.1
 
 def effort_for(run_s: float) -> Effort:
     """Return the effort for a run whose length depends on the result."""
-    return Effort(timed_s=3.0, total_s_max=max(300.0, TIMING_SHARE_MAX * run_s))
+    return Effort(timed_s=3.0, total_s_max=max(300.0, TIMING_SHARE_MAX * run_s), run_s=run_s)
 
 
 class StepTime(msgspec.Struct, frozen=True, tag=True):
@@ -108,15 +114,24 @@ def step_times(
     plan, work = plan_execution(config, spec, model_config), workload_of(spec, model_config)
     if plan is None or work is None:
         return _timed(spec, load_data(spec, data), batches, None, None, effort, config)
-    estimates = [
-        measure_cost(dataclasses.replace(work, batch=batch), plan, device, base)[0].total_s
-        for batch in batches
-    ]
+
+    def compiles(eager_s: float) -> bool:
+        steps = effort.run_s / eager_s if effort.run_s else spec.train.steps
+        return wants_compilation(config, work, plan, device, steps) and not compiler_obstacle(device)
+
+    def estimated(*, is_compiled: bool) -> list[float]:
+        sized = (dataclasses.replace(work, batch=batch) for batch in batches)
+        return [measure_cost(each, plan, device, base, is_compiled=is_compiled)[0].total_s for each in sized]
+
+    estimates = estimated(is_compiled=False)
     is_quick = work.parameters / LOAD_PARAMETERS_PER_S + STEPS_MIN * sum(estimates) <= effort.total_s_max
+    if len(batches) == 1 and is_itemized(work, plan) and compiles(estimates[0]):
+        estimates = estimated(is_compiled=True)
+        is_quick = is_quick and effort.run_s is not None
     if is_quick and not plan.forward_only:
         # The weights may be missing or damaged, which the node reports when it starts.
         with _freeing(device), contextlib.suppress(GossamerError, torch.OutOfMemoryError):
-            return _timed(*_on_sample(spec, work, folder), batches, model, plan, effort, config)
+            return _timed(*_on_sample(spec, work, folder), batches, model, plan, effort, config, compiles)
     return [StepTime(seconds, device.type, is_timed=False) for seconds in estimates]
 
 
@@ -127,6 +142,7 @@ def _freeing(device: torch.device) -> Iterator[None]:
         yield
     finally:
         if device.type != "cpu":
+            torch.compiler.reset()  # Compiled code can refer to the model.
             gc.unfreeze()  # An import may have frozen the model, see ``large_imports``.
             gc.collect()
         if device.type in ("cuda", "mps"):
@@ -155,6 +171,7 @@ def _timed(
     plan: MemoryPlan | None,
     effort: Effort,
     config: NodeConfig,
+    compiles: Callable[[float], bool] = lambda eager_s: False,
 ) -> list[StepTime]:
     pretrained, folder = (model.pretrained, model.folder) if model else (None, None)
     if pretrained and folder:
@@ -163,5 +180,9 @@ def _timed(
     times = []
     for batch in batches:
         trainer.spec = replace(spec, train=replace(spec.train, batch=batch))
-        times.append(median_s(lambda: trainer.run_slice(1), effort.timed_s))
+        seconds = median_s(lambda: trainer.run_slice(1), effort.timed_s)
+        if effort.run_s and compiles(seconds):
+            compile_model(trainer, config)
+            seconds = median_s(lambda: trainer.run_slice(1), effort.timed_s)
+        times.append(seconds)
     return [StepTime(seconds, trainer.device.type, is_timed=True) for seconds in times]

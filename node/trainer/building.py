@@ -22,7 +22,7 @@ from gossamer.node.member_needs import Footprint
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes
 from gossamer.node.shared_data.location import shared_location
-from gossamer.node.trainer.compiling import compile_if_useful
+from gossamer.node.trainer.compiling import compile_model, keep_compiled_code, wants_compilation
 from gossamer.node.trainer.device_team import DeviceTeam
 from gossamer.node.trainer.other_ranks import Load, Loaded, raise_failure
 from gossamer.node.trainer.protocol import Prepare
@@ -155,8 +155,10 @@ def build_trainer(
         task = load_task(spec, config, setup.data_folder, peer, pretrained, plan, folder)
         set_activity("loading the model")
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
-    if plan:
-        compile_if_useful(trainer, config, pretrained.config if pretrained else None, plan)
+    work = workload_of(spec, pretrained.config if pretrained else None)
+    if plan and work and wants_compilation(config, work, plan, trainer.device, spec.train.steps):
+        keep_compiled_code(setup.run_folder)
+        compile_model(trainer, config)
     if trainer.reader:
         continue_reading(trainer.reader, spec, Home.at(setup.data_folder))
     return trainer

@@ -2,38 +2,65 @@
 
 from __future__ import annotations
 
+import os
+import sys
+from pathlib import Path
+
 import structlog
 import torch
 
+from gossamer.common.system import shell
 from gossamer.node.base.execution_plan import measure_cost
 from gossamer.node.home.config import NodeConfig
+from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
-from gossamer.training.inner.workload import workload_of
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.inner.workload import Workload
 
 RUN_S_MIN = 6 * 3600.0
 """Compiling and checking take a few minutes, which a gain of 2% repays in this time."""
 PARAMETERS_MIN = 10**7
 """Smaller models are for trying things out, where a quick start matters more."""
+CACHE_FOLDER, CACHE_VARIABLE = "compiled", "TORCHINDUCTOR_CACHE_DIR"
 
 log = structlog.get_logger()
 
 
-def is_long_run(spec: RunSpec, model: str | None, plan: MemoryPlan, device: torch.device) -> bool:
-    """``model`` is a Hugging Face model's config text."""
-    work = workload_of(spec, model) if model else None
-    if work is None or work.parameters < PARAMETERS_MIN or plan.stream_from:
+def wants_compilation(
+    config: NodeConfig, work: Workload, plan: MemoryPlan, device: torch.device, steps: float
+) -> bool:
+    """Return whether a run of ``steps`` tries to compile its model."""
+    if config.compile is not None:
+        return config.compile
+    if not (config.fast_paths and work.pretrained) or work.parameters < PARAMETERS_MIN or plan.stream_from:
         return False
-    return spec.train.steps * measure_cost(work, plan, device, None)[0].total_s >= RUN_S_MIN
+    return steps * measure_cost(work, plan, device, None)[0].total_s >= RUN_S_MIN
 
 
-def compile_if_useful(trainer: Trainer, config: NodeConfig, model: str | None, plan: MemoryPlan) -> None:
-    is_automatic = config.compile is None and config.fast_paths
-    if not (config.compile or (is_automatic and is_long_run(trainer.spec, model, plan, trainer.device))):
+def compile_model(trainer: Trainer, config: NodeConfig) -> None:
+    """Warn of a failure if the user asked for compilation, or if it costs a GPU much of its speed."""
+    is_automatic = config.compile is None
+    if (obstacle := compiler_obstacle(trainer.device)) and is_automatic:
+        (log.warning if obstacle.fix else log.info)(obstacle.what, why=obstacle.why, fix=obstacle.fix)
         return
     log.info("compiling the model", to_skip="set compile = false in config.toml", activity=True)
-    if reason := trainer.compile(only_if_faster=is_automatic):
-        (log.info if is_automatic else log.warning)("training without torch.compile", reason=reason)
-    else:
+    reason = trainer.compile(only_if_faster=is_automatic)
+    if reason is None:
         log.info("the compiled model passed its self-test")
+    elif is_automatic and not (trainer.device.type == "cuda" and trainer.compilation.has_failed):
+        log.info("training without torch.compile", reason=reason)
+    else:
+        fix = "check the installation: gossamer doctor    or set compile = false in config.toml"
+        log.warning("training without torch.compile", reason=reason, fix=fix)
+
+
+def keep_compiled_code(run_folder: Path) -> None:
+    """Move Inductor's cache out of the temporary folder, which a systemd unit loses at every start.
+
+    Inductor does not always quote its paths, and on Windows they would become too long.
+    """
+    from torch._inductor.runtime.cache_dir_utils import cache_dir, default_cache_dir
+
+    folder = str(run_folder / CACHE_FOLDER)
+    if sys.platform == "linux" and shell.quote(folder) == folder and cache_dir() == default_cache_dir():
+        os.environ[CACHE_VARIABLE] = folder

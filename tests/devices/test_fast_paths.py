@@ -14,7 +14,7 @@ from gossamer.training.devices import agreement
 from gossamer.training.inner import fast_paths
 from gossamer.training.models.forward import fused_layers, packed_attention
 from gossamer.training.models.forward.packed_attention import Documents, attention_by_document
-from tests.devices.runs import relative_error
+from tests.devices.runs import of_family, relative_error
 from tests.devices.stand_in import NAME
 from tests.training.families import FAMILIES
 from tests.training.streamed_runs import gradient_of, make_run
@@ -65,6 +65,22 @@ def test_gradients_in_16_bits_are_as_accurate_as_the_plain_ones(
         for each in (True, False)
     )
     assert relative_error(fast, exact) < 2 * relative_error(plain, exact)
+    assert not warnings_in(log_entries)
+
+
+def test_all_weights_train_with_a_bf16_stream_and_are_evaluated_in_fp32(
+    device, lora_run, tmp_path, log_entries
+):
+    if device == "mps":
+        pytest.skip("Apple GPUs do not use autocast")
+    whole = of_family(lora_run, "Qwen3", tmp_path, lora="")
+    fast, plain = (whole.trainer(device, autocast="bf16", fast_paths=each) for each in (True, False))
+    dtypes = []
+    fast.task.model.model.norm.register_forward_pre_hook(lambda _, inputs: dtypes.append(inputs[0].dtype))
+    exact = gradient_of(whole.trainer(device))[1]
+    assert relative_error(gradient_of(fast)[1], exact) < 2 * relative_error(gradient_of(plain)[1], exact)
+    fast.evaluate(bytes_max=100)
+    assert (dtypes[0], dtypes[-1]) == (torch.bfloat16, torch.float32)
     assert not warnings_in(log_entries)
 
 

@@ -68,6 +68,8 @@ async def pretrain(patch):
         "--model",
         "shape",
         "--from-scratch",
+        "--size",
+        "40K",
         "--data",
         "acme/farm",
         "--share-data",

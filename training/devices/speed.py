@@ -20,6 +20,10 @@ from gossamer.training.devices.pinning import HostMemory
 PRODUCT_SIZE_CPU, PRODUCT_SIZE_GPU = 512, 2048
 TIMED_OPERATORS = 200
 UPLOAD_BYTES = 32 << 20
+SWEPT_BYTES = 256 << 20
+"""More than a GPU's cache holds."""
+QUEUED_CALLS = 8
+"""A GPU gets this many calls at once, because waiting for it takes about as long as one of them."""
 BRIEF_S = 0.05
 TIMED_CALLS_MIN = 2
 
@@ -30,8 +34,29 @@ SCRATCH_BYTES = 64 << 20
 def operations_per_s(device: torch.device, dtype: torch.dtype) -> float:
     size = PRODUCT_SIZE_CPU if device.type == "cpu" else PRODUCT_SIZE_GPU
     matrix = torch.ones(size, size, device=device, dtype=dtype)
-    # Reading a value waits for the device.
-    return 2 * size**3 / median_s(lambda: (matrix @ matrix)[0, 0].item(), BRIEF_S)
+    return 2 * size**3 / _call_s(lambda: matrix @ matrix, device)
+
+
+def memory_bytes_per_s(device: torch.device) -> float | None:
+    """Return the bandwidth of a GPU's memory, or None for another device or if too little is free."""
+    if device.type != "cuda":
+        return None
+    try:
+        values = torch.ones(SWEPT_BYTES // 4, device=device)
+    except torch.OutOfMemoryError:
+        return None
+    return 2 * SWEPT_BYTES / _call_s(values.neg_, device)
+
+
+def _call_s(call: Callable[[], torch.Tensor], device: torch.device) -> float:
+    count = QUEUED_CALLS if device.type == "cuda" else 1
+
+    def run() -> float:
+        for _ in range(count):
+            result = call()
+        return result.flatten()[0].item()  # Reading a value waits for the device.
+
+    return median_s(run, BRIEF_S) / count
 
 
 @torch.enable_grad()

@@ -107,7 +107,7 @@ class BatchRunner:
     def within_memory(self, attempt: Callable[[], T], *, is_evaluation: bool = False) -> T:
         """Repeat ``attempt`` with less memory for as long as it runs out, and there is a way to use less.
 
-        A compiled model may be compiled again for new shapes, so after any other error it is repeated eagerly.
+        After any other error, a compiled step is repeated eagerly.
         """
         while True:
             try:
@@ -167,6 +167,12 @@ class BatchRunner:
         if not is_evaluation and rows > 1:
             self.rows = rows // 2
             log.warning("out of memory: repeating the step with smaller micro-batches", sequences=self.rows)
+            if self.compilation.is_on:
+                self.compilation.switch(False)
+                log.warning(
+                    "training without torch.compile, which was checked only with larger micro-batches",
+                    fix="free the device's memory or lower memory_bytes_max in config.toml, and restart the node",
+                )
             return True
         if is_evaluation and self._evaluation_rows != 1:
             self._evaluation_rows = self._evaluation_rows // 2 if self._evaluation_rows else rows

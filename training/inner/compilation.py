@@ -2,6 +2,7 @@
 
 Layers of one class share their compiled code, so the time to compile does not grow with the depth. Packed attention
 stays outside the graphs, because the documents' lengths change with every batch. Evaluation and chat stay eager.
+All graphs are compiled before the comparison. A later input that suits none of them is processed eagerly.
 """
 
 from __future__ import annotations
@@ -28,18 +29,36 @@ DEPTH_SLACK = 3.0
 class Compilation:
     def __init__(self, model: nn.Module, clock: Callable[[], float] = time.perf_counter) -> None:
         self.is_on = False
-        self.summed_loss = self._switched(summed_loss)
+        self.has_failed = False
+        """True if the compiler raised an error or gave wrong results."""
+        self._may_compile = False
+        self._summed_loss = self._switched(summed_loss)
         self._model = model
         self._clock = clock
         self._fast_forwards: dict[nn.Module, Callable[..., Any]] = {}
 
+    def summed_loss(self, logits: Tensor, targets: Tensor) -> Tensor:
+        """One graph serves any number of targets, which depends on the documents."""
+        if not self.is_on:
+            return summed_loss(logits, targets)
+        rows = [logits.flatten(0, -2), targets.flatten()]
+        for each in rows:
+            torch._dynamo.maybe_mark_dynamic(each, 0)
+        loss: Tensor = self._summed_loss(*rows)
+        return loss
+
     def start(self, trial: agreement.Computation, dtype: torch.dtype, *, only_if_faster: bool) -> str | None:
-        """Turn compilation on, or return why not. ``trial`` trains on one micro-batch and waits for the device."""
+        """Turn compilation on, or return why not.
+
+        ``trial`` trains on a micro-batch of every size, and waits for the device.
+        """
+        torch.compiler.reset()  # The graphs of an earlier model would be used unchecked.
         switched = cache(self._switched)
         for layer in layers_of(self._model):
             replace_forward(layer, partial(switched(type(layer).forward), layer))
         compiled, eager = (partial(self._run, trial, is_on) for is_on in (True, False))
-        reason = agreement.disagreement(compiled, eager, dtype, slack=DEPTH_SLACK)
+        reason = self._compile(compiled) or agreement.disagreement(compiled, eager, dtype, slack=DEPTH_SLACK)
+        self.has_failed = reason is not None
         if not reason and only_if_faster and (speed_up := self._speed_up(compiled, eager)) < SPEED_UP_MIN:
             reason = f"it has {speed_up:.2f} times the eager model's speed"
         self.switch(reason is None)
@@ -58,9 +77,22 @@ class Compilation:
         compiled = cache(lambda: torch.compile(function, options={"compile_threads": 1}))
 
         def call(*args: Any, **kwargs: Any) -> Any:
-            return (compiled() if self.is_on and torch.is_grad_enabled() else function)(*args, **kwargs)
+            if not (self.is_on and torch.is_grad_enabled()):
+                return function(*args, **kwargs)
+            with torch.compiler.set_stance("default" if self._may_compile else "eager_on_recompile"):
+                return compiled()(*args, **kwargs)
 
         return call
+
+    def _compile(self, trial: agreement.Computation) -> str | None:
+        self._may_compile = True
+        try:
+            trial()
+        except Exception as error:  # A missing or faulty compiler can raise anything.
+            return agreement.reason_of(error)
+        finally:
+            self._may_compile = False
+        return None
 
     def _run(self, trial: agreement.Computation, is_on: bool) -> Sequence[Tensor]:
         self.switch(is_on)

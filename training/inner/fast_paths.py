@@ -23,6 +23,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora
 from gossamer.training.models.forward import fused_layers
 from gossamer.training.models.forward.packed_inputs import probe_unmasked_attention
+from gossamer.training.models.forward.residual_stream import suits_bf16_stream, use_bf16_stream
 from gossamer.training.spec.models import LoraSpec
 
 WIDTH, INNER_WIDTH, TOKENS = 64, 160, 24
@@ -60,6 +61,9 @@ def use_fast_paths(model: Any, precision: MixedPrecision) -> None:
     has_adapters = any(map(fused_layers.is_adapted, model.modules()))
     weight = model.get_input_embeddings().weight
     dtype = HALF_DTYPES[precision.dtype] if precision.dtype else weight.dtype
+    if precision.dtype == "bf16" and weight.requires_grad and suits_bf16_stream(model):
+        use_bf16_stream(model)
+        weight = weight.new_empty(0, dtype=torch.bfloat16)  # The self-tests get such inputs too.
     for layer in FAST_LAYERS:
         if (has_adapters or not layer.needs_adapters) and any(map(layer.suits, model.modules())):
             fast, plain = (
@@ -94,7 +98,7 @@ def _suggest_kernels(model: Any) -> None:
 def _small_step(
     layer: FastLayer | None, like: Tensor, precision: MixedPrecision, has_adapters: bool
 ) -> list[Tensor]:
-    """Return the outputs and gradients of a small model whose frozen weights have the dtype and device of ``like``."""
+    """Return the outputs and gradients of a small model whose inputs and frozen weights resemble ``like``."""
     model = _small_model(like, has_adapters)
     if layer is not None:
         layer.install(model)

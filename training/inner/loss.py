@@ -12,6 +12,7 @@ Shape suffixes: N tokens, D width, V vocabulary.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
 from functools import partial
 from typing import Any
@@ -123,7 +124,10 @@ def _chunking(model: Any, batch: Batch, *, is_training: bool) -> tuple[OutputHea
     is_trained = is_training and layer.weight.requires_grad
     size = chunk_tokens(layer.out_features, is_trained=is_trained)
     has_many_logits = is_trained and targets.numel() * layer.out_features > TRAINED_LOGITS_MIN
-    return output_head_of(model) if targets.numel() > size or has_many_logits else None, size
+    chunks = math.ceil(targets.numel() / size)
+    if chunks <= 1 and not has_many_logits:
+        return None, 0
+    return output_head_of(model), math.ceil(targets.numel() / chunks)
 
 
 def _suits_torch(head: OutputHead) -> bool:

@@ -80,6 +80,10 @@ def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
     )
 
 
+def has_bf16_stream(workload: Workload, plan: MemoryPlan) -> bool:
+    return workload.suits_bf16_stream and plan.fast_paths and plan.autocast == "bf16"
+
+
 def swarm_bytes(trained: int) -> int:
     merges = max(SWARM_BYTES * trained, min(SMALL_SWARM_BYTES * trained, SMALL_SWARM_MAX))
     return merges + SHARED_BUFFER_BYTES * trained
@@ -163,7 +167,8 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
     pass_tokens = (plan.pass_rows or workload.step_rows) * workload.context if plan.stream_from else tokens
     # Each token keeps every layer's input, the last layer's output and its gradient, and its row of the mask.
     inputs = plan.checkpointed_layers(layers) + 2
-    kept = pass_tokens * (inputs * workload.width * _stored_bytes(plan) + workload.context)
+    stream_bytes = 2 if has_bf16_stream(workload, plan) else _stored_bytes(plan)
+    kept = pass_tokens * (inputs * workload.width * stream_bytes + workload.context)
     # The stored activations are freed before the first layer is recomputed.
     return kept + max(saved + temporary, plan.stored_layers * saved + max(temporary, loss))
 
@@ -173,7 +178,7 @@ def _layer_bytes_per_token(
 ) -> tuple[int, int]:
     """Return the bytes that a layer saves for its backward pass, and those that it needs only temporarily."""
     casts_inputs = (plan.base_dtype == "fp32") == bool(plan.autocast)
-    is_fused = plan.fast_paths and workload.frozen and not casts_inputs
+    is_fused = has_bf16_stream(workload, plan) or (plan.fast_paths and workload.frozen and not casts_inputs)
     values = (is_fused and workload.fused_activations) or workload.activations
     input_bytes = 2 if plan.autocast else 4  # Adapters are fp32 even if the base model is not.
     output_bytes = 2 if plan.autocast else _stored_bytes(plan)

@@ -47,6 +47,8 @@ class Preferences:
     checkpoint_activations: Literal["auto", "on", "off"] = "auto"
     forward_only: bool = False
     fast_paths: bool = True
+    can_be_keeper: bool = False
+    """True for a member of an existing run, which can do without training but cannot change the spec."""
     earlier_dtype: BaseDtype | None = None
     """The base model's dtype before a restart. It is kept, unless only it would have to be streamed from disk."""
 
@@ -168,6 +170,13 @@ def _enough_rows(workload: Workload) -> int:
     return min(workload.batch, -(-MICRO_BATCH_TOKENS // workload.context))
 
 
+def _equal_rows(workload: Workload, rows_max: int) -> int:
+    """Prefer micro-batches of one size, which share their compiled code, unless they would be much smaller."""
+    rows_min = max(_enough_rows(workload), rows_max // 2 + 1)
+    divisors = (rows for rows in range(rows_min, rows_max + 1) if workload.batch % rows == 0)
+    return max(divisors, default=rows_max)
+
+
 def _fill_resident(
     machine: DeviceCapabilities, workload: Workload, smallest: MemoryPlan, preferences: Preferences
 ) -> MemoryPlan:
@@ -178,9 +187,8 @@ def _fill_resident(
 
     def with_most_rows(checkpoint_activations: bool) -> MemoryPlan:
         plan = replace(smallest, checkpoint_activations=checkpoint_activations)
-        return replace(
-            plan, rows=_largest(rows_max, lambda n: _fits(machine, workload, replace(plan, rows=n)))
-        )
+        rows = _largest(rows_max, lambda n: _fits(machine, workload, replace(plan, rows=n)))
+        return replace(plan, rows=_equal_rows(workload, rows))
 
     if preferences.checkpoint_activations != "auto":
         return with_most_rows(preferences.checkpoint_activations == "on")
@@ -293,6 +301,8 @@ def _remedies(machine: DeviceCapabilities, workload: Workload, preferences: Pref
             if is_quantized_in_every_pass
             else FOUR_BIT_REMEDY
         )
+    if preferences.can_be_keeper:
+        yield "use a machine with more memory    or only keep and serve the run's merges: add --no-train"
     adapted = replace(workload, trained=workload.parameters // ADAPTERS_SHARE, orthogonalized=())
     if workload.pretrained and not workload.frozen and fits(adapted, preferences):
         yield "train adapters (LoRA) instead of the whole model: add the section [model.lora] to the run spec"

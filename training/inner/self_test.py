@@ -14,6 +14,7 @@ import msgspec
 import torch
 
 from gossamer.common.errors import GossamerError
+from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.several import candidate_devices
 from gossamer.training.inner.head_check import check_product
@@ -58,10 +59,14 @@ def _product_and_gradients(left: torch.Tensor, right: torch.Tensor) -> list[torc
 
 def main() -> None:
     try:
-        resolve_device(sys.argv[1])
+        device = resolve_device(sys.argv[1])
         results = [self_test(resolve_device(name)) for name in candidate_devices(sys.argv[1])[0]]
         result = max(results, key=lambda each: each.error)
-        outcome: object = {"result": result, "unused": unused_gpu(sys.argv[1])}
+        outcome: object = {
+            "result": result,
+            "unused": unused_gpu(sys.argv[1]),
+            "compiler": compiler_obstacle(device),
+        }
     except GossamerError as error:
         outcome = {"error": {"what": error.what, "why": error.why, "fix": error.fix}}
     except RuntimeError as error:

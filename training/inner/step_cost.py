@@ -2,15 +2,28 @@
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 
 from gossamer.training.inner import muon
-from gossamer.training.inner.memory_estimate import streamed_bytes
+from gossamer.training.inner.loss import chunk_tokens
+from gossamer.training.inner.memory_estimate import has_bf16_stream, streamed_bytes
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload
 
 PRODUCT_SHARE = 0.6
-"""The share of a large matrix product's speed that a training step is assumed to reach."""
+"""The share of a large matrix product's speed that a training step is assumed to reach, unless it is itemized."""
+
+ATTENDED_SHARE = 0.35
+"""The share of a row's attention scores that are computed. The others are of later tokens or other documents."""
+ATTENTION_OPERATIONS = 32
+"""Per score and unit of width: seven products, at less than half of a large product's speed."""
+ACTIVATION_BYTES, FP32_STREAM_ACTIVATION_BYTES, LOGIT_BYTES = 12.5, 24, 60
+"""An eager step's memory traffic per saved value and per logit, fitted to traces of its operators."""
+CAST_BYTES, UPDATE_BYTES = 26, 120
+"""The same per weight: for casting it and summing its gradient in each pass, and for the optimizer."""
+COMPILED_TRAFFIC_SHARE = 1 / 3
+"""The share of the activations' and logits' traffic that is assumed to remain in fused kernels."""
 
 LAYER_OPERATORS, RECURRENT_LAYER_OPERATORS = 100, 200
 """The operators in one pass through a typical layer. With few tokens, launching them takes longer than computing."""
@@ -43,18 +56,33 @@ class StepCost:
 
 
 def step_cost(
-    workload: Workload, plan: MemoryPlan, operations_per_s: float, bytes_per_s: float, operator_s: float = 0.0
+    workload: Workload,
+    plan: MemoryPlan,
+    operations_per_s: float,
+    bytes_per_s: float,
+    operator_s: float = 0.0,
+    *,
+    memory_bytes_per_s: float | None = None,
+    is_compiled: bool = False,
 ) -> StepCost:
-    """``operations_per_s`` is the speed of a matrix product, and ``bytes_per_s`` that at which layers arrive."""
+    """``operations_per_s`` is the speed of a matrix product, and ``bytes_per_s`` that at which layers arrive.
+
+    With the bandwidth of the device's memory, a step that ``is_itemized`` is estimated from its traffic too.
+    """
     tokens = workload.step_rows * workload.context
     forward_s = 2 * workload.active * tokens / (PRODUCT_SHARE * operations_per_s)
+    update_s = muon.operations(workload.orthogonalized, in_bf16=plan.autocast == "bf16") / operations_per_s
+    if memory_bytes_per_s and is_itemized(workload, plan):
+        token_s = _operations_per_token(workload) / operations_per_s
+        token_s += _bytes_per_token(workload, plan, is_compiled=is_compiled) / memory_bytes_per_s
+        forward_s = tokens * token_s / 3  # The backward pass takes twice as long.
+        update_s += UPDATE_BYTES * workload.trained / memory_bytes_per_s
     layers = len(workload.layers) or 1
     backward_s = forward_s * (1 + (not workload.frozen) + plan.checkpointed_layers(layers) / layers)
     operators = RECURRENT_LAYER_OPERATORS if workload.has_recurrence else LAYER_OPERATORS
     launch_s = operator_s * operators * workload.accumulate * -(-workload.batch // plan.rows)
     forward_s = max(forward_s, launch_s * layers)
     backward_s = max(backward_s, launch_s * (layers + plan.checkpointed_layers(layers)))
-    update_s = muon.operations(workload.orthogonalized, in_bf16=plan.autocast == "bf16") / operations_per_s
     compute_s = forward_s + backward_s + update_s
     if not plan.stream_from:
         return StepCost(tokens, compute_s)
@@ -67,6 +95,27 @@ def step_cost(
         passes * streamed_bytes(workload, stored if plan.stream_from == "disk" else plan) / bytes_per_s
     )
     return StepCost(tokens, compute_s, max(0, transfer_s - forward_s) + max(0, transfer_s - backward_s))
+
+
+def is_itemized(workload: Workload, plan: MemoryPlan) -> bool:
+    """Models that a GPU trains whole are narrow, so their time depends on much more than their products."""
+    return bool(plan.autocast) and not workload.frozen
+
+
+def _operations_per_token(workload: Workload) -> float:
+    scores = ATTENDED_SHARE * workload.context * len(workload.layers)
+    return 6 * workload.active + ATTENTION_OPERATIONS * scores * workload.width
+
+
+def _bytes_per_token(workload: Workload, plan: MemoryPlan, *, is_compiled: bool) -> float:
+    saved = workload.fused_activations or workload.activations
+    values = len(workload.layers) * (saved.inputs + saved.outputs + saved.fp32)
+    value_bytes = ACTIVATION_BYTES if has_bf16_stream(workload, plan) else FP32_STREAM_ACTIVATION_BYTES
+    fusible = value_bytes * values + LOGIT_BYTES * workload.vocabulary
+    tokens = plan.rows * workload.context
+    chunks = math.ceil(tokens / chunk_tokens(workload.vocabulary, is_trained=True))
+    cast = sum(layer.total for layer in workload.layers) + chunks * workload.vocabulary * workload.width
+    return fusible * (COMPILED_TRAFFIC_SHARE if is_compiled else 1) + CAST_BYTES * cast / tokens
 
 
 def describe_cost(cost: StepCost, workload: Workload, plan: MemoryPlan, bytes_per_s: float) -> str:

@@ -42,7 +42,7 @@ from gossamer.training.inner.device_check import check_optimizer
 from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
-from gossamer.training.inner.execution import micro_batches
+from gossamer.training.inner.execution import micro_batches, rows_in
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
@@ -77,6 +77,8 @@ TRIAL_VALUES = 1 << 20
 """About this many values of the gradient are compared between the compiled and the eager model."""
 TRIAL_HEADROOM = 64
 """A trial's loss is divided by this, because fp16's initial loss scale often overflows."""
+NORM_BLOCK = 1 << 20
+"""A CPU's fp32 sum of many more squares loses the small ones."""
 
 log = structlog.get_logger()
 
@@ -151,6 +153,7 @@ class Trainer:
         self._runner = BatchRunner(
             self._model, self.precision, plan, batch=spec.train.batch, accumulate=self._accumulate
         )
+        self.compilation = self._runner.compilation
         if autocast == "fp16":
             self._runner.within_memory(self._check_fp16_range)
         self._runner.check_device(task.batch_tokens)
@@ -336,7 +339,7 @@ class Trainer:
 
     def _add_gradient(self, batch: Batch, divisor: Tensor) -> Tensor:
         """Accumulate the gradient of the summed loss divided by ``divisor``, and return the undivided loss."""
-        loss_of = self._runner.compilation.summed_loss
+        loss_of = self.compilation.summed_loss
         return accumulate_gradient(self._model, loss_of, batch, self.precision, divisor)
 
     def compile(self, *, only_if_faster: bool) -> str | None:
@@ -351,24 +354,27 @@ class Trainer:
         dtypes = [HALF_DTYPES[half]] if half else [each.dtype for each in self._model.parameters()]
         dtype = next((each for each in dtypes if each in HALF_DTYPES.values()), torch.float32)
         try:
-            return self._runner.compilation.start(self._trial, dtype, only_if_faster=only_if_faster)
+            return self.compilation.start(self._trial, dtype, only_if_faster=only_if_faster)
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
             return "its self-test ran out of memory"
 
     def _trial(self) -> list[Tensor]:
-        """Return the loss of a fixed micro-batch, and a sample of its gradient."""
-        batch = next(micro_batches(self.task.batch(0), self._runner.rows))
+        """Return the loss of a fixed micro-batch of every size that a step has, and a sample of their gradient."""
+        share = self._own_share([self.task.batch(0)] * self._accumulate)
+        by_rows = {rows_in(part): part for batch in share for part in micro_batches(batch, self._runner.rows)}
+        targets = sum(part[1].numel() for part in by_rows.values())
+        divisor = torch.tensor(TRIAL_HEADROOM * targets, device=self.device)
         self._gradient.zero_()
-        loss = self._add_gradient(batch, torch.tensor(TRIAL_HEADROOM * batch[1].numel(), device=self.device))
+        loss = torch.stack([self._add_gradient(part, divisor) for part in by_rows.values()])
         stride = (self.layout.total // TRIAL_VALUES) | 1
         return [loss.cpu(), self._gradient[::stride].to("cpu", copy=True)]
 
     def _clip(self) -> Tensor:
         """Clip the gradient, or zero it if it is not finite. Return its norm before that."""
         clip_norm = self.spec.optimizer.clip_norm
-        norm: Tensor = torch.linalg.vector_norm(self._gradient)
+        norm = gradient_norm(self._gradient)
         if self.device.type != "cpu":
             # Avoid reading the norm back, which would synchronize with the device.
             self._gradient.mul_((clip_norm / norm).clamp_(max=1.0))
@@ -497,6 +503,15 @@ class Trainer:
 
     def _vectors(self) -> dict[str, Tensor]:
         return {"weights": self._live, **self._optimizer.state}
+
+
+def gradient_norm(gradient: Tensor) -> Tensor:
+    if gradient.is_cpu and len(gradient) > NORM_BLOCK:
+        gradient = torch.stack(
+            [torch.linalg.vector_norm(block) for block in torch.split(gradient, NORM_BLOCK)]
+        )
+    norm: Tensor = torch.linalg.vector_norm(gradient)
+    return norm
 
 
 def read_checkpoint(

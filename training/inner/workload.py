@@ -17,6 +17,7 @@ from gossamer.training.models.definition.host_tables import lookup_tables
 from gossamer.training.models.definition.pretrained_config import is_four_bit
 from gossamer.training.models.definition.towers import trainable_modules, unused_parameters
 from gossamer.training.models.forward import fused_layers
+from gossamer.training.models.forward.residual_stream import suits_bf16_stream
 from gossamer.training.models.forward.separate_documents import can_separate
 from gossamer.training.models.streaming.base_reader import decoder_layers_path
 from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, MlpSpec
@@ -84,6 +85,7 @@ class Workload:
     activations: LayerActivations
     fused_activations: LayerActivations | None = None
     """The same with ``training.models.fused_layers``."""
+    suits_bf16_stream: bool = False
     width: int
     heads: int
     vocabulary: int
@@ -138,7 +140,9 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     activations, fused_activations = (
         max(
             (
-                _activations(layer, info.width, heads, routed, is_fused=is_fused)
+                _activations(
+                    layer, info.width, heads, routed, is_fused=is_fused, has_adapters=bool(model.lora)
+                )
                 for layer in layers or [skeleton]
             ),
             key=lambda each: each.inputs + each.outputs,
@@ -158,6 +162,7 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         largest_matrix=max((weight.numel() for weight in quantized), default=0),
         activations=activations,
         fused_activations=fused_activations,
+        suits_bf16_stream=not model.lora and suits_bf16_stream(skeleton),
         width=info.width,
         heads=heads,
         vocabulary=info.vocabulary,
@@ -259,11 +264,13 @@ def _active_parameters(layer: nn.Module, routed: int) -> int:
 
 
 def _activations(
-    layer: nn.Module, width: int, heads: int, routed: int, *, is_fused: bool
+    layer: nn.Module, width: int, heads: int, routed: int, *, is_fused: bool, has_adapters: bool
 ) -> LayerActivations:
     """Derive a layer's activations from the shapes of its weights. Each token goes to ``routed`` experts."""
     inputs, outputs, fused, fp32, widest = 0, 0, 0, 0, width
-    mlps: list[Any] = [each for each in layer.modules() if is_fused and fused_layers.is_gated_mlp(each)]
+    mlps: list[Any] = [
+        each for each in layer.modules() if is_fused and has_adapters and fused_layers.is_gated_mlp(each)
+    ]
     for mlp in mlps:
         fused += mlp.up_proj.in_features + 2 * mlp.up_proj.out_features
         widest = max(widest, mlp.up_proj.out_features)

@@ -379,6 +379,19 @@ async def test_an_unused_gpu_is_a_warning_if_it_can_be_fixed(
     assert "no kernels" in finding.found + finding.why
 
 
+async def test_a_gpu_that_cannot_compile_is_a_warning(healthy, tmp_path, monkeypatch):
+    outcome = {
+        "result": {"device": "cuda", "name": "Card", "error": 1e-7, "seconds": 1},
+        "compiler": {"what": "it cannot compile", "why": "no compiler", "fix": "install gcc"},
+    }
+    interpreter = tmp_path / "python"
+    interpreter.write_text(f"#!/bin/sh\necho '{json.dumps(outcome)}'\n")
+    interpreter.chmod(0o755)
+    monkeypatch.setattr("sys.executable", str(interpreter))
+    findings = await run_check(subject_of(healthy), "accelerator")
+    assert [(each.level, each.fix) for each in findings] == [("ok", ""), ("warn", "install gcc")]
+
+
 def test_self_test_detects_wrong_results(monkeypatch: pytest.MonkeyPatch) -> None:
     import torch
 

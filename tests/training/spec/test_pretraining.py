@@ -13,10 +13,11 @@ SMOL_360M = Pretraining(parameters=362_000_000, width=960, for_gpus=True)
 
 
 def test_the_values_in_the_guide():
-    spec = SMOL_360M.applied_to(parse_run_spec(SCRATCH))
+    sized = Pretraining(parameters=357_870_080, width=1280, for_gpus=True)
+    spec = sized.applied_to(parse_run_spec(SCRATCH))
     assert (spec.train.batch, spec.train.accumulate, spec.data.held_out_bytes) == (8, 8, 1 << 20)
     muon = spec.optimizer
-    assert (muon.learning_rate, muon.adamw_learning_rate, muon.warmup_steps) == (0.0092, 0.0033, 320)
+    assert (muon.learning_rate, muon.adamw_learning_rate, muon.warmup_steps) == (0.0093, 0.0029, 320)
     assert SMOL_360M.applied_to(parse_run_spec(FULL)).optimizer.learning_rate == 1e-4
 
 

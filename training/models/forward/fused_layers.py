@@ -20,6 +20,7 @@ from torch.nn import functional as F
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.training.models.adapters.lora import ADAPTER
+from gossamer.training.models.forward.residual_stream import autocasts_to_bf16
 from gossamer.training.models.huggingface import llama_layers, rms_norm_class
 
 
@@ -64,7 +65,9 @@ def is_rms_norm(module: Any) -> bool:
 def rms_norm_forward(norm: Any, inputs: Tensor) -> Tensor:
     """transformers makes several fp32 copies of the input, and saves one. Here only the sums are in fp32."""
     family, weight = _norm_family(norm.__class__), getattr(norm, "weight", None)
-    if not torch.is_grad_enabled() or (family == "Llama" and norm.weight.dtype != inputs.dtype):
+    # Llama returns the wider dtype, which autocast would only narrow again.
+    widens = family == "Llama" and norm.weight.dtype != inputs.dtype and not autocasts_to_bf16(inputs.device)
+    if widens or not torch.is_grad_enabled():
         return _original(norm, inputs)
     if family == "Gemma":  # Qwen3.5 has the same.
         weight = norm.weight.float() + 1
@@ -98,7 +101,9 @@ class _RmsNorm(torch.autograd.Function):
     @once_differentiable
     def backward(ctx: Any, gradient: Tensor) -> tuple[Tensor, Tensor | None, None]:
         normalized, scale, weight = ctx.saved_tensors
-        of_weight = (gradient * normalized).flatten(0, -2).sum(0) if ctx.needs_input_grad[1] else None
+        of_weight = None
+        if ctx.needs_input_grad[1]:
+            of_weight = (gradient * normalized).flatten(0, -2).sum(0, dtype=weight.dtype)
         gradient = _weighted(gradient, weight)
         projection = (gradient * normalized).mean(-1, keepdim=True)
         return gradient.addcmul_(normalized, projection, value=-1).mul_(scale), of_weight, None

@@ -173,9 +173,22 @@ def _attention(
     """Queries, keys and values have the shape (B, H, T, D), and outputs (B, T, H, D)."""
     if not isinstance(attention_mask, Documents):
         return original(module, query, key, value, attention_mask, *args, **options)
+    attend = _attend_within_documents
     if torch.compiler.is_compiling():  # A graph would hold only for these documents' lengths.
-        eager = torch.compiler.disable(_attention)  # type: ignore[no-untyped-call]
-        return eager(original, module, query, key, value, attention_mask, *args, **options)
+        attend = torch.compiler.disable(attend)  # type: ignore[no-untyped-call]
+    return attend(original, module, query, key, value, attention_mask, *args, **options)
+
+
+def _attend_within_documents(
+    original: Callable[..., Any],
+    module: Any,
+    query: Tensor,
+    key: Tensor,
+    value: Tensor,
+    attention_mask: Documents,
+    *args: Any,
+    **options: Any,
+) -> Any:
     device, tensors = query.device, (query, key, value)
     given = torch.get_autocast_dtype(device.type) if torch.is_autocast_enabled(device.type) else query.dtype
     dtype = attention_dtype(device, given)

@@ -1,0 +1,31 @@
+"""The manual's times are the planner's, and the planner's agree with a trace."""
+
+from pathlib import Path
+
+import pytest
+
+from benchmarks.memory.models import MODELS, workload_for
+from benchmarks.throughput import pretraining_estimate as estimate
+from benchmarks.throughput.roofline import RTX_4090, default_spec
+
+ROOT = Path(__file__).parents[2]
+
+
+def test_the_guide_has_the_current_table():
+    guide = (ROOT / "docs" / "PRETRAINING.md").read_text("utf-8")
+    assert estimate.table() in guide, "see: python -m benchmarks.throughput.pretraining_estimate"
+
+
+def test_the_readme_has_the_same_times():
+    readme = (ROOT / "README.md").read_text("utf-8")
+    for size in estimate.SIZES[:2]:
+        assert f"| {estimate.duration_text(estimate.SizedRun.of(size).work, RTX_4090)} |" in readme
+    adapters = workload_for(MODELS["Llama-3.1-8B"], default_spec(512))
+    days = 1e9 / estimate.estimated_speed(adapters, RTX_4090, is_compiled=False) / 86_400
+    assert f"a billion tokens | {days:.0f} days |" in readme
+
+
+def test_the_estimate_agrees_with_the_trace():
+    run = estimate.SizedRun.of()
+    shallow = estimate.SizedRun(run.config | {"num_hidden_layers": 3}, run.spec)
+    assert estimate.estimate_over_trace(shallow, RTX_4090) == pytest.approx(1, abs=0.1)

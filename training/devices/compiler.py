@@ -1,0 +1,56 @@
+"""Finds out what ``torch.compile`` lacks on an NVIDIA or AMD GPU, without compiling anything.
+
+It generates kernels with Triton, which in turn builds a small Python extension to launch them.
+"""
+
+from __future__ import annotations
+
+import importlib.util
+import os
+import shutil
+import sys
+import sysconfig
+from pathlib import Path
+
+import msgspec
+import torch
+
+CAPABILITY_MIN = (7, 0)
+"""PyTorch does not use Triton on older NVIDIA cards."""
+
+
+class CompilerObstacle(msgspec.Struct, frozen=True):
+    why: str
+    fix: str = ""
+    """Empty if nothing can be done."""
+    what: str = "this GPU cannot use torch.compile, which speeds up long runs"
+
+
+def compiler_obstacle(device: torch.device) -> CompilerObstacle | None:
+    """Return None if nothing is known to be missing."""
+    if device.type != "cuda":
+        return None
+    if torch.cuda.get_device_capability(device) < CAPABILITY_MIN:
+        return CompilerObstacle("the card is too old for Triton")
+    return missing_tool(sys.platform)
+
+
+def missing_tool(platform: str) -> CompilerObstacle | None:
+    is_windows = platform == "win32"
+    if importlib.util.find_spec("triton") is None:
+        fix = "install gossamer again, with the PyTorch build for this GPU"
+        if is_windows:
+            fix = "if it has a release for your PyTorch: pip install triton-windows"
+        return CompilerObstacle("Triton is not installed", fix)
+    if is_windows:  # triton-windows includes a C compiler.
+        return None
+    if not (os.environ.get("CC") or shutil.which("gcc") or shutil.which("clang")):
+        return CompilerObstacle(
+            "Triton needs a C compiler", "install gcc, for example: sudo apt-get install build-essential"
+        )
+    if not Path(sysconfig.get_path("include", "posix_prefix"), "Python.h").exists():
+        return CompilerObstacle(
+            "Triton needs Python's headers",
+            f"install them, for example: sudo apt-get install python{sysconfig.get_python_version()}-dev",
+        )
+    return None
