@@ -6,40 +6,41 @@ import re
 from dataclasses import dataclass
 from functools import cached_property
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.plan.jobs import ONE_EPOCH, WIDTH
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.pretraining import Pretraining
+from gossamer.training.spec.pretraining import SHARDS, Pretraining
 from gossamer.training.spec.recipe import merge_steps
 from gossamer.training.spec.run_spec import RunSpec
 
 MILLIONS = 362
 """The size of SmolLM2-360M."""
-TOKENS_PER_S = 60_000
-"""The assumed speed of an RTX 4090 on that model."""
+TOKENS_PER_S = 40_900
+"""The speed that ``benchmarks.throughput.pretraining_estimate`` gives an RTX 4090 on that model."""
 CONTEXT = 2048
 TOKENS_PER_VALUE = 20
 UP_MBIT = 20
 DOWN_MBIT = 100
-STATE_BYTES_PER_VALUE = 8
-"""The global weights and the outer momentum, in fp32."""
-PRIVATE_MERGE_BYTES_PER_VALUE = 0.76
-"""The uplink time that a merge may take, including the idle share of the link."""
-PUBLIC_MERGE_BYTES_PER_VALUE = 1.1
+STATE_BYTES_PER_VALUE = 4
+"""The global weights, in fp32."""
+PRIVATE_ROTATION_BYTES_PER_VALUE = 0.4
+"""The uplink time that a rotation may take, including the idle share of the link."""
+PUBLIC_ROTATION_BYTES_PER_VALUE = 0.6
 """The same if sums are replicated."""
-MERGE_S_PER_MILLION = 0.3
+ROTATION_S_PER_MILLION = 0.15
 """On fast links, the budget for disk writes sets the interval between merges."""
 
 WORDS = {
     "membersN": "N members instead of 4, including those that join",
     "joinersN": "N members join at once instead of 1",
     "sizeN": f"N million values instead of {MILLIONS}",
-    "shardsN": "merge the model in N shards",
+    "shardsN": f"merge the model in N shards instead of {SHARDS}",
     "upN": f"uplinks of N Mbit/s instead of {UP_MBIT}",
-    "ageN": "the run has had N merges instead of 33",
+    "ageN": "the run has had N merges of the whole model instead of 33",
     "awayN": "the interruption lasts N seconds",
     "quotaN": "a blob quota of N bytes per value instead of the automatic one",
     "waitN": "wait N minutes for a member, even if that is past the limit",
@@ -55,7 +56,7 @@ class Case:
     members: int = 4
     joiners: int = 1
     size: int = MILLIONS
-    shards: int = 1
+    shards: int = 0
     up: int = UP_MBIT
     age: int = 33
     away: int = 0
@@ -100,6 +101,8 @@ class Case:
             "real-size", model=model, source="text", parameters=self.values, accelerated=True
         )
         spec = Pretraining(parameters=self.values, width=WIDTH, for_gpus=True).applied_to(spec)
+        if self.shards:
+            spec = replace(spec, outer=replace(spec.outer, shards=self.shards if self.shards > 1 else UNSET))
         steps = TOKENS_PER_VALUE * self.values // _tokens_per_step(spec)
         spec = replace(
             spec,
@@ -107,8 +110,6 @@ class Case:
             train=replace(spec.train, steps=steps),
             exchange=replace(spec.exchange, every_steps=merge_steps(steps, spec.model_shards)),
         )
-        if self.shards > 1:
-            spec = replace(spec, outer=replace(spec.outer, shards=self.shards))
         return for_strangers(spec) if self.public else spec
 
     @property
@@ -119,12 +120,14 @@ class Case:
         return bytes_per_value * self.values / (self.up * MBIT)
 
     @property
-    def merge_s(self) -> float:
-        """A generous interval between two merges."""
+    def rotation_s(self) -> float:
+        """A generous time in which every shard is merged once."""
         return max(
-            self.upload_s(PUBLIC_MERGE_BYTES_PER_VALUE if self.public else PRIVATE_MERGE_BYTES_PER_VALUE),
-            MERGE_S_PER_MILLION * self.size,
-            self.spec.exchange.every_steps * self.step_s,
+            self.upload_s(
+                PUBLIC_ROTATION_BYTES_PER_VALUE if self.public else PRIVATE_ROTATION_BYTES_PER_VALUE
+            ),
+            ROTATION_S_PER_MILLION * self.size,
+            self.spec.model_shards * self.spec.exchange.every_steps * self.step_s,
         )
 
     @property

@@ -68,8 +68,8 @@ def _outcome_of(swarm: Swarm) -> Outcome:
     seen = swarm.seen
     figures = swarm.figures | {
         "merges": len(seen.merges),
-        "s longest gap": seen.longest_gap_s,
-        "s usual interval": swarm.usual_interval_s,
+        "s longest rotation": swarm.longest_rotation_s,
+        "s usual rotation": swarm.usual_rotation_s,
         "Mbit/s estimated uplink": seen.uplink_mbit,
     }
     return Outcome(figures, list(swarm.faults), list(seen.problems.values()), dict(seen.warnings))

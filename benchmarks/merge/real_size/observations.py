@@ -6,7 +6,6 @@ import re
 import statistics
 from collections import Counter
 from dataclasses import dataclass
-from itertools import pairwise
 
 import trio
 
@@ -18,6 +17,7 @@ from gossamer.netsim.world.world import SimMachine
 class Merge:
     at_s: float
     contributors: list[SimMachine]
+    shards: int
 
 
 class Observations:
@@ -51,10 +51,12 @@ class Observations:
     def have_merged(self, *machines: SimMachine) -> bool:
         return any(set(machines) <= set(merge.contributors) for merge in self.merges)
 
-    @property
-    def longest_gap_s(self) -> float:
-        times = [0.0, *(merge.at_s for merge in self.merges), self.elapsed_s]
-        return max(later - earlier for earlier, later in pairwise(times))
+    def longest_rotation_s(self, shards: int) -> float:
+        """Return the longest time for which a shard was not merged."""
+        merged_s = [merge.at_s for merge in self.merges for _ in range(merge.shards)]
+        starts_s = [0.0] * shards + merged_s
+        ends_s = merged_s + [self.elapsed_s] * shards
+        return max(end_s - start_s for start_s, end_s in zip(starts_s, ends_s, strict=True))
 
     @property
     def uplink_mbit(self) -> float:

@@ -13,31 +13,32 @@ from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, un
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
 
-JOIN_S_MAX = {2: 30 * 60, 4: 12 * 60}
+JOIN_S_MAX = {2: 15 * 60, 4: 6 * 60}
 """The time for one member to join at the default size and bandwidth, by the number of members."""
-RECEIVED_BYTES_PER_VALUE_MAX = 4300 / MILLIONS
+RECEIVED_BYTES_PER_VALUE_MAX = 1.5 * STATE_BYTES_PER_VALUE
 """A member may download about one and a half states before it is in a merge."""
-GAP_INTERVALS_MAX = 4
+SLOWDOWN_MAX = 4
+"""While a member catches up, the others' rotations may take this many times as long."""
 STOP_S_MAX = 150
 STATES_SENT_MAX = 1.4
 """A repair may upload a branch once, a few partitions twice, and the next contribution."""
 UPLINK_ERROR_MAX = 0.25
 INTERRUPTED_SHARE = 0.75
 """A download is interrupted so late that starting it again would exceed the limit on received bytes."""
-NIGHT_MERGES = 34
-"""More than the number of updates that members retain."""
+NIGHT_MERGES = 30
+"""More than the number of rotations whose updates members retain."""
 TRAINER_START_S = 30
 
 
 async def steady(swarm: Swarm) -> None:
-    """Nothing happens. Three merges in a row must include everyone."""
+    """Nothing happens. Four merges in a row must include everyone."""
     case = swarm.case
     await swarm.found(case.members)
     seen = swarm.observe()
-    await until(lambda: len(seen.merges) >= 3, 6 * case.merge_s)
+    await until(lambda: len(seen.merges) >= 4, 6 * case.rotation_s)
     counts = [len(merge.contributors) for merge in seen.merges]
     swarm.figures["GB a day"] = seen.gb_per_day(swarm.founder)
-    swarm.require(counts == [case.members] * 3, f"the merges had {counts} contributors")
+    swarm.require(counts == [case.members] * 4, f"the merges had {counts} contributors")
     swarm.require(not seen.warnings, "a node logged a warning")
 
 
@@ -71,8 +72,8 @@ async def night(swarm: Swarm) -> None:
 async def slow(swarm: Swarm) -> None:
     """A member joins on a downlink that is too slow for the updates. Its status must say so."""
     case = swarm.case
-    half_an_update_bytes = case.values / 8
-    swarm.set_downlink(swarm.last, half_an_update_bytes / case.merge_s / MBIT)
+    half_an_update_bytes = case.values / 16
+    swarm.set_downlink(swarm.last, half_an_update_bytes / case.rotation_s / MBIT)
     await _arrive(swarm)
     await _expect_problem(swarm, "slow")
 
@@ -89,7 +90,7 @@ async def reboot(swarm: Swarm) -> None:
     """A member is killed, and starts again after awayN."""
     await _run_until_mid_merge(swarm)
     await swarm.reboot()
-    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.merge_s)
+    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.rotation_s)
 
 
 async def outage(swarm: Swarm) -> None:
@@ -100,7 +101,7 @@ async def outage(swarm: Swarm) -> None:
     await swarm.disconnect()
     tokens = mode.trainer.tokens
     swarm.figures["steps while offline"] = mode.trainer.step - step
-    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.merge_s)
+    await _expect_in_merge(swarm, swarm.case.away + 3 * swarm.case.rotation_s)
     await _expect_merged(swarm, tokens)
     has_forked = any(each.record.combines for each in mode.merger.chain.records())
     swarm.require(not has_forked, "the run forked")
@@ -114,7 +115,7 @@ async def fork(swarm: Swarm) -> None:
     with swarm.cut_off():
         await mode.merge_now(SETUP_TIMEOUT_S)
     tokens = mode.trainer.tokens
-    await _expect_in_merge(swarm, 3 * case.upload_s(STATE_BYTES_PER_VALUE) + 3 * case.merge_s)
+    await _expect_in_merge(swarm, 3 * case.upload_s(STATE_BYTES_PER_VALUE) + 3 * case.rotation_s)
     swarm.figures["states sent"] = swarm.seen.sent(swarm.last) / case.state_bytes
     swarm.require(swarm.figures["states sent"] <= STATES_SENT_MAX, "the branch was uploaded several times")
     await _expect_merged(swarm, tokens)
@@ -137,11 +138,11 @@ async def pause(swarm: Swarm) -> None:
     """A member pauses for awayN."""
     await _run_until_mid_merge(swarm)
     seen = swarm.observe()
-    away_s = swarm.case.away or swarm.case.merge_s
+    away_s = swarm.case.away or swarm.case.rotation_s
     swarm.world.pause(swarm.last.number, away_s, restart_s=TRAINER_START_S)
     await trio.sleep(away_s)
     swarm.figures["GB a day while paused"] = seen.gb_per_day(swarm.last)
-    await _expect_in_merge(swarm, 3 * swarm.case.merge_s)
+    await _expect_in_merge(swarm, 3 * swarm.case.rotation_s)
 
 
 async def stop(swarm: Swarm) -> None:
@@ -157,8 +158,8 @@ async def stop(swarm: Swarm) -> None:
     unmerged = progress.unmerged // case.spec.train.batch
     swarm.require(not unmerged, f"{unmerged} steps were left unmerged")
     merges = len(seen.merges)
-    await until(lambda: len(seen.merges) > merges, 6 * case.merge_s)
-    _expect_gaps_below(swarm, 1.5 * case.merge_s)
+    await until(lambda: len(seen.merges) > merges, 6 * case.rotation_s)
+    _expect_rotations_below(swarm, 1.5 * case.rotation_s)
     swarm.require(not seen.warnings, "a node logged a warning")
 
 
@@ -169,7 +170,9 @@ async def finish(swarm: Swarm) -> None:
     nodes = list(map(node_of, swarm.machines))
     for node in nodes:
         node.mode.request_finish(cancel=False)
-    has_ended = await until(lambda: all(node.phase == "finished" for node in nodes), 4 * swarm.case.merge_s)
+    has_ended = await until(
+        lambda: all(node.phase == "finished" for node in nodes), 4 * swarm.case.rotation_s
+    )
     swarm.figures["s to finish"] = seen.elapsed_s
     swarm.require(has_ended, "the run did not finish in time")
     models = {last.weights_hash if (last := node.mode.merges.last) else None for node in nodes}
@@ -222,11 +225,11 @@ async def _interrupt_download(swarm: Swarm, interrupt: Callable[[], Awaitable[No
 
 async def _expect_catch_up(swarm: Swarm) -> None:
     case = swarm.case
-    limit_s = 2 * case.download_s + 3 * case.merge_s
+    limit_s = 2 * case.download_s + 3 * case.rotation_s
     if _has_default_sizes(case):
         limit_s = min(limit_s, JOIN_S_MAX.get(case.members, math.inf))
     await _expect_in_merge(swarm, limit_s + case.away)
-    _expect_gaps_below(swarm, GAP_INTERVALS_MAX * swarm.usual_interval_s)
+    _expect_rotations_below(swarm, SLOWDOWN_MAX * swarm.usual_rotation_s)
     error = abs(swarm.seen.uplink_mbit / case.up - 1)
     swarm.require(error <= UPLINK_ERROR_MAX, f"the founder's estimate of its uplink was off by {error:.0%}")
 
@@ -256,7 +259,7 @@ async def _expect_in_merge(swarm: Swarm, limit_s: float) -> None:
 async def _expect_merged(swarm: Swarm, tokens: int) -> None:
     """The last member's first ``tokens`` must reach the model, and no member may lose any."""
     progress = node_of(swarm.last).mode.merge_host.progress
-    is_merged = await until(lambda: progress.merged >= tokens, 3 * swarm.case.merge_s)
+    is_merged = await until(lambda: progress.merged >= tokens, 3 * swarm.case.rotation_s)
     swarm.figures["min until its steps are merged"] = swarm.seen.elapsed_s / 60
     lost = sum(node_of(each).mode.merge_host.progress.discarded.total() for each in swarm.machines)
     swarm.figures["tokens lost"] = lost
@@ -265,13 +268,13 @@ async def _expect_merged(swarm: Swarm, tokens: int) -> None:
 
 async def _expect_problem(swarm: Swarm, word: str) -> None:
     seen = swarm.observe()
-    limit_s = 60 * swarm.case.wait or 6 * swarm.case.merge_s
+    limit_s = 60 * swarm.case.wait or 6 * swarm.case.rotation_s
     is_shown = await until(lambda: any(word in text for text in seen.problems.values()), limit_s)
     swarm.figures["min until a problem" if is_shown else "min without a problem"] = seen.elapsed_s / 60
     swarm.figures["GB received"] = seen.received(swarm.last) / 1e9
     swarm.require(is_shown, f"the status shows no problem with the word {word!r}")
-    _expect_gaps_below(swarm, GAP_INTERVALS_MAX * swarm.usual_interval_s)
+    _expect_rotations_below(swarm, SLOWDOWN_MAX * swarm.usual_rotation_s)
 
 
-def _expect_gaps_below(swarm: Swarm, limit_s: float) -> None:
-    swarm.require(swarm.seen.longest_gap_s < limit_s, f"the others had no merge for over {limit_s:.0f} s")
+def _expect_rotations_below(swarm: Swarm, limit_s: float) -> None:
+    swarm.require(swarm.longest_rotation_s < limit_s, f"a rotation of the others took over {limit_s:.0f} s")

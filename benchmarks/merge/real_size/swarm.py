@@ -20,7 +20,7 @@ from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim import checkers
-from gossamer.netsim.learners.quadratic import MUON_BYTES, Quadratic
+from gossamer.netsim.learners.quadratic import MUON_BYTES, Quadratic, quadratic_layout
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import SimNetwork
 from gossamer.netsim.world.patching import replace_method
@@ -28,13 +28,14 @@ from gossamer.netsim.world.world import SimMachine, World, current_machine_name
 from gossamer.node.costs import Costs
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
+from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import run_id
 
 SAMPLE_S = 2.0
 STATUS_EVERY_S = 30.0
 SETUP_TIMEOUT_S = 4 * 3600.0
 """Bounds the waits that prepare a case. It exceeds two merges of the largest model on slow links."""
-MERGE_UPLOAD_BYTES_PER_VALUE = 0.4
+MERGE_UPLOAD_BYTES_PER_VALUE = 0.05
 """What one of four members uploads during a merge."""
 
 
@@ -60,11 +61,13 @@ class Swarm:
         self.nursery = nursery
         self.figures: dict[str, float] = {}
         self.faults: list[str] = []
-        self.usual_interval_s = 0.0
+        self.usual_rotation_s = 0.0
         self._verbose = verbose
         self._rng = random.Random(seed)
         self._bypasses_links = False
         scale = Scale(case.values, VALUES)
+        layout = quadratic_layout(VALUES, case.spec.exchange.fragments)
+        self._partitions = len(merge_partitions(layout, case.spec, scale))
         self.world = World(network, nursery, spec=case.spec, seed=seed, learners=self._learner, scale=scale)
         self.machines = [self._add_machine() for _ in range(case.members)]
         self.founder = self.machines[0]
@@ -84,7 +87,9 @@ class Swarm:
         case = self.case
         machine = self.world.add_machine(
             disk=SimDisk(capacity_bytes=2 * case.quota * case.values) if case.quota else None,
-            costs=Costs.of_model(case.values, step_s=case.step_s * self._rng.uniform(0.97, 1.03)),
+            costs=Costs.of_model(
+                case.values, step_s=case.step_s * self._rng.uniform(0.97, 1.03), partitions=self._partitions
+            ),
         )
         self.set_downlink(machine, DOWN_MBIT)
         return machine
@@ -100,7 +105,7 @@ class Swarm:
         await self.world.switch_on(machine.number, bootstrap=[each.number for each in self.world.up()]).wait()
 
     async def found(self, count: int) -> None:
-        """Start ``count`` members together, age the run, and measure the interval of its merges."""
+        """Start ``count`` members together, age the run, and measure a rotation."""
         nodes = []
         for machine in self.machines[:count]:
             await self.start(machine)
@@ -116,8 +121,9 @@ class Swarm:
         with self.bypassing_links():
             await self.merge(self.case.age)
         merges = self.observe().merges
-        await self.reach("two merges over the links", lambda: len(merges) >= 2)
-        self.usual_interval_s = merges[1].at_s - merges[0].at_s
+        shards = self.case.spec.model_shards
+        await self.reach("a rotation over the links", lambda: len(merges) > shards)
+        self.usual_rotation_s = merges[shards].at_s - merges[0].at_s
 
     async def merge(self, count: int) -> None:
         for _ in range(count):
@@ -184,6 +190,10 @@ class Swarm:
         self.seen = Observations(self.machines)
         return self.seen
 
+    @property
+    def longest_rotation_s(self) -> float:
+        return self.seen.longest_rotation_s(self.case.spec.model_shards)
+
     def require(self, holds: bool, fault: str) -> None:
         if not holds:
             self.faults.append(fault)
@@ -208,8 +218,10 @@ class Swarm:
     def _note_merge(self, record: MergeRecord) -> None:
         peers = {each.peer for each in record.contributors}
         contributors = [machine for machine in self.machines if machine.peer in peers]
-        self.seen.merges.append(Merge(self.seen.elapsed_s, contributors))
         founder = node_of(self.founder)
+        self.seen.merges.append(
+            Merge(self.seen.elapsed_s, contributors, founder.mode.shape.shards_in(record.moved))
+        )
         self._print(
             f"merge {record.height} of {[machine.number for machine in contributors]},"
             f" {sum(ref.size for ref in record.updates) / 1e6:.0f} MB;"
