@@ -85,6 +85,8 @@ class Bounded(BaseChecker):
         if (root := self._roots.get(machine.number)) is not None:
             members = len(node.contact.members)
             tasks_max = TASKS_BASE + TASKS_PER_PEER * peers + TASKS_PER_MEMBER * members + transfers
+            # A merge on request covers all shards, whose transfers wait for a member even after it has disconnected.
+            tasks_max += TASKS_PER_MEMBER * (members + 1) * (self.world.spec.model_shards - 1)
             yield "tasks", len(tasks_under(root)), tasks_max
         yield (
             "registers",

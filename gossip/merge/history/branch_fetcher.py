@@ -55,7 +55,7 @@ class BranchFetcher:
                 else:
                     break
                 record = branch[wanted][0].record
-                blob_refs += len(record.results) * max(len(record.contributors), 1)
+                blob_refs += len(record.results) + sum(len(each.inputs) for each in record.contributors)
                 wanted = record.parent
         finally:
             self._keep(peer, branch)

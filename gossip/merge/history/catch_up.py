@@ -145,7 +145,7 @@ class MergeCatchUp:
     async def _approach(self, peer: PeerId, newest: CommittedRecord, heads: Heads) -> None:
         """Move to a branch that replaces this node's, if it can be trusted. Otherwise note who is on it."""
         rules = self._shape.rules
-        branch = await self._fetch(peer, newest, self._limits.merge_records_kept)
+        branch = await self._fetch(peer, newest, self._records_needed(newest))
         heads = {**self._swarm.heads(), **heads}  # After a partition, members appear one by one.
         if self._replaces_own(branch):
             # The fork's record is needed for a proof, and to count what is lost if records do not count work.
@@ -182,6 +182,12 @@ class MergeCatchUp:
         with trio.move_on_at(self._deadline_s):
             return await self._fetcher.fetch(peer, newest, length_max)
         raise GossamerError("the branch did not arrive in time")
+
+    def _records_needed(self, newest: CommittedRecord) -> int:
+        """A member that may still replay the merges that it has missed needs all their records."""
+        height = self._own.height
+        may_replay = height > 0 and newest.record.height - height <= self._chain.length_min
+        return self._chain.length_min if may_replay else self._limits.merge_records_kept
 
     async def _fetch_to_fork(self, peer: PeerId, newest: CommittedRecord) -> Branch:
         """Fetch the whole branch, unless it cannot connect to a record that is held here."""

@@ -27,7 +27,7 @@ RECORDS = "merges/records"
 
 class MergeChain:
     def __init__(self, disk: Disk, *, run: bytes, limits: Limits, rotation: int = 1) -> None:
-        self._length_min = min(rotation * limits.merge_records_kept, limits.merge_records_kept_max)
+        self.length_min = min(rotation * limits.merge_records_kept, limits.merge_records_kept_max)
         self._disk = disk
         self._limits = limits
         self._records: dict[bytes, CommittedRecord] = {}
@@ -169,7 +169,7 @@ class MergeChain:
         retained: set[bytes] = set()
         size, digest = 0, head
         while digest in self._records and (
-            len(retained) < self._length_min
+            len(retained) < self.length_min
             or (len(retained) < limits.merge_records_kept_max and size < limits.merge_records_bytes_max)
         ):
             retained.add(digest)

@@ -35,7 +35,7 @@ PREFETCHED_AT_ONCE = 2
 
 
 def updates_retained(shape: MergeShape) -> int:
-    """Return the number of merges whose updates members retain."""
+    """Return the number of shards whose updates members retain. A merge on request covers a whole rotation."""
     fitting = max(UPDATES_RETAINED_BYTES, sum(shape.states)) // sum(shape.updates) if shape.is_frequent else 0
     return shape.rotation * max(UPDATES_RETAINED, min(fitting, UPDATES_RETAINED_MAX))
 
@@ -58,6 +58,7 @@ class Adopter:
         self._host = context.host
         self._chain = context.chain
         self._all_reduce = context.all_reduce
+        self._shape = context.shape
         self._step = step
         self._combiner = combiner
         self._rotation = rotation
@@ -220,9 +221,11 @@ class Adopter:
         path = [self._chain.head]
         adopted = self._step.adopted
         if self._uses_updates and not self._download.has_fetched and self._host.holds_global_weights(adopted):
-            while len(path) <= self._replayed_max and path[-1] != adopted:
+            shards = 0
+            while shards < self._replayed_max and path[-1] != adopted:
                 if (committed := self._chain.get(path[-1])) is None:
                     break
+                shards += self._shape.shards_in(committed.record.moved)
                 path.append(committed.record.parent)
         return path[-2::-1] if path[-1] == adopted else []
 

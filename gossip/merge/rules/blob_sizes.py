@@ -137,6 +137,10 @@ class MergeShape:
             return tuple(range(self.partitions))
         return self.shards[height % self.rotation]
 
+    def shards_in(self, moved: Sequence[int]) -> int:
+        """Return the number of shards in a merge of ``moved``, which covers either one or all."""
+        return self.rotation if len(moved) == self.partitions else 1
+
     def uses_updates(self, *, first: bool) -> bool:
         """Return whether a merge exchanges updates. ``first`` selects the first merge of the run."""
         return bool(self.updates) and (self.rules.shared_init or not first)

@@ -35,7 +35,7 @@ BYTES_PER_HOLDER = 1 << 20
 
 
 class StateDownload:
-    """``updates_retained`` is the number of merges whose updates other members may still have."""
+    """``updates_retained`` is the number of shards whose updates other members may still have."""
 
     def __init__(
         self,
@@ -118,12 +118,14 @@ class StateDownload:
     def _route(self, target: MergeRecord, partition: int) -> list[MergeRecord]:
         """Return the records from the newest stored result to ``target``, or none if updates do not connect them."""
         route = [target]
+        shards = 0
         while not self._store.holds(route[-1].results[partition]):
             parent = self._chain.get(route[-1].parent)
             if parent is None or not (route[-1].updates or route[-1].results == parent.record.results):
                 return []
             update = update_of(route[-1], partition)
-            if update is not None and len(route) > self._updates_retained and not self._store.holds(update):
+            shards += self._shape.shards_in(route[-1].moved)
+            if update is not None and shards > self._updates_retained and not self._store.holds(update):
                 return []
             route.append(parent.record)
         return route[::-1]

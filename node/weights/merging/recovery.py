@@ -20,12 +20,12 @@ class RecoveryState:
 
     def __init__(self, store: BlobStore, shape: MergeShape) -> None:
         self._store = store
-        self._usual_bytes = shape.updates
+        self._shape = shape
         self.every = written_every(shape)
         self._newest = b""
         """Hash of the newest recoverable record."""
         self._since = 0
-        """Merges since the last full write."""
+        """The shards that were merged since the last full write."""
         self._pinned: Sequence[BlobRef] = ()
         self._serial = 0
 
@@ -37,9 +37,10 @@ class RecoveryState:
         if self.can_recover(record_hash):
             return
         follows = self.can_recover(record.parent) and self._has_usual_updates(record)
-        if follows and self._since + 1 < self.every and all(map(self._store.holds, record.updates)):
+        since = self._since + self._shape.shards_in(record.moved)
+        if follows and since < self.every and all(map(self._store.holds, record.updates)):
             await self._store.sync(*record.updates)
-            self._since += 1
+            self._since = since
             await self._pin([*self._pinned, *record.updates])
         else:
             await self._store.sync(*record.results)
@@ -49,7 +50,7 @@ class RecoveryState:
 
     def _has_usual_updates(self, record: MergeRecord) -> bool:
         sizes = [ref.size for ref in record.updates]
-        return bool(sizes) and sum(sizes) <= sum(self._usual_bytes[partition] for partition in record.moved)
+        return bool(sizes) and sum(sizes) <= sum(self._shape.updates[partition] for partition in record.moved)
 
     async def _pin(self, refs: Sequence[BlobRef]) -> None:
         if self.every == 1:

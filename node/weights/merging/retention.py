@@ -68,7 +68,8 @@ class ResultRetention:
         """The pin owner and the results of each retained merge, oldest first."""
         self._being_read: list[BlobRef] = []
         """Older results that stay pinned for their readers, newest first."""
-        self._pinned_updates: deque[str] = deque()
+        self._pinned_updates: deque[tuple[str, int]] = deque()
+        """The pin owner and the number of shards of each merge whose updates are retained, oldest first."""
         self._accepted: deque[tuple[int, str]] = deque()
         """The height and pin owner of each accepted record that may still be decided."""
         self._accepted_serial = 0
@@ -116,15 +117,19 @@ class ResultRetention:
         self._pinned_results.append(
             (self._pin(f"anchor/{record_hash.hex()}", record.results), record.results)
         )
-        self._pinned_updates.append(self._pin(f"updates/{record_hash.hex()}", [*record.updates, *inputs]))
+        owner = self._pin(f"updates/{record_hash.hex()}", [*record.updates, *inputs])
+        self._pinned_updates.append((owner, self._values.shape.shards_in(record.moved)))
         retained = 1 + (self._results_retained() - 1) * self._values.shape.rotation
         while len(self._pinned_results) > retained:
             await self.release_results(*self._pinned_results.popleft())
-        while len(self._pinned_updates) > UPDATES_RETAINED * self._values.shape.rotation and (
-            len(self._pinned_updates) > updates_retained(self._values.shape)
-            or not self._store.has_spare_capacity()
-        ):
-            await self.release(self._pinned_updates.popleft())
+        while sum(shards for _, shards in self._pinned_updates) > self._updates_retained():
+            await self.release(self._pinned_updates.popleft()[0])
+
+    def _updates_retained(self) -> int:
+        shape = self._values.shape
+        return (
+            updates_retained(shape) if self._store.has_spare_capacity() else UPDATES_RETAINED * shape.rotation
+        )
 
     def _pin(self, owner: str, refs: Sequence[BlobRef]) -> str:
         for ref in refs:
@@ -156,7 +161,7 @@ class ResultRetention:
     def serves_catch_up(self, interval_s: float) -> bool:
         """Return whether a peer is fetching whole results or old updates, or the last updates that follow those."""
         results = [owner for owner, _ in self._pinned_results]
-        updates = list(self._pinned_updates)
+        updates = [owner for owner, _ in self._pinned_updates]
         pause_s = max(CATCH_UP_PAUSE_S, CATCH_UP_PAUSE_SHARE * interval_s)
         replay_pause_s = max(pause_s, REPLAY_PAUSE_SHARE * interval_s)
         # A request counts only if its update was already old. The next merge may be due right after an adoption.
