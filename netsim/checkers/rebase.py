@@ -76,7 +76,8 @@ class Rebase(BaseChecker):
         own_values: list[torch.Tensor] = []
         """The node's own contribution to them, if known."""
         lost_inputs: list[list[BlobRef]] = []
-        """The inputs that came from a trainer that has died since."""
+        """The inputs that came from a trainer that has died since, and are in no checkpoint."""
+        saved_inputs: list[list[BlobRef]] = []
         offered: dict[bytes, list[Contribution]] = {}
         """The contributions to the latest round."""
         taken: MergeRecord | None = None
@@ -212,13 +213,17 @@ class Rebase(BaseChecker):
 
         def killed(_: None) -> None:
             if not trainer.has_weights:
-                lost_inputs.extend(own_inputs.values())
+                lost_inputs.extend(each for each in own_inputs.values() if each not in saved_inputs)
+
+        def checkpointed(_: object) -> None:
+            saved_inputs[:] = own_inputs.values()
 
         def restarted(*_: object, **__: object) -> None:
             nonlocal was_restarted
             was_restarted = True
 
         self.hook(host.contributions.contribute).after(contributed)
+        self.hook(trainer.checkpoint).after(checkpointed)
         self.hook(trainer.kill).after(killed)
         self.hook(host.live.replace_lost_weights).after(restarted)
         if host.shape.rules.combines_branches:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Protocol
 
@@ -14,7 +15,7 @@ from torch import Tensor
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
-from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.status import pause_text
 from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.protocol import Restore, Skip
@@ -99,7 +100,7 @@ async def _resume_after_pause(mode: WeightsMode, launcher: Launcher) -> None:
     mode.node.changed.notify()
 
 
-async def _load_unless_paused(mode: WeightsMode, launcher: Launcher) -> tuple[Link, bytes | None] | None:
+async def _load_unless_paused(mode: WeightsMode, launcher: Launcher) -> tuple[Link, Checkpoint | None] | None:
     async def give_up() -> None:
         await mode.node.pause.wait_wanted()
         loading.cancel()
@@ -111,35 +112,36 @@ async def _load_unless_paused(mode: WeightsMode, launcher: Launcher) -> tuple[Li
     return None
 
 
-async def _load(mode: WeightsMode, launcher: Launcher) -> tuple[Link, bytes | None]:
-    """Start a trainer from the checkpoint. Return its link, and the merge that its weights are based on."""
+async def _load(mode: WeightsMode, launcher: Launcher) -> tuple[Link, Checkpoint | None]:
+    """Start a trainer from the checkpoint. Return its link, and that checkpoint without its state."""
     link = await launcher.relaunch()
     mode.share_data()
     if mode.merge_host.held.lacks_initial_weights and mode.merger.head_record is None:
         mode.merge_host.held.set_initial_weights(await launcher.initial_weights())
-    based_on = await _restore_checkpoint(Checkpoints(mode.node.runtime.disk), launcher)
+    resumed = await _restore_checkpoint(Checkpoints(mode.node.runtime.disk), launcher)
     # The node's counters are in heartbeats and merge weights, so they never go back.
     await launcher.move(Skip(mode.trainer.step, mode.trainer.tokens))
-    return link, based_on
+    return link, resumed
 
 
-async def _attach(mode: WeightsMode, launcher: Launcher, link: Link, based_on: bytes | None) -> None:
+async def _attach(mode: WeightsMode, launcher: Launcher, link: Link, resumed: Checkpoint | None) -> None:
     """Give the trainer the weights that the node holds, or else those of the last merge if they are newer."""
     trainer, host = mode.trainer, mode.merge_host
     await trainer.between_steps(partial(trainer.attach, link))
-    keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
-    await host.live.replace_lost_weights(
-        based_on, launcher.begin_afresh if based_on is None else keep_checkpoint
-    )
+    if resumed is None:
+        await host.live.replace_lost_weights(None, 0, launcher.begin_afresh)
+    else:
+        keep_checkpoint = partial(trainer.between_steps, trainer.keep_trainers_weights)
+        await host.live.replace_lost_weights(resumed.based_on or b"", resumed.step, keep_checkpoint)
     await trainer.between_steps(mode.exchanges.cancel_mixes)
 
 
-async def _restore_checkpoint(checkpoints: Checkpoints, launcher: Launcher) -> bytes | None:
-    """Load the newest usable checkpoint, and return the merge that it is based on."""
+async def _restore_checkpoint(checkpoints: Checkpoints, launcher: Launcher) -> Checkpoint | None:
+    """Load the newest usable checkpoint, and return it without its state, which is larger than the model."""
     checkpoint = await checkpoints.load()
     while checkpoint is not None:
         with contextlib.suppress(CheckpointError):
             await launcher.move(Restore(), [checkpoint.state])
-            return checkpoint.based_on or b""
+            return replace(checkpoint, state=b"")
         checkpoint = await checkpoints.load(below=checkpoint.serial)
     return None

@@ -163,9 +163,12 @@ class LiveWeights:
             self.progress.rebased(self._global.head)
 
     async def replace_lost_weights(
-        self, based_on: bytes | None, use_own: Callable[[], Awaitable[None]]
+        self, based_on: bytes | None, step: int, use_own: Callable[[], Awaitable[None]]
     ) -> None:
-        """Give a new trainer the global weights, or await ``use_own`` if its own are ``based_on`` the same merge."""
+        """Give a new trainer the global weights, or await ``use_own`` if its own are ``based_on`` the same merge.
+
+        ``step`` is that of the checkpoint that it has resumed.
+        """
         async with self.lock:
             if self._trainer.has_weights:
                 return  # A merge has arrived in the meantime.
@@ -173,10 +176,11 @@ class LiveWeights:
                 await self._discard_progress()
             else:
                 await use_own()
-                self.progress.trainer_replaced(based_on or self._global.genesis)
+                self.progress.trainer_replaced(based_on or self._global.genesis, step)
 
     def checkpoint_base(self) -> bytes:
         """Return the merge that a checkpoint is based on if it is taken now. Call this on the training worker."""
         based_on = self.progress.based_on
+        self.progress.checkpointed(self._trainer.step)
         self.resumption.capture(based_on)
         return based_on

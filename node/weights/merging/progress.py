@@ -12,6 +12,7 @@ was made. They stay unmerged until a merge that includes them is adopted, so a f
 
 from __future__ import annotations
 
+import math
 from collections import Counter
 from collections.abc import Callable, Collection, Mapping, Sequence
 from dataclasses import dataclass, field, replace
@@ -83,6 +84,8 @@ class UnmergedProgress:
         """Pending contributions that the live weights no longer contain, so that a rebase must not subtract them.
         If their tokens count as discarded for now, the value is the reason.
         """
+        self._checkpointed: dict[PendingContribution, int] = {}
+        """The step of the first checkpoint that contains each pending contribution."""
 
     def _shards_in(self, moved: Collection[int]) -> list[ShardProgress]:
         return [shard for shard in self.shards if shard.partitions[0] in moved]
@@ -177,7 +180,10 @@ class UnmergedProgress:
         self._pending[parent] = pending
 
     def sent(self, parent: bytes, moved: Sequence[int]) -> None:
-        self._sent.setdefault(parent, set()).add(tuple(moved))
+        forms = self._sent.setdefault(parent, set())
+        if tuple(moved) not in forms:
+            forms.add(tuple(moved))
+            self._checkpointed.clear()  # Further shards may have been encoded from later weights.
 
     def live_offers(self, parent: bytes) -> list[tuple[Included, int]]:
         """Return each form in which the live weights were sent to a round, and its weight."""
@@ -263,6 +269,7 @@ class UnmergedProgress:
     def rounds_ended(self) -> None:
         self._pending.clear()
         self._sent.clear()
+        self._checkpointed.clear()
         self._orphaned = {}
 
     def branch_dropped(self, tokens: int) -> None:
@@ -283,8 +290,15 @@ class UnmergedProgress:
         total = sum(shard.settled for shard in shards) + weight * len(self.shards)
         self.merged_before_restart(moved, total // len(shards))
 
-    def trainer_replaced(self, based_on: bytes) -> None:
-        """Note that a new trainer has resumed a checkpoint, which may predate the pending contributions."""
+    def checkpointed(self, step: int) -> None:
+        """Note that the live weights are being saved, and with them what was sent of the pending contribution."""
+        if self.live_offers(self.based_on):
+            self._checkpointed.setdefault(self._pending[self.based_on], step)
+
+    def trainer_replaced(self, based_on: bytes, step: int) -> None:
+        """Note that a new trainer has resumed the checkpoint of ``step``, which may predate pending contributions."""
         self.based_on = based_on
         self._set_aside = None
-        self._orphaned = {each: self._orphaned.get(each) for each in self._pending.values()}
+        for pending in self._pending.values():
+            if step < self._checkpointed.get(pending, math.inf):
+                self._orphaned.setdefault(pending, None)

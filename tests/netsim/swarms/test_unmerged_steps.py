@@ -163,3 +163,25 @@ def test_steps_survive_a_restart_during_the_download_of_a_combination():
         assert swarm.steps_in(trainer_of(node).observe(), 2) == swarm.taken(2)
 
     simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")
+
+
+def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribution(simulate):
+    async def script(world, missing):
+        mode = world.machines[0].node.mode
+        may_adopt = trio.Event()
+
+        async def adopt_later(original, *args, **kwargs):
+            await may_adopt.wait()
+            await original(*args, **kwargs)
+
+        override(mode.merge_host.adopt, adopt_later)
+        assert len((await world.machines[1].node.mode.merges.wait_reported(2)).contributors) == 2
+        await mode.checkpointer.take()
+        world.kill_trainer(0, restart_s=1)
+        await trio.sleep(6)
+        lost_with_trainer = missing()
+        may_adopt.set()
+        await mode.merges.wait_reported(2)
+        assert missing() == lost_with_trainer <= 1
+
+    simulate(script)

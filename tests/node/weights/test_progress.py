@@ -75,7 +75,7 @@ class Member:
             self.move(shard, self.tokens(shard, "unmerged"), reason)
 
     def replace_trainer(self):
-        self.progress.trainer_replaced(self.head)
+        self.progress.trainer_replaced(self.head, step=0)
         assert self.progress.if_live(self.progress.pending.get(self.head)) is None
 
     def merge(self):
