@@ -42,6 +42,8 @@ from gossamer.gossip.merge.transfer.stragglers import TooLate, run_transfers
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
+INPUTS_AT_ONCE = 8
+"""One contributor's inputs take at most half of the default ``fetches_max``, so a silent one cannot block the others."""
 READERS_DIVIDED_MIN = 8
 UPDATE_RETRIES_S = (0.5, 1.5)
 """The pauses before an update is requested again."""
@@ -373,13 +375,17 @@ class AllReduce:
         others = {PeerId(each.peer): each for each in contributors if each.peer != self._local}
         indices, size = list(map(contributors[0].moved.index, partitions)), input_bytes(contributors)
 
-        async def fetch_input(contribution: SignedContribution, index: int) -> None:
-            pushed = self._push is not None and self._push.expects_input(parent, contribution, index)
+        async def fetch_in_turn(contribution: SignedContribution, lane: int) -> None:
             first, *fallback = _input_sources(contribution)
-            await self._sources.fetch(contribution.inputs[index], [first], timeout_s, fallback, pushed=pushed)
+            for index in indices[lane::INPUTS_AT_ONCE]:
+                pushed = self._push is not None and self._push.expects_input(parent, contribution, index)
+                await self._sources.fetch(
+                    contribution.inputs[index], [first], timeout_s, fallback, pushed=pushed
+                )
 
         async def fetch_all(peer: PeerId) -> None:
-            for error in (await run_transfers(indices, partial(fetch_input, others[peer]))).values():
+            lanes = range(min(len(indices), INPUTS_AT_ONCE))
+            for error in (await run_transfers(lanes, partial(fetch_in_turn, others[peer]))).values():
                 raise error
 
         def grace_s(peer: PeerId, taken_s: float) -> float:
