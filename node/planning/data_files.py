@@ -163,10 +163,9 @@ def _inspect_sample(source: Literal["text", "jsonl"], location: DataLocation, na
 
 
 def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
-    """Return the ``data.source`` that suits most bytes at ``location``, ignoring media and markup. Raises DataError."""
-    from gossamer.training.data.files.encodings import begins_like_text
-    from gossamer.training.data.files.markup import markup_files
+    """Return the ``data.source`` that suits the files at ``location`` under its rules. Raises DataError."""
     from gossamer.training.data.files.text_files import find_files
+    from gossamer.training.data.loading.reading_plan import suitable_source
     from gossamer.training.data.parsing.structured_files import format_of
     from gossamer.training.data.read_report import ReadReport
 
@@ -174,14 +173,7 @@ def detect_source(location: DataLocation) -> Literal["text", "jsonl"]:
         return "jsonl" if format_of(location.remote.files[0].name) else "text"
     assert location.path is not None
     files = find_files(location.path, None, ReadReport())
-    structured_bytes = sum(file.size for file in files if format_of(file.name))
-    markup, text_bytes = set(markup_files(files)), 0
-    for file in files:
-        if text_bytes >= structured_bytes:
-            break
-        if not format_of(file.name) and file not in markup and begins_like_text(file.path, file.size):
-            text_bytes += file.size
-    return "jsonl" if structured_bytes > text_bytes else "text"
+    return suitable_source(location.path, files, location.columns, location.rules)
 
 
 def is_labelled_file(path: Path) -> bool:

@@ -18,7 +18,7 @@ from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.text_files import DataFile, unreadable
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.loading.user_data import UserData
-from gossamer.training.data.parsing.structured_files import StructuredFiles, format_of
+from gossamer.training.data.parsing.structured_files import StructuredFiles, file_format
 from gossamer.training.data.read_report import ReadReport
 from gossamer.training.data.shards.documents import is_sharded
 from gossamer.training.data.shards.sources import TEXT, usable_files
@@ -60,7 +60,7 @@ def select_files(source: Literal["text", "jsonl"], location: DataLocation) -> li
     next(data.documents(ReadReport()))  # If there is no training data, this says why.
     return [
         SelectedFile(
-            file, split, cast(Format, format_of(file.name)) if isinstance(reader, StructuredFiles) else ".txt"
+            file, split, cast(Format, file_format(file)) if isinstance(reader, StructuredFiles) else ".txt"
         )
         for split, reader in data.readers()
         for file in reader.used_files()

@@ -12,6 +12,10 @@ from numpy.typing import NDArray
 
 from gossamer.common.errors import GossamerError
 
+DECODE_TOKENS = (
+    "token ids cannot be read: pass the original text, or decode them with the tokenizer that wrote them"
+)
+
 
 class DataError(GossamerError):
     """The training data are missing, unreadable or do not match the run spec."""
@@ -128,6 +132,8 @@ class TokenizedDocument(NamedTuple):
     """True if the document is in the format of the chat template."""
     is_converted: bool = False
     """True if it was a prompt and a completion, which became turns."""
+    start_tokens: int = 0
+    """In a plain text, the number of tokens that the tokenizer has put before it."""
 
     @property
     def sequences(self) -> tuple[TokenizedDocument, ...]:

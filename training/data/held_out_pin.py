@@ -118,6 +118,7 @@ def _split_sample(data: ShardedData) -> HeldOutPin:
         keep_repeats=data.has_records,
         size=size._replace(share=min(SAMPLE_SHARE_MAX, size.share * scale)),
         separates=True,
+        rules=data.location.rules,
     )
     is_held = split.evaluated(size.bytes_max or 0) if validation else split.held_out
     held = [passage for number, passage in split.passages(train + validation) if is_held[number]]

@@ -34,6 +34,11 @@ class SkipReason(Enum):
         "file of markup or unrecognized records: add .txt to its name to learn it as it is",
         "files of markup or unrecognized records: add .txt to their names to learn them as they are",
     )
+    COMPANION = (
+        "file that only describes or prepares the data",
+        "files that only describe or prepare the data",
+    )
+    PACKED_COPY = "compressed copy of another file", "compressed copies of other files"
     UNREADABLE = "file that cannot be opened", "files that cannot be opened"
     DAMAGED = "damaged file", "damaged files"
     LONG_WINDOW = (

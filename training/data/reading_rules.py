@@ -25,15 +25,31 @@ class ReadingRules:
     """A file that seems to be in an unsupported code page is skipped."""
     skips_all_media: bool = True
     """A conversation with an image or a sound is skipped even if its text has no placeholder for it."""
+    recognizes_corpora: bool = True
+    """Formats are recognized by content, xz and bzip2 are read, and more names select a split."""
+    splits_at_separators: bool = True
+    compares_unpunctuated_text: bool = True
+    """Overlap is also found in text that has neither periods nor line breaks."""
+    repeats_start_tokens: bool = True
+    """Every sequence of a long text begins with the tokenizer's start tokens."""
 
     def announces(self, change: str) -> bool:
         corrections = self.announced_corrections
         return corrections is None or any(correction.value == change for correction in corrections)
 
 
-CURRENT_RULES = ReadingRules(version=3, announced_corrections=())
-"""For runs with a recipe."""
-SECOND_RULES = ReadingRules(
+CURRENT_RULES = ReadingRules(version=4, announced_corrections=())
+THIRD_RULES = replace(
+    CURRENT_RULES,
+    version=3,
+    recognizes_corpora=False,
+    splits_at_separators=False,
+    compares_unpunctuated_text=False,
+    repeats_start_tokens=False,
+)
+"""For recipes 2 to 4."""
+SECOND_RULES = replace(
+    THIRD_RULES,
     version=2,
     announced_corrections=LATER_CORRECTIONS,
     joins_instructions=False,
@@ -50,4 +66,4 @@ FIRST_RULES = replace(
     finds_records_in_text=False,
     keeps_repeated_records=False,
 )
-RULES_BY_VERSION = {rules.version: rules for rules in (FIRST_RULES, SECOND_RULES, CURRENT_RULES)}
+RULES_BY_VERSION = {rules.version: rules for rules in (FIRST_RULES, SECOND_RULES, THIRD_RULES, CURRENT_RULES)}

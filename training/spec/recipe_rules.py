@@ -29,6 +29,8 @@ class RecipeRules:
     has_model_sizes: bool = True
     draws_portably: bool = True
     """The random weights of such a model are the same on all CPUs."""
+    derives_special_ids: bool = True
+    """Such a model is trained with the special ids of its tokenizer, and without a padding row."""
     scales_rate_with_depth: bool = True
     """The learning rate of adapters depends on the number of layers."""
     scales_rate_from_small_steps: bool = True
@@ -47,6 +49,8 @@ class RecipeRules:
     """Streamed data begins with a small sample, is read window by window, and has its JSON arrays divided."""
     has_unified_reader: bool = True
     """Whole and sharded data share their refusals and their held-out rule, which keeps overlapping records together."""
+    reads_published_corpora: bool = True
+    """Data is read by the fourth version of the reading rules."""
     extends_epochs: bool = True
     """A swarm may read more of its shared data than one machine would."""
     ends_by_merged_work: bool = True
@@ -104,6 +108,8 @@ _FOURTH = replace(
     _FIFTH,
     has_model_sizes=False,
     draws_portably=False,
+    derives_special_ids=False,
+    reads_published_corpora=False,
     ends_by_merged_work=False,
     decides_forks_by_heads=False,
     credits_all_steps=False,

@@ -52,7 +52,9 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
     recipe 2 or later, `held_out_bytes` limits it. With 0, everything is trained on.
     """
     split_recipe: RecipeNumber | UnsetType = UNSET
-    """The recipe whose rule selects the held-out records. `train continue` sets it to keep those of an older run."""
+    """The recipe whose rules divide the data into texts and select the held-out ones. `train continue` sets it to keep
+    those of an older run.
+    """
     shared: SharedDataSpec | UnsetType = UNSET
     """With this section, all members download the same data. Without it, each member passes its own with `--data`,
     and that never leaves its machine.
@@ -248,8 +250,8 @@ class TrainSpec(Section, frozen=True):
     continues: Annotated[tuple[RunId, ...], Meta(min_length=1, max_length=CONTINUED_RUNS_MAX)] | UnsetType = (
         UNSET
     )
-    """The ids of the unfinished runs whose data order and reading positions this run takes over, oldest first.
-    `gossamer train continue --remaining` fills it in.
+    """The ids of the runs whose data order and reading positions this run takes over, oldest first.
+    `gossamer train continue` fills it in.
     """
 
     def reading_key(self, run: bytes) -> bytes:

@@ -60,6 +60,8 @@ class TokenStats(msgspec.Struct, frozen=True):
     long_records: LongRecords | None = None
     """None if the records were not fitted into a context."""
     overlap: Overlap = NO_OVERLAP
+    repeats_start_tokens: bool = False
+    """If true, texts may be cut only at multiples of the context."""
 
 
 class _Metadata(msgspec.Struct, frozen=True):

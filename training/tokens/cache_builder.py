@@ -25,6 +25,7 @@ from gossamer.training.data.documents import (
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.record_tally import BROKEN_SHARE
 from gossamer.training.data.read_report import ReadProgress, ReadReport, SkipReason
+from gossamer.training.data.reading_rules import FIRST_RULES, ReadingRules
 from gossamer.training.data.splits.held_out import HELD_OUT_SHARE, Passage, Split
 from gossamer.training.data.splits.overlap import NO_OVERLAP
 from gossamer.training.models.templates.chat_templates import UnlearnableDocument
@@ -35,6 +36,7 @@ from gossamer.training.tokens.long_records import (
     fit_record,
     nothing_fits,
     remedy,
+    with_repeated_start,
 )
 
 DOCUMENTS_AT_ONCE = 1024
@@ -74,7 +76,8 @@ def write_tokens(
                 f"only {held_out_bytes:,} bytes of the validation data are evaluated (data.held_out_bytes)"
             )
     context = user_data.location.context if user_data else None
-    tolerant = TolerantEncoder(encoder, report, count // BROKEN_SHARE, context)
+    rules = user_data.location.rules if user_data else FIRST_RULES
+    tolerant = TolerantEncoder(encoder, report, count // BROKEN_SHARE, context, rules)
     writer = TokenWriter(folder, encoder.vocabulary)
     held_out: list[Part] = []
     keys = _write_train(parts, held_out, tolerant, writer, ReadProgress("making tokens", size))
@@ -114,6 +117,7 @@ def write_tokens(
         completions=completions,
         long_records=tolerant.long_records if context else None,
         overlap=overlap,
+        repeats_start_tokens=tolerant.repeats_start_tokens,
     )
     writer.close(np.concatenate([np.argsort(keys, kind="stable"), len(keys) + np.arange(held_count)]), stats)
 
@@ -121,10 +125,14 @@ def write_tokens(
 class TolerantEncoder:
     """Skips and counts the documents that cannot be trained on. Raises DataError if the template rejects too many."""
 
-    def __init__(self, encoder: Encoder, report: ReadReport, refused_max: int, context: int | None) -> None:
+    def __init__(
+        self, encoder: Encoder, report: ReadReport, refused_max: int, context: int | None, rules: ReadingRules
+    ) -> None:
+        self._rules = rules
         self._encoder = encoder
         self._report = report
         self._context = context
+        self.repeats_start_tokens = False
         self.long_records = LongRecords()
         self._refused_max = refused_max
         self.refusal: RefusedDocument | None = None
@@ -139,6 +147,9 @@ class TolerantEncoder:
             if isinstance(result, RefusedDocument):
                 self._skip(result)
                 continue
+            if self._rules.repeats_start_tokens and result.start_tokens:
+                self.repeats_start_tokens = True
+                result = with_repeated_start(result, self._context)
             fitted = fit_record(part.document, result, self._encoder, self._context)
             if not isinstance(part.document, Text):
                 self.long_records.add(result, fitted)

@@ -250,7 +250,11 @@ class TokenData:
         if part is not None:
             records = self._files.stats.long_records
             starts, lengths = _share(
-                starts, lengths, *part, whole=min(records.longest, context) if records else 0
+                starts,
+                lengths,
+                *part,
+                whole=min(records.longest, context) if records else 0,
+                multiple=context if self._files.stats.repeats_start_tokens else 1,
             )
         return self._batches(starts, lengths, context=context, batch=batch, seed=seed)
 
@@ -377,12 +381,15 @@ def _announce_correction(report: ReadReport, old: TokenStats, new: TokenStats) -
     )
 
 
-def _share(starts: Integers, lengths: Integers, k: int, n: int, *, whole: int) -> tuple[Integers, Integers]:
+def _share(
+    starts: Integers, lengths: Integers, k: int, n: int, *, whole: int, multiple: int
+) -> tuple[Integers, Integers]:
     """Return the k-th of n shares with about equal token counts.
 
-    A document is cut only if it exceeds both a quarter share and ``whole`` tokens.
+    A document is cut only if it exceeds both a quarter share and ``whole`` tokens, and only at a ``multiple``.
     """
-    starts, lengths = cut(starts, lengths, max(1, whole, int(lengths.sum()) // (4 * n)))
+    size = max(1, whole, int(lengths.sum()) // (4 * n))
+    starts, lengths = cut(starts, lengths, size + -size % multiple)
     middles = np.cumsum(lengths) - lengths / 2
     inside = slice(*np.searchsorted(middles, [lengths.sum() * (k - 1) / n, lengths.sum() * k / n]))
     return starts[inside], lengths[inside]

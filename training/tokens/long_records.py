@@ -2,7 +2,7 @@
 
 A long conversation is split into shorter ones, each of which goes through the chat template by itself. Each begins
 with a question, keeps the tools and the system messages before it, and ends with an answer. An answer that does not
-fit together with those is left out. Plain text is not handled here, because it can be cut anywhere.
+fit together with those is left out. Plain text can be cut anywhere, and only needs its start tokens again.
 """
 
 from __future__ import annotations
@@ -14,6 +14,7 @@ from functools import partial
 from typing import NamedTuple
 
 import msgspec
+import numpy as np
 
 from gossamer.common.formatting import pluralize
 from gossamer.training.data.documents import (
@@ -90,6 +91,19 @@ def fit_record(document: Document, whole: TokenizedDocument, encoder: Encoder, c
     if not isinstance(document, Conversation):
         return Fitted(())
     return _Splitter(document, encoder, context).split()
+
+
+def with_repeated_start(text: TokenizedDocument, context: int | None) -> TokenizedDocument:
+    """Repeat a text's start tokens at every multiple of ``context``, so that each sequence begins as a prompt does."""
+    count = text.start_tokens
+    if context is None or not 0 < count < context < len(text.tokens):
+        return text
+    cuts = np.arange(context, len(text.tokens), context - count)
+    places = np.repeat(cuts, count)
+    return text._replace(
+        tokens=np.insert(text.tokens, places, np.tile(text.tokens[:count], len(cuts))),
+        loss_mask=np.insert(text.loss_mask, places, False),
+    )
 
 
 class _Splitter:

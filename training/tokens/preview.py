@@ -27,7 +27,7 @@ from gossamer.training.data.shards.layout import SAMPLE_SHARDS
 from gossamer.training.data.shards.sample import DataSample, open_outside_run
 from gossamer.training.data.splits.held_out import passages_of
 from gossamer.training.tokens.dataset import TokenData, truncated_tokens
-from gossamer.training.tokens.long_records import fit_record
+from gossamer.training.tokens.long_records import fit_record, with_repeated_start
 from gossamer.training.tokens.shards.byte_encoder import ByteEncoder
 from gossamer.training.tokens.shards.tokenizer import ShardTokenizer
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -110,6 +110,8 @@ def examples(
         if isinstance(result, RefusedDocument):
             results.append(Example(number, [], skipped=result.what))
             continue
+        if location.rules.repeats_start_tokens:
+            result = with_repeated_start(result, location.context)
         fitted = fit_record(documents[number - first], result, encoder, location.context)
         sequences = [shown for part in fitted.sequences for shown in _sequences(part, context, decode)]
         skipped = (

@@ -130,7 +130,8 @@ class ModelEncoder:
                 results.append(item)
             else:
                 is_chat = isinstance(item, Completion) and self._is_formatted(item.prompt)
-                results.append(next(encoded)._replace(is_chat=is_chat))
+                start_tokens = len(self._begin) if isinstance(item, Text) else 0
+                results.append(next(encoded)._replace(is_chat=is_chat, start_tokens=start_tokens))
         return results
 
     def style_of(self, documents: Iterable[list[int]]) -> PromptStyle | None:

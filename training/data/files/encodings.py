@@ -11,12 +11,14 @@ import gzip
 import io
 import re
 import zlib
+from contextlib import suppress
 from pathlib import Path
 from typing import BinaryIO, NamedTuple, TextIO, cast
 
 from gossamer.common.user_text import detect_encoding
+from gossamer.training.data.documents import DataError
 from gossamer.training.data.files.code_pages import sample_word, suspected_code_page
-from gossamer.training.data.read_report import ReadProgress, SkipReason
+from gossamer.training.data.read_report import ReadProgress, SkipReason, printable_name
 
 BLOCK = 1 << 20
 HEAD_BYTES = 4096
@@ -27,7 +29,12 @@ UNPACKED_BYTES_FREE = 64 << 20
 
 READ_ERRORS = (OSError, EOFError, zlib.error, ValueError)
 
-COMPRESSION_MAGIC = (b"\x1f\x8b\x08", b"\x28\xb5\x2f\xfd")
+_GZIP_MAGIC = b"\x1f\x8b\x08"
+_ZSTD_MAGIC = b"\x28\xb5\x2f\xfd"
+_XZ_MAGIC = b"\xfd7zXZ\x00"
+_BZIP2_MAGIC = tuple(b"BZh%d1AY&SY" % level for level in range(1, 10))
+"""It includes the marker of the first block, because a text could begin with the three letters."""
+COMPRESSION_MAGIC = (_GZIP_MAGIC, _ZSTD_MAGIC, _XZ_MAGIC, *_BZIP2_MAGIC)
 _DOCUMENT_MAGIC = (b"%PDF-", b"{\\rtf")
 """Magic numbers of document formats that could be mistaken for plain text."""
 _CONTROLS = bytes(set(range(32)) - set(b"\t\n\r\f\v\b\x1a\x1b")) + b"\x7f"
@@ -147,19 +154,69 @@ class _CharacterCounts(NamedTuple):
 
 
 def open_decompressed(path: Path, size: int) -> BinaryIO:
-    """Open the first ``size`` bytes of a possibly growing file, or the whole content of a gzip or zstd file."""
+    """Open the first ``size`` bytes of a possibly growing file, or the whole content of a compressed one."""
     file = path.open("rb")
-    head = file.peek(4)[:4]
+    head = file.peek()
     if not head.startswith(COMPRESSION_MAGIC):
         return _buffered(_Truncated(file, size))
     file.close()
-    if head.startswith(b"\x1f"):
-        compressed: BinaryIO = cast(BinaryIO, gzip.open(path))  # noqa: SIM115 - the caller closes it
-    else:
-        import pyarrow  # Imported lazily because it is large.
+    return _buffered(_Bounded(_decompressor(path, head), max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
 
-        compressed = pyarrow.input_stream(str(path), compression="zstd")
-    return _buffered(_Bounded(compressed, max(UNPACKED_BYTES_FREE, UNPACKED_TIMES_MAX * size)))
+
+def _decompressor(path: Path, head: bytes) -> BinaryIO:
+    if head.startswith(_GZIP_MAGIC):
+        return cast(BinaryIO, gzip.open(path))
+    if head.startswith(_XZ_MAGIC):
+        return _open_xz(path)
+    import pyarrow  # Imported lazily because it is large.
+
+    compression = "zstd" if head.startswith(_ZSTD_MAGIC) else "bz2"
+    return cast(BinaryIO, pyarrow.input_stream(str(path), compression=compression))
+
+
+def _open_xz(path: Path) -> BinaryIO:
+    """Python is often built without lzma, so neither that module nor its error type may be needed elsewhere."""
+    try:
+        import lzma
+    except ImportError as error:
+        raise DataError(
+            f"cannot read {printable_name(path)}",
+            why="this Python was built without the module lzma",
+            fix="unpack the file: xz -d FILE",
+        ) from error
+
+    class XzFile(lzma.LZMAFile):
+        def read(self, size: int | None = -1) -> bytes:
+            try:
+                return super().read(-1 if size is None else size)
+            except lzma.LZMAError as error:
+                raise ValueError(str(error)) from error
+
+    return cast(BinaryIO, XzFile(path))
+
+
+def is_compressed(path: Path) -> bool:
+    return _raw_head(path).startswith(COMPRESSION_MAGIC)
+
+
+def is_xz_or_bzip2(path: Path) -> bool:
+    return _raw_head(path).startswith((_XZ_MAGIC, *_BZIP2_MAGIC))
+
+
+def content_head(path: Path) -> bytes:
+    """Return the first bytes of a regular file after decompression, or none if it is unreadable."""
+    head = _raw_head(path)
+    if not head.startswith(COMPRESSION_MAGIC):
+        return head
+    with suppress(*READ_ERRORS), _decompressor(path, head) as stream:
+        return stream.read(HEAD_BYTES)
+    return b""
+
+
+def _raw_head(path: Path) -> bytes:
+    with suppress(OSError), path.open("rb", buffering=0) as stream:
+        return stream.read(HEAD_BYTES)
+    return b""
 
 
 def _buffered(stream: _Truncated) -> BinaryIO:

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import copy
 import os
+import re
 import stat
 from abc import ABC, abstractmethod
 from collections.abc import Iterator
@@ -11,8 +12,9 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import NamedTuple, TextIO
 
-from gossamer.training.data.documents import DataError, Document, Text
-from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, open_text, sniff_file
+from gossamer.training.data.documents import DECODE_TOKENS, DataError, Document, Text
+from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, is_xz_or_bzip2, open_text, sniff_file
+from gossamer.training.data.files.separators import separated
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
 from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
@@ -32,6 +34,9 @@ IN_HOME = NODE_FILES | {
 }
 """What a node creates in its home. Other files there may be the user's data, as in a container with one volume."""
 
+_COMPRESSION_SUFFIX = re.compile(r"\.(gz|zstd?|xz|bz2)$", re.IGNORECASE)
+TOKEN_SUFFIXES = (".bin", ".npy", ".ds")
+"""Tokenized corpora, as nanoGPT, Megatron, OLMo and datatrove write them."""
 FORMAT_ADVICE = (
     ((".xlsx", ".xls", ".ods"), "save the sheet as CSV in UTF-8, and pass that file"),
     (
@@ -43,7 +48,12 @@ FORMAT_ADVICE = (
         (".doc", ".pages", ".pptx", ".mobi", ".azw3"),
         "save the document as plain text in UTF-8, and pass that file",
     ),
-    ((".zip", ".tar.gz", ".tgz", ".tar", ".7z"), "unpack it, and pass the folder"),
+    (
+        (".zip", ".tar.gz", ".tgz", ".tar.xz", ".tar.bz2", ".tar.zst", ".tar", ".7z", ".rar"),
+        "unpack it, and pass the folder",
+    ),
+    ((".xz", ".bz2", ".lz4", ".lzma", ".lz", ".br"), "decompress it, and pass the result"),
+    (TOKEN_SUFFIXES, DECODE_TOKENS),
     ((".npz",), "pass the file of labelled examples directly: --data FOLDER/FILE.npz"),
 )
 
@@ -55,6 +65,12 @@ class DataFile(NamedTuple):
     name: str
     size: int
     changed_ns: int
+    detected_format: str | None = None
+    """The format of its records, if the name does not end in it."""
+
+
+def uncompressed_name(name: str) -> str:
+    return _COMPRESSION_SUFFIX.sub("", name)
 
 
 def find_files(root: Path, exclude: Path | None, report: ReadReport) -> list[DataFile]:
@@ -164,6 +180,9 @@ class TextFile:
         if file.size <= 0:
             report.skip(SkipReason.EMPTY if file.size == 0 else SkipReason.NO_TEXT, file.name)
             return None
+        if not rules.recognizes_corpora and is_xz_or_bzip2(file.path):
+            report.skip(SkipReason.NO_TEXT, file.name)
+            return None
         try:
             detected = sniff_file(file.path, file.size)
         except READ_ERRORS as error:
@@ -235,14 +254,16 @@ class TextFiles(FileSource):
         for file in self.files:
             if (text := self._detect(file, report)) is None:
                 continue
-            report.files += 1
-            report.documents += 1
             try:
-                yield from text.documents()
+                yield from _counted(self._texts(text, report), file, report)
             except READ_ERRORS as error:
                 raise unreadable(file.path, error) from error
         if required and report.files == files_before:
             raise self.why_empty(report)
+
+    def _texts(self, file: TextFile, report: ReadReport) -> Iterator[Text]:
+        for section in file.documents():
+            yield from separated(section, report) if self._rules.splits_at_separators else [section]
 
     def why_empty(self, report: ReadReport) -> DataError:
         return DataError(
@@ -252,6 +273,17 @@ class TextFiles(FileSource):
             else "it is empty, or has only hidden files and the node's own files",
             fix=self._format_advice() or "put text files there, or pass another file or folder",
         )
+
+
+def _counted(texts: Iterator[Text], file: DataFile, report: ReadReport) -> Iterator[Text]:
+    previous = None
+    for text in texts:
+        report.files += previous is None
+        report.documents += previous is None or previous.ends
+        previous = text
+        yield text
+    if previous is None:
+        report.skip(SkipReason.EMPTY, file.name)
 
 
 def line_end(text: str, start: int, end: int) -> int:

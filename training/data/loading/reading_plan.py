@@ -3,14 +3,18 @@
 from __future__ import annotations
 
 from functools import cache
+from itertools import accumulate
 from pathlib import Path
 from typing import Literal, NamedTuple, TypeAlias
 
+from gossamer.training.data.files.encodings import begins_like_text
 from gossamer.training.data.files.markup import markup_files
 from gossamer.training.data.files.text_files import DataFile, TextFiles
+from gossamer.training.data.loading.corpus_files import companions, is_prose, packed_copies, with_formats
 from gossamer.training.data.parsing.chat_exports import WHATSAPP_NOTE, is_whatsapp_export
 from gossamer.training.data.parsing.columns import Columns
-from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, format_of
+from gossamer.training.data.parsing.structured_files import TEXT_FORMATS, StructuredFiles, file_format
+from gossamer.training.data.read_report import SkipReason
 from gossamer.training.data.reading_rules import ReadingRules
 from gossamer.training.data.splits.named_splits import NamedSplits, find_splits, without_saved_metadata
 
@@ -31,6 +35,8 @@ class ReadingPlan(NamedTuple):
     markup: list[DataFile]
     """The files of a text run that are neither prose nor records."""
     skips_markup: bool
+    left_out: dict[DataFile, SkipReason]
+    """The files that come with a corpus, but are not part of it."""
 
 
 def plan_reading(
@@ -43,7 +49,7 @@ def plan_reading(
 
     @cache
     def holds_records(file: DataFile) -> bool:
-        return format_of(file.name) is not None if source == "jsonl" else records([]).holds_records(file)
+        return file_format(file) is not None if source == "jsonl" else records([]).holds_records(file)
 
     def readers(files: list[DataFile]) -> list[Reader]:
         if source == "jsonl":
@@ -57,17 +63,26 @@ def plan_reading(
             TextFiles(root, [file for file in files if not holds_records(file)], rules),
         ]
 
-    splits = find_splits(without_saved_metadata(files), holds_records)
-    markup = [file for file in markup_files(splits.train) if source == "text" and not holds_records(file)]
+    files = without_saved_metadata(files)
+    left_out: dict[DataFile, SkipReason] = {}
+    if rules.recognizes_corpora:
+        files = list(with_formats(files, records([])))
+        left_out = packed_copies(files) | (companions(files, holds_records) if source == "text" else {})
+    splits = find_splits([file for file in files if file not in left_out], holds_records, rules)
+    markup = [
+        file for file in markup_files(splits.train, rules) if source == "text" and not holds_records(file)
+    ]
     skips_markup = rules.skips_markup and root.is_dir()  # A file that the user names is meant.
     skipped = set(markup if skips_markup else ())
     notes = [("held out", file.name) for file in splits.validation]
-    if source == "text":
+    if source == "jsonl":
+        notes += [("read as records", file.name) for file in splits.train if file.detected_format]
+    else:
         found = [file for file in splits.train if holds_records(file)]
         if rules.finds_records_in_text:
             notes += [("read as records", file.name) for file in found]
         else:
-            notes += [(RAW_RECORDS, file.name) for file in found if format_of(file.name) in TEXT_FORMATS]
+            notes += [(RAW_RECORDS, file.name) for file in found if file_format(file) in TEXT_FORMATS]
         texts = [
             file for file in splits.train if file.name.lower().endswith(".txt") and not holds_records(file)
         ]
@@ -80,4 +95,25 @@ def plan_reading(
                 notes.append((WHATSAPP_NOTE, file.name))
         if columns and not (found and rules.finds_records_in_text):
             notes.append(("the column mapping is not used, because the data is read as plain text", ""))
-    return ReadingPlan(splits, readers(splits.train), readers(splits.validation), notes, markup, skips_markup)
+    return ReadingPlan(
+        splits, readers(splits.train), readers(splits.validation), notes, markup, skips_markup, left_out
+    )
+
+
+def suitable_source(
+    root: Path, files: list[DataFile], columns: Columns, rules: ReadingRules
+) -> Literal["text", "jsonl"]:
+    """Return the ``data.source`` that suits most bytes, ignoring media and markup."""
+    reader = StructuredFiles(root, [], columns, rules)
+    if rules.recognizes_corpora:
+        files = list(with_formats(files, reader))
+    if not (structured := [file for file in files if file_format(file)]):
+        return "text"
+    markup = set(markup_files(files, rules))
+    others = [file for file in files if not file_format(file) and file not in markup]
+    largest = max(structured, key=lambda file: file.size)
+    if rules.recognizes_corpora and any(map(is_prose, others)) and reader.holds_texts(largest):
+        return "text"  # Only that source reads both kinds of files.
+    structured_bytes = sum(file.size for file in structured)
+    sizes = (file.size for file in others if begins_like_text(file.path, file.size))
+    return "text" if any(size >= structured_bytes for size in accumulate(sizes, initial=0)) else "jsonl"

@@ -77,6 +77,7 @@ class UserData:
             size=self.location.held_out,
             pinned=self.location.held_keys,
             separates=self.location.has_unified_reader,
+            rules=self.location.rules,
         )
         split.report_unused(report)
         return split
@@ -105,6 +106,8 @@ class UserData:
                 report.skip(SkipReason.MARKUP, file.name)
             else:
                 report.note("markup or unrecognized records learned as plain text", file.name)
+        for file, reason in plan.left_out.items():
+            report.skip(reason, file.name)
         for file in plan.splits.test:
             report.skip(SkipReason.TEST_SPLIT, file.name)
         if any(format_of(file.name) != ".arrow" for file in plan.splits.validation + plan.splits.test):

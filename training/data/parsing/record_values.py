@@ -7,11 +7,12 @@ import json
 import math
 import re
 import warnings
-from collections.abc import Collection
+from collections.abc import Collection, Iterable
 from dataclasses import dataclass, field
 from itertools import islice
 
 from gossamer.common.errors import Fix
+from gossamer.training.data.documents import DECODE_TOKENS
 from gossamer.training.data.parsing.columns import EXAMPLE, normal_name
 from gossamer.training.data.read_report import Correction, SkipReason, printable_name
 
@@ -122,3 +123,8 @@ def describe_type(value: object) -> str:
         str: "text",
     }
     return kinds.get(type(value), type(value).__name__)
+
+
+def advice_for_unknown(keys: Iterable[str]) -> Fix:
+    """Return what to do about records with these ``keys``, which are in no known format."""
+    return NAME_COLUMNS if {"input_ids", "token_ids"}.isdisjoint(keys) else DECODE_TOKENS

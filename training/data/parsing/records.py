@@ -21,9 +21,9 @@ from gossamer.training.data.parsing.columns import IGNORE, Columns, normal_name
 from gossamer.training.data.parsing.messages import is_message, is_message_list, parse_messages
 from gossamer.training.data.parsing.record_formats import NAMES, Format, Layout, layout_of
 from gossamer.training.data.parsing.record_values import (
-    NAME_COLUMNS,
     Findings,
     UnusableExample,
+    advice_for_unknown,
     decoded,
     describe_keys,
     describe_type,
@@ -187,7 +187,7 @@ def _no_format(layout: Layout, record: Record) -> UnusableExample:
     return UnusableExample(
         f"its format is not recognized: it has {describe_keys(record)}",
         SkipReason.EMPTY_EXAMPLE if is_incomplete else SkipReason.MALFORMED_EXAMPLE,
-        fix=NAME_COLUMNS,
+        fix=advice_for_unknown(record),
     )
 
 

@@ -19,17 +19,23 @@ from pathlib import Path
 from typing import Any, BinaryIO, Literal, TextIO, TypeAlias
 
 from gossamer.common.errors import Fix
-from gossamer.training.data.documents import Completion, Conversation, DataError, Document
-from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, open_decompressed
-from gossamer.training.data.files.text_files import DataFile, FileSource, TextFile, unreadable
+from gossamer.training.data.documents import Completion, Conversation, DataError, Document, Text
+from gossamer.training.data.files.encodings import BLOCK, READ_ERRORS, is_compressed, open_decompressed
+from gossamer.training.data.files.text_files import (
+    DataFile,
+    FileSource,
+    TextFile,
+    uncompressed_name,
+    unreadable,
+)
 from gossamer.training.data.parsing.chat_exports import as_chat_export
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
 from gossamer.training.data.parsing.messages import is_message
 from gossamer.training.data.parsing.record_formats import Layout, layout_of
 from gossamer.training.data.parsing.record_tally import Entry, NoExamples, RecordTally
 from gossamer.training.data.parsing.record_values import (
-    NAME_COLUMNS,
     UnusableExample,
+    advice_for_unknown,
     describe_keys,
     describe_type,
 )
@@ -105,7 +111,7 @@ class StructuredFiles(FileSource):
             except NoExamples as reason:
                 if str(reason):
                     report.skip(SkipReason.NO_EXAMPLES, file.name)
-                    if not self._left_out and (format_of(file.name) or len(self.files) == 1):
+                    if not self._left_out and (file_format(file) or len(self.files) == 1):
                         self._left_out = self.no_examples(file.name, reason)
             except ComparedAnswers as error:
                 if report.documents > documents_before:
@@ -126,10 +132,32 @@ class StructuredFiles(FileSource):
 
     def holds_records(self, file: DataFile) -> bool:
         """Return whether ``file`` begins with records in a known format. Reads only its beginning."""
+        if self._rules.recognizes_corpora and self._begins_with_text_line(file):
+            return True
         try:
             return self._first_document(file) is not None
         except PreferenceData:
             return True
+
+    def holds_texts(self, file: DataFile) -> bool:
+        """Return whether ``file`` begins with records of plain text."""
+        with suppress(PreferenceData):
+            return self._begins_with_text_line(file) or isinstance(self._first_document(file), Text)
+        return False
+
+    def _begins_with_text_line(self, file: DataFile) -> bool:
+        """A shortcut for corpora, because detecting the encoding of a compressed file reads all of it."""
+        if file.size <= 0 or file_format(file) not in JSON_FORMATS:
+            return False
+        try:
+            with open_decompressed(file.path, file.size) as stream:
+                record = parse_line(stream.readline(PROBE_BYTES).decode())
+        except READ_ERRORS:
+            return False
+        if isinstance(record, UnusableExample) or not (formats := self._layout_of(record).formats):
+            return False
+        key = formats[0].slots.get("text")
+        return key is not None and isinstance(record[key], str)
 
     def misnamed_format(self, file: DataFile) -> str | None:
         """Return the suffix that ``file`` lacks if, under another name, it would be read as conversations."""
@@ -141,7 +169,7 @@ class StructuredFiles(FileSource):
         return None
 
     def _first_document(self, file: DataFile) -> Document | None:
-        if (kind := format_of(file.name)) is None:
+        if (kind := file_format(file)) is None:
             return None
         head = file._replace(size=min(file.size, PROBE_BYTES)) if kind in TEXT_FORMATS else file
         report = ReadReport()
@@ -157,7 +185,7 @@ class StructuredFiles(FileSource):
             return None
 
     def entries(self, file: DataFile, report: ReadReport) -> _Entries:
-        kind = format_of(file.name)
+        kind = file_format(file)
         if kind is None:
             raise NoExamples(f"is not a {', '.join(FORMATS[:-1])} or {FORMATS[-1]} file")
         if kind not in TEXT_FORMATS:
@@ -172,7 +200,7 @@ class StructuredFiles(FileSource):
         return layout_of(tuple(names), self._columns, self._rules)
 
     def _no_examples(self, detail: str, fix: Fix) -> DataError:
-        if not fix and any(format_of(file.name) for file in self.files):
+        if not fix and any(file_format(file) for file in self.files):
             fix = EXPORT_AGAIN
         return DataError(
             f"there are no examples in {printable_name(self._root)}" + (f": {detail}" if detail else ""),
@@ -191,10 +219,14 @@ def format_of(name: str) -> str | None:
     return suffixes[-1] if suffixes and suffixes[-1] in FORMATS else None
 
 
+def file_format(file: DataFile) -> str | None:
+    return file.detected_format or format_of(file.name)
+
+
 def _documents(
     file: DataFile, entries: Iterable[Entry], records: RecordReader, report: ReadReport
 ) -> Iterator[Document]:
-    tally = RecordTally(file.name, report, is_original_file=format_of(file.name) != ".arrow")
+    tally = RecordTally(file.name, report, is_original_file=file_format(file) != ".arrow")
     for entry in entries:
         if document := tally.document(entry, records):
             report.documents += 1
@@ -385,7 +417,7 @@ def _is_quoted(file: TextFile, names: list[str], skipped: int) -> bool:
 def _header(head: list[str], file: TextFile, layout: _LayoutOf) -> tuple[str, int, list[str]]:
     """Return the delimiter, the header's row number and its cells. Raises NoExamples if there is no header."""
     delimiters = list(DELIMITERS)
-    if format_of(file.path.name) == ".tsv":
+    if format_of(uncompressed_name(file.path.name)) == ".tsv":
         delimiters.sort(key=lambda delimiter: delimiter != "\t")
     tables = {delimiter: list(csv.reader(head, delimiter=delimiter)) for delimiter in delimiters}
     # Try earlier rows first: a data row split at the wrong delimiter may look like a header.
@@ -398,7 +430,7 @@ def _header(head: list[str], file: TextFile, layout: _LayoutOf) -> tuple[str, in
     raise NoExamples(
         f"has no header with known column names in its first {HEADER_ROWS_MAX} lines:"
         f" its header would have {describe_keys(_likely_header(tables))}",
-        fix=NAME_COLUMNS,
+        fix=advice_for_unknown(_likely_header(tables)),
     )
 
 
@@ -447,7 +479,7 @@ def _columnar(file: DataFile, layout: _LayoutOf) -> _Entries:
 def rows_of(names: list[str], batches: Iterable[Any], known: Layout) -> Iterator[Record]:
     """Convert Arrow's record batches, except for unused columns, which may hold images. Raises NoExamples."""
     if not _is_usable(known):
-        raise NoExamples(f"has {describe_keys(names)}", fix=NAME_COLUMNS)
+        raise NoExamples(f"has {describe_keys(names)}", fix=advice_for_unknown(names))
     # The refusal of preference data looks at the values of the chosen answers.
     used = (
         set(names)
@@ -466,7 +498,7 @@ def open_columnar(file: DataFile, stack: ExitStack) -> tuple[list[str], Iterator
     import pyarrow.parquet  # Imported lazily because it is large.
 
     source: BinaryIO
-    if file.path.suffix.lower() in EXTRA_SUFFIXES:
+    if file.size > 0 and is_compressed(file.path):
         source = stack.enter_context(tempfile.TemporaryFile())  # noqa: SIM115 - the caller closes the stack
         shutil.copyfileobj(stack.enter_context(open_decompressed(file.path, file.size)), source)
         source.seek(0)
@@ -474,7 +506,7 @@ def open_columnar(file: DataFile, stack: ExitStack) -> tuple[list[str], Iterator
         source = stack.enter_context(file.path.open("rb"))
     else:
         raise NoExamples("is empty")
-    is_parquet = format_of(file.name) == ".parquet"
+    is_parquet = file_format(file) == ".parquet"
     try:
         if is_parquet:
             table = pyarrow.parquet.ParquetFile(source, buffer_size=BLOCK)

@@ -10,6 +10,7 @@ from typing import BinaryIO
 
 from gossamer.training.data.documents import Document, Text
 from gossamer.training.data.files.encodings import is_windows_1252
+from gossamer.training.data.files.separators import separated
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_formats import Layout, layout_of
 from gossamer.training.data.parsing.record_tally import Entry, RecordTally
@@ -42,6 +43,7 @@ class PieceReader:
 
     def _texts(self, pieces: Sequence[int]) -> Iterator[Text]:
         extent = self._extent
+        splits = self._location.rules.splits_at_separators
         with self._open() as stream:
             parts = [
                 text_between(stream, *extent.piece_in(piece, self._size), self._size) for piece in pieces
@@ -52,7 +54,8 @@ class PieceReader:
             elif text:
                 self.tally.used += 1
                 ends = (extent.number + 1, piece + 1) == (extent.parts, extent.pieces)
-                yield Text(text.replace("\r\n", "\n").replace("\r", "\n"), ends=ends)
+                whole = Text(text.replace("\r\n", "\n").replace("\r", "\n"), ends=ends)
+                yield from separated(whole, self.report) if splits else [whole]
 
     def _records(self, pieces: Sequence[int]) -> Iterator[Document]:
         if self._file.format in COLUMNAR_FORMATS:

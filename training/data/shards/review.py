@@ -10,7 +10,7 @@ from collections import deque
 from collections.abc import Sequence
 from pathlib import Path
 
-from gossamer.training.data.documents import DataError
+from gossamer.training.data.documents import DECODE_TOKENS, DataError
 from gossamer.training.data.files.text_files import TextFiles, unreadable
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.record_tally import NoExamples, RecordTally
@@ -101,7 +101,8 @@ class FileReview:
         ]
         pooled = RecordTally(samples[0].name if len(samples) == 1 else "a sample", ReadReport())
         for tally in samples:
-            if tally.used or tally.fix != NAME_COLUMNS:  # A file of unknown records is only left out.
+            # A file of unknown records is only left out.
+            if tally.used or tally.fix not in (NAME_COLUMNS, DECODE_TOKENS):
                 pooled.include(tally)
         if pooled.used:
             pooled.check()

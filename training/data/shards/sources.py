@@ -13,7 +13,12 @@ from blake3 import blake3
 
 from gossamer.common.user_text import detect_encoding
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.files.encodings import COMPRESSION_MAGIC, HEAD_BYTES, begins_like_text
+from gossamer.training.data.files.encodings import (
+    COMPRESSION_MAGIC,
+    HEAD_BYTES,
+    begins_like_text,
+    is_xz_or_bzip2,
+)
 from gossamer.training.data.files.fingerprints import BLOCK_BYTES, file_fingerprint, total_size
 from gossamer.training.data.files.remote import RemoteData
 from gossamer.training.data.files.text_files import DataFile, unreadable
@@ -21,10 +26,12 @@ from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.data.parsing.structured_files import (
     JSON_FORMATS,
     StructuredFiles,
+    file_format,
     format_of,
     is_json_lines,
 )
 from gossamer.training.data.read_report import ReadReport, SkipReason, printable_name
+from gossamer.training.data.reading_rules import ReadingRules
 
 TEXT = ".txt"
 
@@ -122,15 +129,20 @@ def usable_files(
 ) -> Iterator[tuple[Literal["train", "validation"], DataFile, str]]:
     for split, reader in data.readers():
         for file in reader.files:
-            format_ = format_of(file.name) if isinstance(reader, StructuredFiles) else TEXT
+            format_ = file_format(file) if isinstance(reader, StructuredFiles) else TEXT
             if file.size <= 0:
                 report.skip(SkipReason.EMPTY, file.name)
             elif format_ is None:
                 report.skip(SkipReason.NO_EXAMPLES, file.name)
-            elif format_ == TEXT and not begins_like_text(file.path, file.size):
+            elif format_ == TEXT and not _may_be_text(file, data.location.rules):
                 report.skip(SkipReason.NO_TEXT, file.name)
             else:
                 yield split, file, format_
+
+
+def _may_be_text(file: DataFile, rules: ReadingRules) -> bool:
+    is_supported = rules.recognizes_corpora or not is_xz_or_bzip2(file.path)
+    return is_supported and begins_like_text(file.path, file.size)
 
 
 def _open_unchanged(file: DataFile, total: int, fingerprint: bytes) -> BinaryIO:

@@ -118,7 +118,9 @@ def _convert(file: SourceFile, path: Path, location: DataLocation, target: Path)
     report = ReadReport()
     with open_decompressed(path, file.size) as stream:
         path = _copy(stream, target.with_name(f"plain{file.format}"), ReadProgress("unpacking data").add)
-    plain = DataFile(path, file.name, path.stat().st_size, 0)
+    plain = DataFile(
+        path, file.name, path.stat().st_size, 0, file.local.detected_format if file.local else None
+    )
     if file.format in COLUMNAR_FORMATS:
         with ExitStack() as stack:
             _write_table(open_columnar(plain, stack)[1], target, file)

@@ -22,6 +22,7 @@ from numpy.typing import NDArray
 from gossamer.training.data.documents import DataError, Document, Text, document_bytes
 from gossamer.training.data.files.text_files import line_end
 from gossamer.training.data.read_report import ReadReport, SkipReason
+from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 from gossamer.training.data.splits.overlap import Overlap, TextCollector, TextIndex
 
 HELD_OUT_SHARE = 10
@@ -91,6 +92,7 @@ class Split:
         size: HeldOutSize = A_TENTH,
         pinned: HeldKeys | None = None,
         separates: bool = False,
+        rules: ReadingRules = CURRENT_RULES,
     ) -> Split:
         """Compute the split in one pass over the documents. Raises DataError if nothing can be held out.
 
@@ -102,7 +104,7 @@ class Split:
             whole_max = min(
                 whole_max, max(SHORT_PASSAGE_CHARACTERS, size.bytes_max // EVALUATED_PASSAGES_MIN)
             )
-        entries, collector = array("Q"), TextCollector()
+        entries, collector = array("Q"), TextCollector(rules)
         for source in (documents, validation):
             validation_start = len(entries) // 2
             for passage in passages_of(source, whole_max):

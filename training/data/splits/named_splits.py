@@ -9,8 +9,9 @@ from pathlib import Path, PurePath
 from typing import Literal, NamedTuple, TypeAlias
 
 from gossamer.training.data.documents import DataError
-from gossamer.training.data.files.text_files import DataFile
+from gossamer.training.data.files.text_files import DataFile, uncompressed_name
 from gossamer.training.data.read_report import printable_name
+from gossamer.training.data.reading_rules import CURRENT_RULES, ReadingRules
 
 SplitName: TypeAlias = Literal["train", "validation", "test"]
 
@@ -33,6 +34,7 @@ STATE_BYTES_MAX = 1 << 20
 
 _SUFFIXES = re.compile(r"(\.(jsonl?|ndjson|csv|tsv|parquet|arrow|txt|text|raw|tokens|gz|zst))+$")
 _SHARD = re.compile(r"-\d+-of-\d+.*$|[-_. ]?\d+$")
+_HELD_OUT = re.compile(r"h[eo]ld[-_ ]?out", re.IGNORECASE)
 _TEXT_SUFFIXES = (".txt", ".text", ".raw", ".tokens")
 
 
@@ -57,14 +59,20 @@ def label_of(name: str) -> Label | None:
     return None
 
 
-def find_splits(files: list[DataFile], holds_records: Callable[[DataFile], bool]) -> NamedSplits:
+def find_splits(
+    files: list[DataFile], holds_records: Callable[[DataFile], bool], rules: ReadingRules = CURRENT_RULES
+) -> NamedSplits:
     """Assign each file to a split. Raises DataError if there are only validation and test files.
 
     A name with other words, such as ``sft_test``, counts only next to a matching ``sft_train``, so that
     ``driving_test_questions`` is training data. Plain text is split only if a name says ``train``, and
     source code never is.
     """
-    labelled = [(file, list(_labels(file))) for file in files if holds_records(file) or _is_plain_text(file)]
+    labelled = [
+        (file, list(_labels(file, rules)))
+        for file in files
+        if holds_records(file) or _is_plain_text(file, rules)
+    ]
     trained = {label.others for _, labels in labelled for label in labels if label.split == "train"}
     chosen: dict[DataFile, SplitName] = {}
     for file, labels in labelled:
@@ -116,9 +124,20 @@ def _shards(state: DataFile) -> set[str]:
         return set()
 
 
-def _labels(file: DataFile) -> Iterator[Label]:
-    return filter(None, map(label_of, PurePath(file.name).parts))
+def _labels(file: DataFile, rules: ReadingRules) -> Iterator[Label]:
+    name = file.name
+    if rules.recognizes_corpora:
+        name = _HELD_OUT.sub("validation", uncompressed_name(name))
+    return filter(None, map(label_of, PurePath(name).parts))
 
 
-def _is_plain_text(file: DataFile) -> bool:
+def is_named_like_prose(name: str) -> bool:
+    """Corpora also have files without a suffix, or with a split or a shard number in its place."""
+    suffix = PurePath(uncompressed_name(name).lower()).suffix
+    return suffix in ("", *_TEXT_SUFFIXES) or suffix[1:] in WORDS or suffix[-2:].isdigit()
+
+
+def _is_plain_text(file: DataFile, rules: ReadingRules) -> bool:
+    if rules.recognizes_corpora:
+        return is_named_like_prose(file.name)
     return file.name.lower().removesuffix(".gz").removesuffix(".zst").endswith(_TEXT_SUFFIXES)

@@ -13,11 +13,19 @@ from blake3 import blake3
 from numpy.typing import NDArray
 
 from gossamer.training.data.documents import Completion, Conversation, Document, Text, message_line
+from gossamer.training.data.reading_rules import ReadingRules
 
 ANSWER_CHARACTERS_MIN = 40
 """A shorter answer, counted with its role, is the same as another only if what precedes it is too."""
-_EXCERPTS = re.compile(rb"[.\n]\s*+(?=(.{128}))", re.DOTALL)
+EXCERPT_BYTES = 128
+"""Long enough that unrelated texts do not share an excerpt."""
+_EXCERPTS = re.compile(rb"[.\n]\s*+(?=(.{%d}))" % EXCERPT_BYTES, re.DOTALL)
 """Plain text is compared by the bytes that follow the end of each line or sentence."""
+SENTENCE_BYTES_MAX = 256
+"""A text whose sentences seem longer on average marks them in another way, as Thai and Chinese do."""
+ANCHOR_DISTANCE = 64
+"""The mean distance between the excerpts of such a text, in bytes: about one line."""
+FIBONACCI_MULTIPLIER = 0x9E3779B97F4A7C15
 THINNED_BYTES_MIN, THINNING = 8 << 10, 8
 """Of a longer text, one in this many excerpts is compared."""
 SHARE_MIN = 0.05
@@ -44,20 +52,22 @@ class Overlap(msgspec.Struct, frozen=True):
 NO_OVERLAP = Overlap()
 
 
-def trained_texts(document: Document) -> dict[int, int]:
+def trained_texts(document: Document, rules: ReadingRules) -> dict[int, int]:
     """Return the hash of each trained text in ``document``, with the size that it stands for."""
-    return {int.from_bytes(blake3(text).digest(8)): max(1, size) for text, size in _texts(document)}
+    return {int.from_bytes(blake3(text).digest(8)): max(1, size) for text, size in _texts(document, rules)}
 
 
-def overlaps(document: Document, hashes: Container[int]) -> bool:
-    texts = trained_texts(document)
+def overlaps(document: Document, hashes: Container[int], rules: ReadingRules) -> bool:
+    texts = trained_texts(document, rules)
     return sum(size for key, size in texts.items() if key in hashes) > SHARE_MIN * sum(texts.values())
 
 
-def _texts(document: Document) -> Iterator[tuple[bytes, int]]:
+def _texts(document: Document, rules: ReadingRules) -> Iterator[tuple[bytes, int]]:
     match document:
         case Text(text):
             excerpts = _EXCERPTS.findall(b"\n" + (data := text.encode()))
+            if rules.compares_unpunctuated_text and _is_unpunctuated(data):
+                excerpts += _anchored_excerpts(data)
             if len(data) >= THINNED_BYTES_MIN:
                 excerpts = [each for each in excerpts if not zlib.crc32(each) % THINNING]
             yield from ((each, len(data) // max(1, len(excerpts))) for each in excerpts or [data])
@@ -72,6 +82,17 @@ def _texts(document: Document) -> Iterator[tuple[bytes, int]]:
             )
 
 
+def _is_unpunctuated(data: bytes) -> bool:
+    return len(data) > SENTENCE_BYTES_MAX * (1 + data.count(b".") + data.count(b"\n"))
+
+
+def _anchored_excerpts(data: bytes) -> list[bytes]:
+    """Select excerpts by a hash of their first eight bytes, so that shifted copies of a text yield the same ones."""
+    words = np.ndarray(len(data) - EXCERPT_BYTES, "<u8", data, strides=(1,))
+    starts = np.flatnonzero(words * np.uint64(FIBONACCI_MULTIPLIER) < np.uint64(2**64 // ANCHOR_DISTANCE))
+    return [data[start : start + EXCERPT_BYTES] for start in starts.tolist()]
+
+
 def _with_context(turns: list[str], at: int) -> bytes:
     text = turns[at]
     while at and len(text) < ANSWER_CHARACTERS_MIN:
@@ -81,12 +102,13 @@ def _with_context(turns: list[str], at: int) -> bytes:
 
 
 class TextCollector:
-    def __init__(self) -> None:
+    def __init__(self, rules: ReadingRules) -> None:
+        self._rules = rules
         self._entries = array("Q")
 
     def add(self, number: int, document: Document) -> None:
         if len(self._entries) < 3 * TEXTS_MAX:
-            for key, size in trained_texts(document).items():
+            for key, size in trained_texts(document, self._rules).items():
                 self._entries.extend((number, key, size))
 
     def index(self, distinct: NDArray[np.intp], is_first: Mask) -> TextIndex:

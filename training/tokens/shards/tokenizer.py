@@ -51,7 +51,10 @@ class ShardTokenizer:
         self.pin = held_out_of(data)
         held = self.pin.held_keys()
         self._held = frozenset(held.keys)
-        self._options = FORMAT, encoder.digest, encoder.revision, encoder.vocabulary, data.location.context
+        self._rules = data.location.rules
+        self._options = [FORMAT, encoder.digest, encoder.revision, encoder.vocabulary, data.location.context]
+        if self._rules.repeats_start_tokens:  # Earlier runs must keep their digests, which order their data.
+            self._options.append(self._rules.version)
         self.digest = _hash(self._options, data.content, data.location.columns.pairs, held, self._part)
         data.train.begin_with(lambda documents: any(self._parts(documents, ReadReport())))
 
@@ -104,7 +107,9 @@ class ShardTokenizer:
             passages = list(passages_of([document], self.pin.whole_max))
             others = [each for each in passages if each.key not in self._held]
             trained = [
-                each for each in others if not (self.pin.unseen and overlaps(each.document, self.pin.unseen))
+                each
+                for each in others
+                if not (self.pin.unseen and overlaps(each.document, self.pin.unseen, self._rules))
             ]
             report.skip(SkipReason.OVERLAPPING, count=len(others) - len(trained))
             if len(trained) == len(passages):
@@ -115,7 +120,7 @@ class ShardTokenizer:
     def _encode(self, parts: Sequence[Part], *, is_strict: bool) -> _StoredShard:
         report, context, vocabulary = ReadReport(), self._data.location.context, self._encoder.vocabulary
         encoder = TolerantEncoder(
-            self._encoder, report, len(parts) // (BROKEN_SHARE if is_strict else 1), context
+            self._encoder, report, len(parts) // (BROKEN_SHARE if is_strict else 1), context, self._rules
         )
         left, documents = iter(parts), []
         with closing(self._encoder):
