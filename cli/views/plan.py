@@ -48,6 +48,8 @@ def plan_facts(plan: Plan) -> dict[str, object]:
         facts["shared_data"] = msgspec.to_builtins(shared)
     if mix := _mix(plan.length):
         facts["mix"] = [{"label": label, "share": share, "epochs": epochs} for label, share, epochs in mix]
+    if plan.warnings:
+        facts["warnings"] = msgspec.to_builtins(plan.warnings)
     return facts
 
 
@@ -69,7 +71,7 @@ def plan_lines(plan: Plan, request: RunRequest) -> list[str]:
             lines.append(f"per day  {daily}")
     if plan.spec.shared_data:
         lines += _sharing_lines(plan.spec)
-    return lines
+    return lines + [f"{label:<8} {text}" for label, text in _warning_rows(plan)]
 
 
 def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
@@ -100,7 +102,11 @@ def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
         rows.append(("shared", f"anyone who can join can download all of {shared_text(plan.spec)}"))
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
-    return rows
+    return rows + _warning_rows(plan)
+
+
+def _warning_rows(plan: Plan) -> list[tuple[str, str]]:
+    return [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
 
 
 def _mix(length: Length) -> list[tuple[str, float, float]]:
@@ -155,6 +161,14 @@ def unused_gpu_warning(plan: Plan) -> str | None:
     if plan.model and (unused := plan.model.unused_gpu) and unused.fix:
         return f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}"
     return None
+
+
+def continuation_lines(spec: RunSpec) -> list[str]:
+    scaled = ", times a factor for this model" if spec.scales_with_weights else ""
+    return [
+        f"rate     a peak of {spec.optimizer.learning_rate:.2g}{scaled}; set it with --learning-rate",
+        f"reads    {'unread data first' if spec.train.continues else 'the data from its start'}",
+    ]
 
 
 def name_line(name: str) -> str:

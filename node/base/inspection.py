@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from dataclasses import dataclass, replace
+from functools import partial
 from pathlib import Path
 
 import structlog
@@ -12,6 +13,7 @@ from msgspec import UNSET
 from gossamer.node.base.base import AdaptersOnHub, download_definition, download_metadata
 from gossamer.node.downloads import hub
 from gossamer.training.models import huggingface
+from gossamer.training.models.description import with_own_special_ids
 from gossamer.training.models.loading.adapter_folder import AdapterFolder, is_adapter
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained
 from gossamer.training.models.sized_model import with_size
@@ -35,8 +37,13 @@ class ModelInfo:
     adapter_folder: Path | None = None
     """The adapters that the run starts from. ``name`` and ``revision`` are then those of their base model."""
     adapter_lora: LoraSpec | None = None
-    from_scratch: bool = False
     size: int | None = None
+    inherited: Pretrained | None = None
+    """For a run from scratch: the model with the special ids of its original config, which recipe 4 keeps."""
+
+    @property
+    def from_scratch(self) -> bool:
+        return self.inherited is not None
 
     def spec(self, *, lora: bool, context: int) -> HuggingFaceSpec:
         """Return the ``[model]`` section of a new run."""
@@ -118,14 +125,15 @@ async def _inspect_folder(
         pretrained = await trio.to_thread.run_sync(plain.with_attachments, folder)
     if size:
         pretrained = await trio.to_thread.run_sync(with_size, pretrained, size)
+    inherited = None
     if from_scratch:
-        pretrained = await trio.to_thread.run_sync(untrained, pretrained)
+        pretrained = inherited = await trio.to_thread.run_sync(untrained, pretrained)
     has_attachments = bool(pretrained.attachments) or pretrained.extra_files != plain.extra_files
+    if from_scratch:
+        pretrained = await trio.to_thread.run_sync(with_own_special_ids, pretrained)
     sketch = await trio.to_thread.run_sync(_inspect_config, pretrained.config)
-    await trio.to_thread.run_sync(pretrained.check_tokenizer, sketch.vocabulary)
-    return ModelInfo(
-        name, revision, pretrained, sketch, has_attachments, from_scratch=from_scratch, size=size
-    )
+    await trio.to_thread.run_sync(partial(pretrained.check_tokenizer, is_new=from_scratch), sketch.vocabulary)
+    return ModelInfo(name, revision, pretrained, sketch, has_attachments, size=size, inherited=inherited)
 
 
 def _inspect_config(config: str) -> huggingface.ModelInfo:

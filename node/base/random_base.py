@@ -18,6 +18,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.system.files import delete_tree, sync_file
 from gossamer.node.base.base import inspect_for_run, no_model_named, spec_based_on
 from gossamer.node.base.inspection import inspect_model
+from gossamer.training.models.new_model_check import check_new_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.untrained import save_with_random_weights
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -42,7 +43,11 @@ async def spec_with_random_base(
     info = await inspect_model(origin, model.revision or None, from_scratch=True, size=model.size or None)
     await trio.to_thread.run_sync(inspect_for_run, spec, model, info.pretrained.config)
     await trio.to_thread.run_sync(check_fits, info.pretrained.config)
-    await trio.to_thread.run_sync(_write, spec, info.pretrained, info.config_info.parameters, folder)
+    pretrained = info.pretrained if spec.rules.derives_special_ids else info.inherited
+    assert pretrained is not None
+    if spec.rules.derives_special_ids:  # A run of an earlier recipe must still resume.
+        await trio.to_thread.run_sync(check_new_model, pretrained.config)
+    await trio.to_thread.run_sync(_write, spec, pretrained, info.config_info.parameters, folder)
     local = replace(model, name=UNSET, revision=UNSET, config_from=model.name)
     return await spec_based_on(replace(spec, model=local), folder)
 

@@ -42,9 +42,9 @@ def check_model_kind(spec: RunSpec) -> None:
         )
 
 
-def check_template(chat_format: ChatFormat, *, is_chat_run: bool) -> None:
+def check_template(chat_format: ChatFormat) -> None:
     """Raise ChatError unless the model has a chat template, or learns the plain one in a run on conversations."""
-    if not (chat_format.template.is_own or is_chat_run or chat_format.continues_text):
+    if not (chat_format.knows_conversations or chat_format.continues_text):
         raise ChatError(
             "this model has no chat template",
             why="it has learned to continue text, not to take turns in a conversation",

@@ -41,11 +41,12 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
 from gossamer.training.models.definition.host_tables import restore_weight
 from gossamer.training.models.definition.pretrained_config import PretrainedError, unusable
+from gossamer.training.models.description import as_trained
 from gossamer.training.models.loading.adapter_folder import ADAPTER_CONFIG, ADAPTER_WEIGHTS, AdapterFolder
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import BaseDtype, load_frozen
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.spec.sections import JsonlDataSpec
+from gossamer.training.spec.models import HuggingFaceSpec
 
 _DTYPES: dict[str, BaseDtype] = {"fp32": "fp32", "bf16": "bf16", "4bit": "nf4"}
 """By the value of the setting ``base_precision``."""
@@ -85,10 +86,13 @@ async def load_last_result(
     pretrained = await stored_pretrained(home, run)
     stored = await StoredRun.open(home, run)
     data = await read_trained_data(stored.disk)
-    chat_format = ChatFormat(pretrained, continues_text=run.spec.is_from_scratch, style=data.prompt_style)
-    check_template(
-        chat_format, is_chat_run=data.has_conversations or isinstance(run.spec.data, JsonlDataSpec)
+    assert isinstance(run.spec.model, HuggingFaceSpec)
+    is_chat_run = data.is_chat_run(run.spec)
+    described = as_trained(
+        pretrained, context=run.spec.model.context, is_new=run.spec.is_from_scratch, chats=is_chat_run
     )
+    chat_format = ChatFormat(described, is_chat_run=is_chat_run, style=data.prompt_style)
+    check_template(chat_format)
     target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
     dtype = _DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)
     tuned = TunedModel(
@@ -124,7 +128,7 @@ def load_named(name: str, base: Path | None, config: NodeConfig) -> LoadedModel:
     weights_folder = base or (_locate_base(folder) if has_adapters else folder)
     pretrained = Pretrained.read(folder, weights_folder)
     chat_format = ChatFormat(pretrained, style=None)
-    check_template(chat_format, is_chat_run=False)
+    check_template(chat_format)
     frozen = choose_frozen_base(
         pretrained, weights_folder, detect_capabilities(target), _DTYPES.get(config.base_precision)
     )

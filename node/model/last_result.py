@@ -137,7 +137,7 @@ def model_without_weights(
                 encoder.template,
                 device=torch.device("meta"),
                 folder=run_folder / FOLDER,
-                has_conversations=data.has_conversations,
+                has_conversations=data.is_chat_run(spec),
                 prompt_style=data.prompt_style,
             )
         return tuned, ParameterLayout.of(tuned.model, spec.exchange.fragments)

@@ -106,7 +106,7 @@ class ModelService:
             case WriteExport():
                 return self._export(request, weights)
             case CheckChat(context=context):
-                answering.check_template(self._chat_format(), is_chat_run=self.facts.is_chat_run)
+                answering.check_template(self._chat_format())
                 return self._chat_format().context(context)
             case BeginAnswer():
                 with explain_out_of_memory("answering", remedy=answering.OUT_OF_MEMORY_REMEDY):
@@ -144,8 +144,8 @@ class ModelService:
         with self._format_lock:
             if self._format is None:
                 self._format = ChatFormat(
-                    self._language.pretrained,
-                    continues_text=self._spec.is_from_scratch,
+                    self._language.described,
+                    is_chat_run=self.facts.is_chat_run,
                     style=self._language.prompt_style,
                 )
                 weakref.finalize(self, self._format.close)

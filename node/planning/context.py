@@ -75,7 +75,7 @@ def plan_context(
     if the run is meant for other machines, so that the device and the memory of this one do not matter.
     """
     assert isinstance(spec.model, HuggingFaceSpec)
-    positions = inspect_config(pretrained.config, spec.model.context).positions
+    positions = inspect_config(pretrained.config, spec.model.context).trainable_positions
     if asked and positions and asked > positions:
         raise SpecError(
             f"this model supports at most {positions:,} tokens, but --context is {asked:,}",

@@ -34,6 +34,7 @@ from gossamer.training.data.documents import DataError, RefusedDocument
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.models.new_model_check import check_new_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -94,6 +95,8 @@ def inspect_requested_model(request: RunRequest, config: NodeConfig) -> ModelInf
         tune = draft_fine_tune(request, model, None, config)
         check_not_too_large(tune.spec, tune.work, config)
         _memory(tune, request, config)
+    if request.from_scratch:
+        check_new_model(model.pretrained.config)
     return model
 
 

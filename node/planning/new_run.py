@@ -32,6 +32,7 @@ from gossamer.node.planning.pretraining import fit_pretraining
 from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.step_time import LocalModel
+from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.traffic import Traffic
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec import defaults
@@ -68,6 +69,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
             tune = replace(tune, spec=spec)
         plan_model = _plan_pretraining if tune.pretraining else _plan_fine_tune
         plan = plan_model(tune, request, location, data, config, doing)
+        plan = replace(plan, warnings=text_warnings(plan.spec, tune.model.pretrained, data))
     trained = plan.model.trained if plan.model else plan.spec.model.parameters
     return replace(
         plan,

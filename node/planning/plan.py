@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 
 from gossamer.node.member_needs import MemberNeeds
@@ -10,6 +10,7 @@ from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.model_sizes import FasterModel
 from gossamer.node.planning.step_size import Sizing
+from gossamer.node.planning.text_checks import PlanWarning
 from gossamer.node.traffic import Traffic
 from gossamer.training.devices.unused_gpu import UnusedGpu
 from gossamer.training.spec.run_spec import RunSpec
@@ -55,6 +56,7 @@ class Plan:
     traffic: Traffic | None = None
     faster: FasterModel | None = None
     """A suggestion for a run from scratch that would take very long."""
+    warnings: list[PlanWarning] = field(default_factory=list)
 
     @property
     def spec(self) -> RunSpec:

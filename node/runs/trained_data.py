@@ -12,6 +12,9 @@ import trio
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.training.models.templates.prompt_style import PromptStyle
+from gossamer.training.spec.pretraining import is_pretraining
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import JsonlDataSpec
 
 POLL_S = 1.0
 
@@ -21,6 +24,11 @@ class TrainedData(msgspec.Struct, frozen=True):
     """Empty if the node has taken no step, or only with a release that did not store it."""
     has_conversations: bool = False
     prompt_style: PromptStyle | None = None
+
+    def is_chat_run(self, spec: RunSpec) -> bool:
+        """If the data is unknown, the records of a fine-tune are assumed to be conversations."""
+        may_have_chats = isinstance(spec.data, JsonlDataSpec) and not is_pretraining(spec)
+        return self.has_conversations or (may_have_chats and not self.digest)
 
 
 FILE = StoredFile("trained-data.json", TrainedData, HASHED_JSON)

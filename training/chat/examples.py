@@ -48,7 +48,10 @@ def answer_held_out(
     sequences: Iterable[PackedSequences],
     clock: Callable[[], float],
 ) -> Iterator[Answered]:
-    """Yield greedy answers to the first questions in ``sequences``, or else continuations. Raises GossamerError."""
+    """Yield greedy answers to the first questions in ``sequences``, or else continuations. Raises GossamerError.
+
+    Continuations are sampled with a fixed seed, because greedy ones repeat themselves.
+    """
     end_s, context = clock() + QUESTIONS * ANSWER_S_MAX, chat_format.context(None)
     decode, documents = chat_format.tokenizer.decode, list(_documents(sequences))
     questions = list(_questions(documents, min(context - 1, PROMPT_TOKENS_MAX)))
@@ -64,7 +67,7 @@ def answer_held_out(
             decoder,
             chat_format.tokenizer,
             prompt,
-            Sampling(temperature=0),
+            Sampling(temperature=0) if questions else Sampling(),
             max_tokens=ANSWER_TOKENS_MAX,
             seed=0,
         )

@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from gossamer.common.errors import GossamerError
 from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage, RefusedDocument
+from gossamer.training.models.description import trained_context
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates.prompt_style import PLAIN, PromptStyle
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -39,16 +40,18 @@ class ChatFormat:
     """A model's tokenizer, chat template and recommended sampling. Thread-safe. Call ``close`` when done."""
 
     def __init__(
-        self, pretrained: Pretrained, *, continues_text: bool = False, style: PromptStyle | None = PLAIN
+        self, pretrained: Pretrained, *, is_chat_run: bool = False, style: PromptStyle | None = PLAIN
     ) -> None:
         """Without a ``style``, prompts are the template's own. Raises GossamerError."""
-        self.continues_text = continues_text
-        """True for a model that knows no conversations. Its prompt is the last message, as plain text."""
         self._encoder = ModelEncoder(pretrained)
         self._encoder.ask_in(style)
         self._lock = threading.Lock()
         self.tokenizer = self._encoder.tokenizer
         self.template = self._encoder.template
+        self._trained_context = trained_context(pretrained)
+        self.knows_conversations = is_chat_run or self.template.is_own
+        self.continues_text = bool(self._trained_context) and not self.knows_conversations
+        """True for a model from scratch that has seen only text. Its prompt is the last message, as plain text."""
         generation_config = json.loads(pretrained.extra_files.get("generation_config.json", "{}"))
         self.sampling = Sampling.recommended(generation_config)
         ends = generation_config.get("eos_token_id")
@@ -71,10 +74,10 @@ class ChatFormat:
         if wanted is not None and self._positions is not None and wanted > self._positions:
             raise ChatError(
                 f"this model supports a context of at most {self._positions:,} tokens",
-                why="it has no position embeddings beyond that",
+                why="it has not been trained on later positions",
                 fix=f"pass --context {self._positions} or less",
             )
-        return wanted or min(CONTEXT_DEFAULT, self._positions or CONTEXT_DEFAULT)
+        return wanted or min(CONTEXT_DEFAULT, self._trained_context or self._positions or CONTEXT_DEFAULT)
 
     def prompt(
         self,

@@ -27,12 +27,15 @@ from torch import nn
 from gossamer.common.errors import GossamerError
 from gossamer.common.imports import large_imports
 from gossamer.training.models.adapters import lora
+from gossamer.training.models.definition.config_faults import blame
 from gossamer.training.models.definition.extras import INSTALL, upgrade_command
 from gossamer.training.models.definition.hub_kernels import disable_hub_kernels
 from gossamer.training.models.definition.pretrained_config import (
     CONFIG,
+    TRAINABLE_CONTEXT,
     PretrainedError,
     canonical_config,
+    faulty_config,
     is_four_bit,
     model_fields,
     unusable,
@@ -58,6 +61,8 @@ class ModelInfo:
     vocabulary: int
     positions: int | None
     """The maximum context length, or None if there is no limit."""
+    trainable_positions: int | None
+    """The limit for a run. It is higher if an export from scratch declares only the context that it has seen."""
     skeleton: Any = field(repr=False, compare=False)
     """The model on the ``meta`` device."""
 
@@ -97,11 +102,13 @@ def inspect_config(config: str, context: int) -> ModelInfo:
         _check_four_bit(model)
     fields = model.config.get_text_config()
     positions = getattr(fields, "max_position_embeddings", None)
-    if positions and context > positions:
+    trainable = getattr(fields, TRAINABLE_CONTEXT, None)
+    limit = max(positions, trainable) if positions and isinstance(trainable, int) else positions
+    if limit and context > limit:
         raise PretrainedError(
-            f"this run's model supports at most {positions:,} tokens, but model.context is {context:,}",
+            f"this run's model supports at most {limit:,} tokens, but model.context is {context:,}",
             why="it has no position embeddings beyond that",
-            fix=f"set model.context to at most {positions} in the run spec",
+            fix=f"set model.context to at most {limit} in the run spec",
         )
     embeddings = model.get_input_embeddings()
     return ModelInfo(
@@ -111,6 +118,7 @@ def inspect_config(config: str, context: int) -> ModelInfo:
         width=getattr(fields, "hidden_size", embeddings.embedding_dim),
         vocabulary=embeddings.num_embeddings,
         positions=positions or None,
+        trainable_positions=limit or None,
         skeleton=model,
     )
 
@@ -139,7 +147,7 @@ def build(config: str, device: torch.device) -> Any:
     if not is_known:
         raise PretrainedError(
             f"transformers {transformers.__version__} does not support {fields['model_type']}",
-            why="that is the architecture of this model, and code that comes with a model is never run",
+            why=f"that is the model_type in its {CONFIG}, and code that comes with a model is never run",
             fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"],
         )
     try:
@@ -160,6 +168,8 @@ def build(config: str, device: torch.device) -> Any:
     except ImportError as error:
         raise _needs_library(architectures, error) from error
     except Exception as error:  # A bad config can make transformers raise anything.
+        if fault := blame(fields, error):
+            raise faulty_config(fault, f"or, if it was published like this, {NEWER_LIBRARY[0]}") from error
         raise unusable("the config", first_line(error), fix=[*NEWER_LIBRARY, f"or {OTHER_MODEL}"]) from error
 
 

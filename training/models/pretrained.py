@@ -48,16 +48,16 @@ from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX
 
 TOKENIZER = "tokenizer.json"
 
-_GENERATION_CONFIG = "generation_config.json"
+GENERATION_CONFIG = "generation_config.json"
 _TEMPLATE = "chat_template.jinja"
-_TOKENIZER_CONFIG = "tokenizer_config.json"
+TOKENIZER_CONFIG = "tokenizer_config.json"
 
 EXTRA_FILES = (
     "added_tokens.json",
     _TEMPLATE,
-    _GENERATION_CONFIG,
+    GENERATION_CONFIG,
     "special_tokens_map.json",
-    _TOKENIZER_CONFIG,
+    TOKENIZER_CONFIG,
 )
 """Optional files that are kept from a model directory, because programs need them to chat with the model."""
 
@@ -133,8 +133,8 @@ class Pretrained:
                 fix="write it: AutoTokenizer.from_pretrained(DIRECTORY).save_pretrained(DIRECTORY), in Python",
             ),
         }
-        if (base / _GENERATION_CONFIG).is_file():
-            texts[_GENERATION_CONFIG] = _read_optional(base / _GENERATION_CONFIG)
+        if (base / GENERATION_CONFIG).is_file():
+            texts[GENERATION_CONFIG] = _read_optional(base / GENERATION_CONFIG)
         for name in (*EXTRA_FILES, PROCESSOR_TEMPLATE):
             if (directory / name).is_file():
                 texts[name] = _read_optional(directory / name)
@@ -269,7 +269,7 @@ class Pretrained:
             )
         self.check_tokenizer(info.vocabulary)
 
-    def check_tokenizer(self, vocabulary: int) -> None:
+    def check_tokenizer(self, vocabulary: int, *, is_new: bool = False) -> None:
         """Raise PretrainedError if the tokenizer is empty, or has ids outside a model ``vocabulary`` of this size."""
         tokenizer = self.open_tokenizer()
         ids = set(tokenizer.get_vocab().values())
@@ -285,11 +285,20 @@ class Pretrained:
             raise PretrainedError(
                 f"the tokenizer has token ids up to {largest:,}, but the model's vocabulary is {vocabulary:,}",
                 why="the tokenizer must belong to the model",
-                fix=[
+                fix=self.resize_advice(is_new=True)
+                if is_new
+                else [
                     f"put the model's own {TOKENIZER} beside its {CONFIG}",
                     f"or, if you added tokens, {RESIZE}",
                 ],
             )
+
+    def resize_advice(self, *, is_new: bool) -> str:
+        """Say how all tokens get an embedding. A new model has no weights to resize."""
+        if not is_new:
+            return RESIZE
+        ids = huggingface.open_tokenizer(self.tokenizer, None).get_vocab().values()
+        return f"set vocab_size to {max(ids) + 1} in {CONFIG}"
 
     def build_model(self) -> nn.Module:
         """Build the fp32 model with placeholder weights and no dropout. It takes ``PackedInputs``."""
@@ -318,7 +327,7 @@ def _split_config(config: str) -> tuple[str, dict[str, str]]:
 def _takes_processor_template(config: str, extra_files: Mapping[str, str]) -> bool:
     """Return whether the model is multimodal and has no other template. Existing runs must keep their ids."""
     fields = json.loads(config)
-    settings = json.loads(extra_files.get(_TOKENIZER_CONFIG, "{}"))
+    settings = json.loads(extra_files.get(TOKENIZER_CONFIG, "{}"))
     has_template = _TEMPLATE in extra_files or settings.get("chat_template")
     return not has_template and "text_config" in fields and fields["model_type"] not in TRAINED_BY_DEFAULT
 
@@ -330,8 +339,8 @@ def _with_tool_template(extra_files: Mapping[str, str], template: str) -> dict[s
         {"name": "default", "template": files.pop(_TEMPLATE)},
         {"name": "tool_use", "template": template},
     ]
-    files[_TOKENIZER_CONFIG] = as_json(
-        json.loads(files.get(_TOKENIZER_CONFIG, "{}")) | {"chat_template": named}
+    files[TOKENIZER_CONFIG] = as_json(
+        json.loads(files.get(TOKENIZER_CONFIG, "{}")) | {"chat_template": named}
     )
     return files
 

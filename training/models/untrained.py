@@ -11,10 +11,14 @@ import torch
 from safetensors import SafetensorError
 
 from gossamer.training.models import huggingface
+from gossamer.training.models.definition.config_faults import invalid_size
 from gossamer.training.models.definition.pretrained_config import (
+    TRAINABLE_CONTEXT,
+    TRAINED_CONTEXT,
     PretrainedError,
     as_json,
     canonical_config,
+    faulty_config,
     without_quantization,
 )
 from gossamer.training.models.definition.towers import is_multimodal
@@ -30,7 +34,12 @@ def untrained_config(config: str) -> str:
     fields = without_quantization(json.loads(canonical_config(config, "the config of this model")))
     if not fields.get("architectures"):  # transformers adds this key only when it saves weights.
         fields["architectures"] = huggingface.causal_architectures(fields["model_type"])
-    model = huggingface.build(as_json(fields), torch.device("meta"))
+    if fields.pop(TRAINED_CONTEXT, None) and TRAINABLE_CONTEXT in fields:
+        fields["max_position_embeddings"] = fields.pop(TRAINABLE_CONTEXT)
+    if fault := invalid_size(fields):
+        raise faulty_config(fault)
+    # The inherited padding id may lie beyond a new vocabulary.
+    model = huggingface.build(as_json(fields | {"pad_token_id": 0}), torch.device("meta"))
     refusal = f"{type(model).__name__} cannot be trained from scratch"
     if any("expert" in name or "router" in name for name, _ in model.named_parameters()):
         raise PretrainedError(

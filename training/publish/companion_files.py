@@ -9,9 +9,9 @@ from gossamer.common.errors import GossamerError
 from gossamer.training.models.definition.attachments import CARD, is_attachment
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.loading.pretrained_weights import WEIGHTS
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
-from gossamer.training.publish.generation_config import GENERATION_CONFIG, generation_config, stop_tokens
+from gossamer.training.publish.generation_config import generation_config, stop_tokens
 from gossamer.training.publish.tokenizer_files import tokenizer_files
 from gossamer.training.publish.unfinished import replacing_file
 from gossamer.training.tokens.tokenization import ModelEncoder
@@ -21,11 +21,11 @@ def companion_files(task: TunedModel) -> dict[str, bytes]:
     """Return the files by name. Raises GossamerError."""
     files = task.files()
     files.pop(CARD, None)  # It holds only the base model's license entries.
-    with closing(ModelEncoder(task.pretrained)) as encoder:
-        stops = stop_tokens(task.pretrained, encoder, chats=task.chats)
+    with closing(ModelEncoder(task.described)) as encoder:
+        stops = stop_tokens(task.described, encoder, chats=task.chats)
         encoder.ask_in(task.prompt_style)
-        texts = tokenizer_files(task.pretrained, encoder, chats=task.chats)
-    texts[GENERATION_CONFIG] = generation_config(task.pretrained, stops)
+        texts = tokenizer_files(task.described, encoder, chats=task.chats)
+    texts[GENERATION_CONFIG] = generation_config(task.described, stops)
     return files | {name: text.encode() for name, text in texts.items()}
 
 

@@ -10,10 +10,8 @@ import json
 from typing import Any
 
 from gossamer.training.models.definition.pretrained_config import as_json
-from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
 from gossamer.training.tokens.tokenization import ModelEncoder
-
-GENERATION_CONFIG = "generation_config.json"
 
 _INHERITED_KEYS = ("bos_token_id", "eos_token_id", "pad_token_id")
 

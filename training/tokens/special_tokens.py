@@ -15,7 +15,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapters.token_deltas import supports_deltas
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.loading.embedding_rows import EmbeddingRows
-from gossamer.training.models.pretrained import RESIZE, Pretrained
+from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.templates.conversation_text import ANSWER, QUESTION
 from gossamer.training.spec.models import TRAIN_TOKENS_MAX, HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -42,7 +42,7 @@ def check_embedded(spec: RunSpec, pretrained: Pretrained) -> None:
         raise PretrainedError(
             f"the model has no embedding for {token_list(used)}, which training would use",
             why="tokens were added to the tokenizer, but the model was not resized; once it is, the run trains them",
-            fix=RESIZE,
+            fix=pretrained.resize_advice(is_new=spec.is_from_scratch),
         )
 
 

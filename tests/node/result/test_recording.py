@@ -22,10 +22,12 @@ from gossamer.node.result.storage import read_measurements
 from gossamer.training.chat.decoding import Decoder, with_weights
 from gossamer.training.chat.examples import BEGINNING_TOKENS, CUT_OFF, answer_held_out
 from gossamer.training.chat.prompts import ChatFormat
+from gossamer.training.chat.sampling import Sampling
 from gossamer.training.data.documents import ChatMessage
 from gossamer.training.inner.document_losses import HeldOutScorer
 from gossamer.training.inner.evaluation import held_out_loss
 from gossamer.training.inner.tasks import load_data, member_task
+from gossamer.training.models.description import as_trained
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.tokens.dataset import PackedSequences
@@ -119,19 +121,23 @@ def test_a_slow_model_gives_fewer_and_shorter_answers(adapted):
     assert decoder.next_logits.call_count == 1
 
 
-def test_plain_text_is_continued_as_transformers_would(tmp_path, monkeypatch):
+def test_continuations_are_sampled_reproducibly(tmp_path, monkeypatch):
     monkeypatch.setattr("gossamer.training.chat.examples.ANSWER_TOKENS_MAX", 5)
     model = save_model(tmp_path, "llama")
     pretrained, text = Pretrained.read(tmp_path), "The quick brown fox jumps."
-    chat_format = ChatFormat(pretrained, continues_text=True)
+    chat_format = ChatFormat(as_trained(pretrained, context=64, is_new=True, chats=False))
     tokens = np.array([chat_format.prompt([ChatMessage("user", text)], context=64, max_tokens=1).tokens])
     assert chat_format.tokenizer.decode(tokens[0].tolist()) == text
     packed = PackedSequences(tokens[:, :-1], np.arange(tokens.size - 1)[None], tokens[:, 1:])
     written = model.generate(torch.tensor(tokens[:, :BEGINNING_TOKENS]), max_new_tokens=5, do_sample=False)
     (only,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
+    (again,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
+    monkeypatch.setattr("gossamer.training.chat.examples.Sampling", lambda: Sampling(temperature=0))
+    (greedy,) = answer_held_out(chat_format, Decoder(model), [packed], lambda: 0)
     chat_format.close()
+    assert only == again != greedy
     assert only.is_continuation
     assert text.replace(" ", "").startswith(
         (only.question + only.expected.removesuffix(CUT_OFF)).replace(" ", "")
     )
-    assert only.answer == chat_format.tokenizer.decode(written[0, -5:].tolist()).strip() + CUT_OFF
+    assert greedy.answer == chat_format.tokenizer.decode(written[0, -5:].tolist()).strip() + CUT_OFF

@@ -253,7 +253,7 @@ def test_unusable_model_is_rejected_with_the_reason(
     ("spoil", "helps"),
     [
         (config(n_layer=LAYERS_MAX + 1), "choose another model"),
-        (config(n_head=3), " transformers    or choose another model"),
+        (config(n_head=3), "correct that in the model's config.json"),
         (lambda directory: (directory / "model.safetensors").write_bytes(b"PK"), "copy or download"),
         (lambda directory: (directory / "config.json").write_text("{"), "copy or download"),
         (weights(lambda tensors: tensors.pop(NAME)), "save the model again"),

@@ -38,6 +38,11 @@ _MACHINE_KEYS = {
 }
 """Keys in the extra files that refer to code or to the machine that saved them."""
 
+TRAINED_CONTEXT = "trained_context"
+"""A key in the export of a model from scratch: the context on which it was trained."""
+TRAINABLE_CONTEXT = "trainable_context"
+"""Another: the ``max_position_embeddings`` of its original config, up to which later runs may train it."""
+
 FLOAT_TAG = "__float__"
 """JSON has no infinity, so transformers writes it as ``{"__float__": "Infinity"}``."""
 
@@ -122,6 +127,14 @@ def unusable(what: str, reason: str, *, fix: Fix = SAVE_AGAIN) -> PretrainedErro
         f"cannot use {what}: {reason}",
         why="all nodes of a run must build the same model with identical weights",
         fix=fix,
+    )
+
+
+def faulty_config(fault: str, *other_fixes: str) -> PretrainedError:
+    return PretrainedError(
+        f"cannot use the config: {fault}",
+        why="it does not describe a model that can be trained",
+        fix=[f"correct that in the model's {CONFIG}", *other_fixes],
     )
 
 

@@ -22,6 +22,7 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.training.devices.agreement import reason_of
+from gossamer.training.models.definition.config_faults import causal_setting
 from gossamer.training.models.forward.grouped_attention import repeat_grouped_heads
 from gossamer.training.models.forward.head_product import use_head_product
 from gossamer.training.models.forward.output_head import OutputHead, probe_output_head
@@ -32,12 +33,16 @@ from gossamer.training.models.forward.separate_documents import (
     SeparateDocuments,
     separate_in_layers,
 )
+from gossamer.training.models.forward.token_influence import (
+    PROBE_TOKENS,
+    influence_on_first_half,
+    sees_later_tokens,
+    token_influence,
+)
 
 NEEDS_EXPLICIT_MASK = {"biogpt", "falcon", "opt", "xglm"}
 """Model types that do not infer document boundaries from position ids."""
 
-PROBE_TOKENS = 4
-"""The length of each of the probe's two documents."""
 
 MAMBA_CHUNK_MAX = 64
 """Mamba 2 pads a sequence to whole chunks, usually of 256 tokens, and its memory is quadratic in their size.
@@ -85,6 +90,12 @@ def probe_packing(model: Any) -> None:
             raise
         log.info("this architecture needs several passes for packed documents", reason=reason_of(error))
         forward.packs = False
+    setting = causal_setting(model.config.to_dict())
+    if setting and not forward.packs and sees_later_tokens(*influence_on_first_half(model)):
+        log.warning(
+            "this model sees the tokens that it should predict, so its loss is meaningless",
+            fix=f"start a new run after correcting its config.json: {setting}",
+        )
 
 
 def probe_unmasked_attention(model: Any) -> str | None:
@@ -153,24 +164,13 @@ class _PackedForward:
         """
         if not self._takes_positions:
             return False
-        embeddings = self._model.get_input_embeddings()
-        indices = torch.arange(2 * PROBE_TOKENS, device=embeddings.weight.device)
-        tokens = (indices + len(embeddings.weight) // 2) % len(embeddings.weight)
-        offsets = torch.zeros(
-            len(indices), embeddings.weight.shape[1], device=indices.device
-        ).requires_grad_()
 
-        def add_offsets(_module: nn.Module, _args: object, output: Tensor) -> Tensor:
-            return output + offsets.to(output.dtype)
+        def second_logits(tokens: Tensor) -> Tensor:
+            indices = torch.arange(2 * PROBE_TOKENS, device=tokens.device)
+            return self._logits(PackedInputs(tokens, (indices % PROBE_TOKENS)[None], indices[PROBE_TOKENS:]))
 
-        with torch.enable_grad(), embeddings.register_forward_hook(add_offsets):
-            inputs = PackedInputs(tokens[None], (indices % PROBE_TOKENS)[None], indices[PROBE_TOKENS:])
-            value = self._logits(inputs).float().logsumexp(-1).sum()
-            if not value.requires_grad:
-                return False
-            (gradient,) = torch.autograd.grad(value, offsets, materialize_grads=True)
-        first, second = (gradient.cpu() != 0).chunk(2)
-        return bool(second.any() and not first.any())
+        first, second = token_influence(self._model, second_logits)
+        return bool(second != 0 and first == 0)
 
     def _logits(self, inputs: PackedInputs) -> Tensor:
         kwargs = {"input_ids": inputs.tokens, "use_cache": False}

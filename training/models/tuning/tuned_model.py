@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from functools import cached_property
 from pathlib import Path
 from typing import Any
 
@@ -12,6 +13,7 @@ from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition import towers
 from gossamer.training.models.definition.attachments import read_attachments
+from gossamer.training.models.description import as_trained
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.embedding_rows import EmbeddingRows
@@ -21,7 +23,6 @@ from gossamer.training.models.templates.chat_templates import ChatTemplate
 from gossamer.training.models.templates.prompt_style import PromptStyle
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import JsonlDataSpec
 
 __all__ = ["BaseDtype", "TunedModel"]
 
@@ -50,16 +51,21 @@ class TunedModel:
         self.folder = folder
         self.prompt_style = prompt_style
         self.base_precision = frozen.dtype if spec.lora else ""
-        self.has_plain_template = (
-            has_conversations or isinstance(spec.data, JsonlDataSpec)
-        ) and not template.is_own
-        self.chats = (template.is_own or self.has_plain_template) and not spec.is_from_scratch
-        """True if the model has a chat template, its own or the fallback. A new model only continues text."""
+        self.has_plain_template = has_conversations and not template.is_own
+        self.chats = has_conversations or (template.is_own and not spec.is_from_scratch)
+        """True if the model has learned a chat template, in this run or before."""
         self.model = self._build(spec.seed, device, frozen)
 
+    @cached_property
+    def described(self) -> Pretrained:
+        """The config and the tokenizer for exports and chats. Raises PretrainedError."""
+        return as_trained(
+            self.pretrained, context=self.spec.context, is_new=bool(self.spec.from_scratch), chats=self.chats
+        )
+
     def files(self) -> dict[str, bytes]:
-        """Return the base model's files by name, except its weights. Raises PretrainedError."""
-        return ({} if self.folder is None else read_attachments(self.folder)) | self.pretrained.files()
+        """Return the trained model's files by name, except its weights. Raises PretrainedError."""
+        return ({} if self.folder is None else read_attachments(self.folder)) | self.described.files()
 
     def base_rows(self) -> EmbeddingRows:
         """Open the base model's embeddings and output head. Raises PretrainedError."""

@@ -71,7 +71,7 @@ def write_gguf(
             why="a GGUF model is a single file",
             fix=["remove the folder", "or choose another name: gossamer export --out PATH"],
         )
-    conversion = _Conversion(task.pretrained, chats=task.chats, style=task.prompt_style)
+    conversion = _Conversion(task.described, chats=task.chats, style=task.prompt_style)
     files = [] if task.folder is None else task.pretrained.weights_in(task.folder)
     dtype = dtype or pretrained_weights.stored_dtype(files)
     base = None if task.spec.name is UNSET else task.spec.name

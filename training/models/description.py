@@ -1,0 +1,123 @@
+"""Derives what a model from scratch says about itself, because its config was written for another model."""
+
+from __future__ import annotations
+
+import json
+from dataclasses import replace
+from itertools import chain
+from typing import Any
+
+import torch
+
+from gossamer.training.data.files.separators import END_MARKERS
+from gossamer.training.models import huggingface
+from gossamer.training.models.definition.pretrained_config import (
+    TRAINABLE_CONTEXT,
+    TRAINED_CONTEXT,
+    PretrainedError,
+    as_json,
+)
+from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CONFIG, Pretrained
+from gossamer.training.models.templates.chat_templates import TEMPLATE_FILE, ChatTemplate
+
+_POSITIONS = "max_position_embeddings"
+_RELATIVE_SCALINGS = ("dynamic", "longrope", "yarn")
+"""Rotary embeddings of these types depend on ``max_position_embeddings``."""
+
+
+def with_own_special_ids(model: Pretrained) -> Pretrained:
+    """Return ``model`` with the special ids of its tokenizer, and no other generation settings."""
+    ids = _special_ids(model)
+    fields = json.loads(model.config)
+    fields |= {"bos_token_id": ids["bos_token_id"], "eos_token_id": ids["eos_token_id"]}
+    # The embedding of a padding token starts at zero and is never trained, even if it also starts or ends texts.
+    if not _needs_padding_id(fields):
+        fields["pad_token_id"] = None
+    generation = as_json({key: number for key, number in ids.items() if number is not None})
+    return replace(
+        model, config=as_json(fields), extra_files={**model.extra_files, GENERATION_CONFIG: generation}
+    )
+
+
+def as_trained(model: Pretrained, *, context: int, is_new: bool, chats: bool) -> Pretrained:
+    """Return the files that describe ``model`` after a run with this ``context``."""
+    if is_new:
+        model = with_own_special_ids(model if chats else _without_chat_template(model))
+        return _with_context(model, context)
+    earlier = trained_context(model)
+    return _with_context(model, context) if earlier and context > earlier else model
+
+
+def trained_context(model: Pretrained) -> int | None:
+    """Return None unless ``model`` comes from a run from scratch."""
+    context = json.loads(model.config).get(TRAINED_CONTEXT)
+    return context if isinstance(context, int) and context > 0 else None
+
+
+def _special_ids(model: Pretrained) -> dict[str, int | None]:
+    """If the tokenizer does not name a token, the config's id is kept only if it is that of a special token."""
+    tokenizer = model.open_tokenizer()
+    added = tokenizer.get_added_tokens_decoder()
+    special = [number for number, token in added.items() if token.special]
+    named = ChatTemplate.of(model.extra_files, end=None).special_tokens
+    fields = json.loads(model.config)
+
+    def find(name: str, usual: tuple[str, ...] = ()) -> int | None:
+        if name in named:
+            number: int | None = tokenizer.token_to_id(named[name])
+            return number
+        inherited = fields.get(f"{name}_id")
+        candidates = chain(
+            inherited if isinstance(inherited, list) else [inherited], map(tokenizer.token_to_id, usual)
+        )
+        return next((each for each in candidates if each in special), None)
+
+    return {
+        "bos_token_id": find("bos_token"),
+        "eos_token_id": find("eos_token", END_MARKERS),
+        "pad_token_id": find("pad_token"),
+    }
+
+
+def _needs_padding_id(fields: dict[str, Any]) -> bool:
+    """A few architectures require one, and those like RoBERTa count their positions from it."""
+    try:
+        model = _skeleton(fields | {"pad_token_id": None})
+    except PretrainedError:
+        return True
+    return any(hasattr(module, "create_position_ids_from_input_ids") for module in model.modules())
+
+
+def _without_chat_template(model: Pretrained) -> Pretrained:
+    files = {name: text for name, text in model.extra_files.items() if name != TEMPLATE_FILE}
+    settings = json.loads(files.get(TOKENIZER_CONFIG, "{}"))
+    settings.pop("chat_template", None)
+    return replace(model, extra_files=files | {TOKENIZER_CONFIG: as_json(settings)})
+
+
+def _with_context(model: Pretrained, context: int) -> Pretrained:
+    fields = json.loads(model.config) | {TRAINED_CONTEXT: context}
+    if positions := _adjustable_positions(fields, context):
+        fields = {TRAINABLE_CONTEXT: positions} | fields | {_POSITIONS: context}
+    settings = json.loads(model.extra_files.get(TOKENIZER_CONFIG, "{}")) | {"model_max_length": context}
+    return replace(
+        model, config=as_json(fields), extra_files={**model.extra_files, TOKENIZER_CONFIG: as_json(settings)}
+    )
+
+
+def _adjustable_positions(fields: dict[str, Any], context: int) -> int | None:
+    """Return ``max_position_embeddings`` if setting it to ``context`` leaves the model's tensors and results alone."""
+    model = _skeleton(fields)
+    positions: int | None = model.config.to_dict().get(_POSITIONS)
+    rotary = str(getattr(model.config, "rope_parameters", ""))
+    if not positions or any(kind in rotary for kind in _RELATIVE_SCALINGS):
+        return None
+    return positions if _shapes(model) == _shapes(_skeleton(fields | {_POSITIONS: context})) else None
+
+
+def _skeleton(fields: dict[str, Any]) -> Any:
+    return huggingface.build(as_json(fields), torch.device("meta"))
+
+
+def _shapes(model: Any) -> list[torch.Size]:
+    return [tensor.shape for tensor in chain(model.parameters(), model.buffers())]
