@@ -168,7 +168,11 @@ def continue_last(
     share_data: ShareDataOption = False,
     learning_rate: Annotated[
         float | None,
-        typer.Option("--learning-rate", help="Peak learning rate. Defaults to that of the earlier run."),
+        typer.Option(
+            "--learning-rate",
+            help="Peak learning rate. Defaults to that of the earlier run or, in pretraining, to a share of it"
+            " that grows with the new length.",
+        ),
     ] = None,
     run: Annotated[
         str | None,
@@ -254,11 +258,12 @@ def continue_last(
     if remaining:
         reading = "reading goes on where it stopped" if spec.train.continues else "batches are sampled anew"
         lines.append(f"resumes  at a learning rate of {spec.optimizer.learning_rate:.2g}; {reading}")
-    elif past.step < past.spec.train.steps and not past.spec.one_byte:
+    elif not spec.one_byte:
+        lines += view.continuation_lines(spec)
+    if past.step < past.spec.train.steps and not (remaining or past.spec.one_byte):
         lines += [
-            "note     that run is unfinished, but the schedule and the data start over",
-            f"         to take only its last {past.spec.train.steps - past.step:,} steps,"
-            " on unread data, add --remaining",
+            "note     that run is unfinished, but the schedule starts over",
+            f"         to take only its last {past.spec.train.steps - past.step:,} steps, add --remaining",
         ]
     if past.spec.shared_data and not spec.shared_data:
         lines.append(

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import os
 from pathlib import Path
 
+from msgspec import UNSET
 from msgspec.structs import asdict, replace
 
 from gossamer.common.errors import GossamerError, UsageError
@@ -14,6 +16,7 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.planning.context import plan_context
+from gossamer.node.planning.continued_rate import with_continued_rate
 from gossamer.node.planning.data_files import (
     DataSummary,
     configured_data,
@@ -24,9 +27,10 @@ from gossamer.node.planning.data_files import (
 )
 from gossamer.node.planning.length import Doing, find_local_model, plan_length
 from gossamer.node.planning.plan import Plan
-from gossamer.node.planning.remaining_run import remaining_spec
+from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
+from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.runs.past_runs import PastRun, has_model
 from gossamer.node.runs.run_options import load_run_config
 from gossamer.node.runs.stored_run import StoredRun
@@ -35,9 +39,10 @@ from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
+from gossamer.training.spec.recipe_rules import rules_of
 from gossamer.training.spec.run_spec import RunSpec, needs_program
 from gossamer.training.spec.sections import JsonlDataSpec, StdlibDataSpec, TextDataSpec
-from gossamer.training.tokens.run_rules import may_shard
+from gossamer.training.tokens.run_rules import may_shard, with_run_rules
 
 
 def check_continuable(home: Home, past: PastRun | None, request: RunRequest, named: str | None) -> PastRun:
@@ -81,12 +86,15 @@ def plan_continued_run(
 ) -> Plan:
     """Fit the spec of ``past`` to the data and the length of ``request``. Raises GossamerError."""
     keeps_data = past.spec.shared_data is not None and request.data is None
+    has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
+    earlier = _with_reader(past.spec, has_same_data=has_same_data)
     if keeps_data:
-        spec, location = defaults.for_new_run(past.spec), _shared_data(home, past)
+        spec, location = defaults.for_new_run(earlier), _shared_data(home, past)
     else:
-        spec, location = _with_new_data(past.spec, request, config)
+        spec, location = _with_new_data(earlier, request, config)
     spec = _with_split_of(past.spec, spec, location)
     model, context = find_local_model(past.spec, home.run_folder(past.id) / FOLDER), None
+    warnings = []
     if model is not None:
         has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
         summary = inspect_location(location) if has_data else None
@@ -94,11 +102,56 @@ def plan_continued_run(
         context = plan_context(spec, model.pretrained, summary, config, asked=request.usage.context)
         context.check()
         spec = with_context(spec, context.context)
+        warnings = text_warnings(spec, model.pretrained, summary)
     length = plan_length(request.usage.apply(spec), request.length, location, model, config, doing=doing)
     has_epochs_max = request.length.epochs is not None or (keeps_data and not request.length.is_given)
     if not has_epochs_max:
         length = length.with_usual_epochs_max()
-    return Plan(length, context=context)
+    spec = with_continued_rate(length.spec, home, past)
+    if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
+        spec = with_reading_of(past, spec)
+    return Plan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
+
+
+def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:
+    if data is None:
+        return True
+    remembered, _ = remembered_data(home, past)
+    return remembered is not None and os.path.realpath(data) == os.path.realpath(remembered)
+
+
+def _shares_same_files(earlier: RunSpec, spec: RunSpec) -> bool:
+    return bool(spec.shared_data) and _listings(earlier) == _listings(spec)
+
+
+def _listings(spec: RunSpec) -> list[str]:
+    return [source.listing for source, _ in spec.shared_sources]
+
+
+def _has_same_sequences(earlier: RunSpec, spec: RunSpec) -> bool:
+    """Return whether the same files give the same sequences in both runs, so that a place in them keeps its meaning."""
+
+    def reading(run: RunSpec) -> object:
+        location = with_run_rules(DataLocation(None, may_shard=True), run)
+        return dataclasses.replace(location, economizes_downloads=False), _listings(run)
+
+    is_streamed = any(source.streamed for source, _ in spec.shared_sources)
+    if is_streamed and earlier.rules.economizes_downloads != spec.rules.economizes_downloads:
+        return False
+    return not spec.one_byte and reading(earlier) == reading(spec)
+
+
+def _with_reader(spec: RunSpec, *, has_same_data: bool) -> RunSpec:
+    """Keep the recipe's reader for the same data, which the latest one might divide into other texts."""
+    if not isinstance(spec.data, TextDataSpec | JsonlDataSpec):
+        return spec
+    recipe = spec.data.split_recipe or spec.recipe
+    rules = rules_of(recipe)
+    if (
+        rules.reads_published_corpora or not rules.has_unified_reader
+    ):  # For the latter, see ``_with_split_of``.
+        return spec
+    return replace(spec, data=replace(spec.data, split_recipe=recipe if has_same_data else UNSET))
 
 
 def _with_split_of(earlier: RunSpec, spec: RunSpec, location: DataLocation) -> RunSpec:
@@ -161,7 +214,7 @@ def _with_new_data(earlier: RunSpec, request: RunRequest, config: NodeConfig) ->
     location = locate_data(
         path or config.data_path, config, may_shard=may_shard(defaults.for_new_run(earlier))
     )
-    spec = defaults.for_new_run(_with_source_of(location, earlier))
+    spec = _with_source_of(location, defaults.for_new_run(earlier))
     if to_share:
         spec = to_share.pinned_in(spec, location, inspect_location(location))
     return spec, location
@@ -175,5 +228,5 @@ def _with_source_of(location: DataLocation, spec: RunSpec) -> RunSpec:
         or not isinstance(spec.data, TextDataSpec | JsonlDataSpec)
     ):
         return spec
-    kind = JsonlDataSpec if detect_source(location) == "jsonl" else TextDataSpec
+    kind = JsonlDataSpec if detect_source(with_run_rules(location, spec)) == "jsonl" else TextDataSpec
     return replace(spec, data=kind(**asdict(spec.data)))

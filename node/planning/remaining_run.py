@@ -9,6 +9,7 @@ from gossamer.node.model.continuation import with_learning_rate
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
@@ -23,9 +24,7 @@ def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:
         left = 1 - done / total
         most = shared.swarm_epochs_max and shared.swarm_epochs_max * left
         spec = with_shared_data(spec, replace(shared, epochs=shared.epochs * left, swarm_epochs_max=most))
-    if spec.train.sampling:
-        first, *later = *(spec.train.continues or ()), past.id.hex()
-        spec = replace(spec, train=replace(spec.train, continues=(first, *later[1 - CONTINUED_RUNS_MAX :])))
+    spec = with_reading_of(past, spec)
     reached = learning_rate(spec.optimizer, total, max(done, spec.optimizer.warmup_steps))
     final = spec.optimizer.learning_rate * spec.optimizer.min_rate_fraction
     optimizer = replace(
@@ -34,6 +33,14 @@ def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:
     if share := decay_share_of(optimizer):
         optimizer = replace(optimizer, decay_share=min(1.0, share * total / (total - done)))
     return with_warmup_for(replace(spec, optimizer=optimizer), total - done)
+
+
+def with_reading_of(past: PastRun, spec: RunSpec) -> RunSpec:
+    """Let ``spec`` take over the order of the data in ``past``, and the place in it."""
+    if not past.spec.train.sampling:
+        return spec
+    first, *later = *(past.spec.train.continues or ()), past.id.hex()
+    return replace(spec, train=replace(spec.train, continues=(first, *later[1 - CONTINUED_RUNS_MAX :])))
 
 
 def _check(spec: RunSpec, done: int, request: RunRequest) -> None:
