@@ -17,19 +17,22 @@ WORSE_BY = 0.5
 WORSE_STEPS = 50
 """Consecutive steps with too high a loss that trigger a warning. Capped at half of the run's steps."""
 RISE = 1.0
-"""For a pretrained model, a loss this many nats above its first losses is too high."""
+"""For a Hugging Face model, a loss this many nats above its first losses is too high."""
 NON_FINITE_STEPS = 20
 """Consecutive steps with a non-finite loss that trigger a warning."""
 NO_GAIN = 0.01
 """A final loss within this fraction of uniform guessing means that the model has learned nothing."""
 
 
-def loss_of_guessing(spec: RunSpec) -> float | None:
-    """Return the loss of uniform guessing, or None for a pretrained model."""
+def loss_of_guessing(spec: RunSpec, vocabulary: int | None = None) -> float | None:
+    """Return the loss of uniform guessing, or None for a pretrained model.
+
+    The ``vocabulary`` of a Hugging Face model is not in the spec.
+    """
     match spec.model:
         case GptSpec(vocab=outputs) | MlpSpec(classes=outputs):
             return math.log(outputs)
-    return None
+    return math.log(vocabulary) if vocabulary and spec.is_from_scratch else None
 
 
 class LossMonitor:
@@ -67,7 +70,7 @@ class LossMonitor:
         # A process that missed the run's first steps has no baseline.
         return self._initial_loss_sum / self._initial_steps + RISE if self._initial_steps else math.inf
 
-    def problem(self, *, finished: bool = False) -> str:
+    def problem(self, *, finished: bool = False, vocabulary: int | None = None) -> str:
         """Return a warning with advice if the run is not learning, or an empty string."""
         if self.non_finite_steps >= NON_FINITE_STEPS:
             return (
@@ -83,10 +86,11 @@ class LossMonitor:
             return (
                 f"the model is worse than {than}: its loss is {self.loss:,.2f}. {advice(self._spec, 'lower')}"
             )
-        if finished and self._guessing is not None and self.loss > (1 - NO_GAIN) * self._guessing:
+        guessing = loss_of_guessing(self._spec, vocabulary)
+        if finished and guessing is not None and self.loss > (1 - NO_GAIN) * guessing:
             return (
                 f"the model has learned nothing: its loss is {self.loss:.2f}, and random guessing gives"
-                f" {self._guessing:.2f}. {advice(self._spec, 'raise steps under [train], or')}"
+                f" {guessing:.2f}. {advice(self._spec, 'raise steps under [train], or')}"
             )
         return ""
 

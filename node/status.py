@@ -520,6 +520,10 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """Estimated seconds until the run is finished, including the wait for slower members; None if unknown."""
     loss: float | None
     """Training loss in nats per ``unit``, averaged over the latest steps."""
+    learning_rate: float | None = None
+    """That of the built-in trainer's latest step, without the factor of ``optimizer.scale_with_weights``."""
+    gradient_norm: float | None = None
+    """That of the same step, before clipping."""
     logged: dict[str, float | None] = {}
     """The latest values that a user's program has passed to ``Swarm.log``. JSON has null for non-finite ones."""
     unit: str = "byte"

@@ -201,6 +201,7 @@ class TrainerLauncher:
                 fix="restart the node: gossamer stop    then: gossamer run",
             )
         self._model.facts, trainer.has_held_out_data = built.facts, bool(built.facts.held_out_bytes)
+        trainer.vocabulary = built.facts.vocabulary
         trainer.held_out_digest = built.facts.held_out_digest or ""
         if built.sequences is not None and known.data_digest != built.facts.data_digest:
             trainer.reader = MirroredReader(

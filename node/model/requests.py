@@ -25,6 +25,7 @@ class ModelFacts(msgspec.Struct, frozen=True, kw_only=True):
     parameters_trained: int | None = None
     base_precision: str = ""
     unit: str
+    vocabulary: int | None = None
     data: str = ""
     held_out_bytes: int | None = None
     held_out_digest: str | None = None

@@ -149,6 +149,7 @@ class TrainerServer:
             loss=report.loss,
             reading=self.trainer.reading(),
             is_within_step=self.trainer.is_within_step,
+            last_update=self.trainer.last_update,
             left_out=reader.left_out() if reader else "",
         )
 

@@ -31,7 +31,7 @@ from gossamer.node.trainer.protocol import (
     Skip,
 )
 from gossamer.training.data.sharing import Holder, SharedReader
-from gossamer.training.inner.learner import SliceReport, Snapshot
+from gossamer.training.inner.learner import SliceReport, Snapshot, UpdateReport
 from gossamer.training.inner.trainer import bad_checkpoint, read_checkpoint
 from gossamer.training.spec.run_spec import run_id
 
@@ -78,6 +78,9 @@ class MirroredReader(SharedReader):
 class BuiltinHandle(TrainerHandle):
     has_held_out_data = True
     """A node that starts paused finds this out only when it resumes."""
+    vocabulary: int | None = None
+    """That of a Hugging Face model from scratch, once the trainer has built it."""
+    last_update: UpdateReport | None = None
 
     def link(self) -> Link:
         """Return the link to a trainer that has the live weights. Raises TrainerGone or TrainerPaused."""
@@ -162,6 +165,7 @@ class BuiltinHandle(TrainerHandle):
 
     def _note_progress(self, call: Call) -> Progress:
         progress = super()._note_progress(call)
+        self.last_update = progress.last_update
         if self.reader and progress.reading:
             self.reader.restore(progress.reading)
         if isinstance(self.reader, MirroredReader):

@@ -18,6 +18,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.requests import ModelFacts, ModelRequest
 from gossamer.node.status import NodeStatus
 from gossamer.training.data.sharing import Holder, ReadingState
+from gossamer.training.inner.learner import UpdateReport
 from gossamer.training.layout import ParameterLayout
 
 VERSION = 1
@@ -110,6 +111,7 @@ class Progress(msgspec.Struct, frozen=True):
     """True at either end of a program's burst of steps, which other members may be waiting for."""
     is_within_step: bool = False
     """True if the built-in trainer has begun a step that it has yet to complete."""
+    last_update: UpdateReport | None = None
 
 
 # --- commands for the built-in trainer --------------------------------------------------------------------------------

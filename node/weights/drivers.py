@@ -180,6 +180,8 @@ class BuiltinDriver:
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
         status = build_status(self._mode, common, members, self._phase_of)
+        if update := self._trainer.last_update:
+            status = replace(status, learning_rate=update.learning_rate, gradient_norm=update.gradient_norm)
         left_s = remaining_s(self._mode, status.held_out_bytes)
         return replace(status, remaining_s=left_s, pause=self._node.pause.status())
 
@@ -193,7 +195,9 @@ class BuiltinDriver:
             merged = merged_problem(self._node.spec, last.loss_merged, self._mode.merges.loss_at_start)
             if merged:
                 return merged
-        return self._node.losses.problem(finished=self._node.phase == "finished")
+        return self._node.losses.problem(
+            finished=self._node.phase == "finished", vocabulary=self._trainer.vocabulary
+        )
 
 
 class ProgramDriver:

@@ -43,6 +43,14 @@ class SliceReport:
 NO_STEPS = SliceReport(0, 0, None)
 
 
+@dataclass(frozen=True, slots=True)
+class UpdateReport:
+    learning_rate: float
+    """The scheduled rate, without the factor of ``optimizer.scale_with_weights``."""
+    gradient_norm: float
+    """Before clipping."""
+
+
 class WeightsUnavailable(GossamerError):
     """The live weights cannot be read now, because the process that holds them is busy or gone."""
 

@@ -17,6 +17,7 @@ class OpenUpdate:
     loss: Tensor
     is_finite: Tensor
     """Whether the gradient and the loss are finite."""
+    gradient_norm: Tensor
     parts: Iterator[None]
 
 

@@ -44,7 +44,7 @@ from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
 from gossamer.training.inner.execution import micro_batches, rows_in
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
-from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, check_values
+from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, UpdateReport, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
 from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.open_step import OpenStep, OpenUpdate
@@ -135,6 +135,9 @@ class Trainer:
         self.dropped = DroppedSteps(str(self.device))
         self._unchecked: list[Tensor] = []
         """For each step of the slice, whether its gradient and its loss were finite. They stay on the device."""
+        self._rate_and_norm = 0.0, torch.zeros(())
+        self.last_update: UpdateReport | None = None
+        """That of the last slice's last step, unless it was dropped."""
         self._model = self.task.model
         self.layout = ParameterLayout.of(self._model, spec.exchange.fragments)
         self._live = torch.zeros(self.layout.total, device=self.device)
@@ -232,6 +235,9 @@ class Trainer:
             taken += 1
         tokens = int(targets_count)
         self.tokens += tokens
+        if taken:
+            rate, norm = self._rate_and_norm
+            self.last_update = UpdateReport(rate, norm.item()) if norm.isfinite() else None
         is_all_dropped = 0 < taken == self._count_dropped()
         return SliceReport(taken, tokens, math.nan if is_all_dropped else loss.item() / max(1, tokens))
 
@@ -314,8 +320,9 @@ class Trainer:
         loss = self._finish_gradient(step)
         if not self.precision.unscale_(self._gradient, loss, self.step):
             return None
-        is_finite = torch.stack([self._clip(), loss]).isfinite()
-        return OpenUpdate(loss, is_finite, step_in_parts(self._optimizer, step.rate, step.swarm_gain))
+        norm = self._clip()
+        is_finite = torch.stack([norm, loss]).isfinite()
+        return OpenUpdate(loss, is_finite, norm, step_in_parts(self._optimizer, step.rate, step.swarm_gain))
 
     def _continue_update(self, step: OpenStep, update: OpenUpdate) -> tuple[Tensor, Tensor] | None:
         self._before_update()
@@ -323,6 +330,7 @@ class Trainer:
             # The momentum is now ahead of the weights, which only a large model's checkpoints allow.
             if self._is_large and self.should_suspend():
                 return None
+        self._rate_and_norm = step.rate, update.gradient_norm
         self._unchecked.append(is_finite := update.is_finite)
         self.step, self._open_step = self.step + 1, None
         trim_cache(self.device, self.step)

@@ -117,6 +117,10 @@ class HistoryRecorder:
 def _scalars(status: NodeStatus) -> Iterator[Scalar]:
     if status.loss is not None:
         yield Scalar("loss/training", status.step, status.loss)
+    if status.learning_rate is not None:
+        yield Scalar("optimizer/learning_rate", status.step, status.learning_rate)
+    if status.gradient_norm is not None:
+        yield Scalar("optimizer/gradient_norm", status.step, status.gradient_norm)
     if status.tokens_per_s:
         yield Scalar(f"speed/{status.unit}s_per_second", status.step, status.tokens_per_s)
     for name, value in status.logged.items() if status.phase == "training" else ():

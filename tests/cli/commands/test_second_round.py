@@ -27,6 +27,7 @@ from tests.cli.commands.stored_runs import OLD, store_run, store_text_run
 from tests.cli.commands.stored_runs import stored_weights as stored_weights
 from tests.cli.commands.stored_runs import trainer as trainer
 from tests.devices.runs import make_run
+from tests.node.daemon.monitoring.event_files import scalars_in
 from tests.training.inner.language_tasks import chats as chats
 from tests.training.models.altered_models import forget_end
 from tests.training.tiny_models import save_model
@@ -54,6 +55,8 @@ async def test_finished_run_says_that_changed_data_is_not_trained(home, tmp_path
         listen=("/ip4/127.0.0.1/tcp/0",), lan=False, threads=1, data_path=data, dashboard_port=0
     )
     assert await notices("attic") == []
+    tags = {tag for tag, _, _ in scalars_in(home.run_folder(home.last_run()) / "tensorboard")}
+    assert {"optimizer/learning_rate", "optimizer/gradient_norm"} <= tags
     (notice,) = await notices("cellar")
     assert notice["event"].startswith("the data has changed, but it was not trained")
     assert "train continue" in notice["fix"]

@@ -7,6 +7,7 @@ import pytest
 import torch
 import transformers
 import trio
+from msgspec.structs import replace
 
 from benchmarks.throughput.muon_loop import MuonLoop
 from gossamer.node.base.base import spec_based_on
@@ -51,3 +52,12 @@ def test_an_untied_head_stays_with_muon_in_earlier_runs(tmp_path):
     sizes = [len(each._optimizer.state["muon_momentum"]) for each in (old, new)]
     assert sizes[0] - sizes[1] == new.task.model.lm_head.weight.numel()
     assert old.layout.digest == new.layout.digest
+
+
+def test_the_rate_and_the_unclipped_gradient_norm_are_reported(tmp_path):
+    run = make_run(tmp_path, tied=True)
+    trainer = run.trainer("cpu")
+    trainer.spec = replace(run.spec, optimizer=replace(run.spec.optimizer, clip_norm=1e-6))
+    trainer.run_slice(2)
+    assert trainer.last_update.learning_rate == pytest.approx(2 / 5 * run.spec.optimizer.learning_rate)
+    assert trainer.last_update.gradient_norm > 0.01
