@@ -32,8 +32,10 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
 from gossamer.training.data.documents import DataError, RefusedDocument
 from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.rate_rules import tuning_rate
 from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.models.description import trained_context
 from gossamer.training.models.new_model_check import check_new_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
@@ -200,7 +202,7 @@ def _spec(
     section = model.spec(lora=request.lora, context=context)
     if request.one_byte:
         section = msgspec.structs.replace(section, lora=defaults.one_byte_adapters(model.config_info.layers))
-    return defaults.fine_tuning_run(
+    spec = defaults.fine_tuning_run(
         request.name,
         model=section,
         source="text" if data is None else data.source,
@@ -209,6 +211,10 @@ def _spec(
         gpu_tokens=gpu_tokens,
         one_byte=request.one_byte,
     )
+    if spec.lora or spec.is_from_scratch or not trained_context(model.pretrained):
+        return spec
+    optimizer = msgspec.structs.replace(spec.optimizer, learning_rate=tuning_rate(model.config_info.width))
+    return msgspec.structs.replace(spec, optimizer=optimizer)
 
 
 def _check_readable(data: DataSummary, pretrained: Pretrained) -> None:

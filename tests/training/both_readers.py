@@ -3,6 +3,7 @@
 import tempfile
 from collections import Counter
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 
 from gossamer.training.data.documents import DataError
@@ -13,13 +14,13 @@ from gossamer.training.data.reading_rules import CURRENT_RULES
 from gossamer.training.data.shards.documents import ShardedData
 
 
-def _whole(location, report):
-    return Counter(UserData("jsonl", location, report).documents(report))
+def _whole(source, location, report):
+    return Counter(UserData(source, location, report).documents(report))
 
 
-def _sharded(location, report):
+def _sharded(source, location, report):
     with tempfile.TemporaryDirectory() as folder:
-        data, documents = ShardedData("jsonl", location, Path(folder), report), Counter()
+        data, documents = ShardedData(source, location, Path(folder), report), Counter()
         for shards in (data.train, data.validation):
             documents.update(each for _, shard in shards.first_shards(report) for each in shard)
             shards.review.report(report)
@@ -34,9 +35,12 @@ def _outcome(read, location):
         return f"{error.what}; {error.why}; {error.fix}"
 
 
-def read_both_ways(path, **options):
+def read_both_ways(path, source="jsonl", **options):
     """Return the documents and the counts, or else the text of the refusal."""
     location = replace(DataLocation(path, rules=CURRENT_RULES, has_unified_reader=True), **options)
-    whole, sharded = _outcome(_whole, location), _outcome(_sharded, location)
+    whole, sharded = (
+        _outcome(partial(_whole, source), location),
+        _outcome(partial(_sharded, source), location),
+    )
     assert sharded == whole, f"sharded: {str(sharded)[-400:]}\nwhole: {str(whole)[-400:]}"
     return whole

@@ -12,6 +12,8 @@ from collections.abc import Iterable
 from dataclasses import dataclass, replace
 
 from gossamer.training.spec.models import HuggingFaceSpec
+from gossamer.training.spec.pretraining import CONTINUED_RATE_BY_WIDTH
+from gossamer.training.spec.recipe import FULL_TUNING_RATE
 from gossamer.training.spec.run_spec import RunSpec
 
 RATE_FACTOR_MAX = 12.0
@@ -19,6 +21,11 @@ RATE_FACTOR_MAX = 12.0
 WHITENED_FACTOR_MAX = 36.0
 
 USUAL_MAGNITUDE = 0.02
+
+FITTED_WIDTH_MIN = 128
+"""The narrowest model to which the whitened rates were fitted. Below it, B's rate grows as the width falls."""
+NARROW_FACTOR_MAX = 2.0
+"""Limit on that growth, which was not measured on much narrower models."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -55,6 +62,7 @@ def rate_factors(
     steps: int = 1,
     trains_a: bool = True,
     from_small_steps: bool = False,
+    for_narrow_models: bool = False,
 ) -> RateFactors:
     """Whitened rates grow with the step: at all sizes with ``from_small_steps``, and otherwise above 512 tokens."""
     for_weights = math.pow(model.magnitude / USUAL_MAGNITUDE, 1.4)
@@ -66,6 +74,8 @@ def rate_factors(
     # Noise adds up in A and in B, so its effect on their product grows in proportion to the length of the run.
     for_run = math.pow(for_step * min(1, 1000 / steps), 0.25)
     whitened = _clamped(0.87 * for_weights * math.pow(shallowness, 0.25), 0.4, WHITENED_FACTOR_MAX)
+    if for_narrow_models:
+        whitened *= _clamped(FITTED_WIDTH_MIN / model.width, 1.0, NARROW_FACTOR_MAX)
     # B's rate relies on A growing far beyond its initial values.
     b = for_run * whitened if trains_a else adamw
     return RateFactors(adamw, for_run * math.sqrt(min(1, 768 / model.width)), b)
@@ -80,7 +90,16 @@ def rate_factors_in_run(spec: RunSpec, model: ModelScale) -> RateFactors:
         steps=spec.train.steps,
         trains_a=not (spec.lora and spec.lora.freeze_a),
         from_small_steps=spec.rules.scales_rate_from_small_steps,
+        for_narrow_models=spec.rules.scales_rate_for_narrow_models,
     )
+
+
+def tuning_rate(width: int) -> float:
+    """Return ``optimizer.learning_rate`` for fine-tuning all weights of a model from scratch.
+
+    Muon leaves large weights, so their factor is at its limit, and no longer makes up for a small width.
+    """
+    return max(FULL_TUNING_RATE, float(f"{CONTINUED_RATE_BY_WIDTH / width / RATE_FACTOR_MAX:.2g}"))
 
 
 def _clamped(factor: float, minimum: float, maximum: float) -> float:

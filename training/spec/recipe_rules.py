@@ -35,6 +35,8 @@ class RecipeRules:
     """The learning rate of adapters depends on the number of layers."""
     scales_rate_from_small_steps: bool = True
     """Whitened rates grow with the step at all sizes, instead of only above 512 tokens."""
+    scales_rate_for_narrow_models: bool = True
+    """The whitened rate of B matrices grows below a width of 128."""
     keeps_head_from_muon: bool = True
     """AdamW trains the untied output head of a Hugging Face model."""
 
@@ -109,6 +111,7 @@ _FOURTH = replace(
     has_model_sizes=False,
     draws_portably=False,
     derives_special_ids=False,
+    scales_rate_for_narrow_models=False,
     reads_published_corpora=False,
     ends_by_merged_work=False,
     decides_forks_by_heads=False,

@@ -2,7 +2,15 @@
 
 import pytest
 
-from gossamer.training.inner.rate_rules import ModelScale, count_layers, rate_factors, rate_factors_in_run
+from gossamer.training.inner.rate_rules import (
+    RATE_FACTOR_MAX,
+    ModelScale,
+    count_layers,
+    rate_factors,
+    rate_factors_in_run,
+    tuning_rate,
+)
+from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec
 from gossamer.training.spec.sections import AdamWSpec, WhitenedSpec
 
@@ -76,3 +84,14 @@ def test_recipe_3_whitens_adapters_unless_the_spec_asks_for_adamw():
 def test_whitening_needs_adapters_and_recipe_3(recipe, lora):
     with pytest.raises(SpecError, match="whitened needs"):
         spec_of(recipe, f'{lora}\n[optimizer]\nkind = "whitened"')
+
+
+@pytest.mark.parametrize(("width", "ratio"), [(16, 2), (64, 2), (96, 4 / 3), (128, 1), (4096, 1)])
+def test_only_narrow_models_get_a_higher_rate_for_b_than_in_recipe_4(width, ratio):
+    old, new = (rate_factors_in_run(spec_of(recipe), ModelScale(0.03, width, 2)) for recipe in (4, LATEST))
+    assert (new.a, new.b, new.adamw) == pytest.approx((old.a, ratio * old.b, old.adamw))
+
+
+@pytest.mark.parametrize(("width", "rate"), [(48, 0.002), (128, 0.00078), (1280, 0.00012)])
+def test_a_narrow_model_from_scratch_is_tuned_at_a_higher_rate(width, rate):
+    assert RATE_FACTOR_MAX * tuning_rate(width) == pytest.approx(rate, rel=0.03)

@@ -1,0 +1,144 @@
+"""Corpora are read in the layouts in which they are published. Earlier recipes read them as they always did."""
+
+import bz2
+import gzip
+import io
+import json
+import lzma
+import random
+
+import pyarrow
+import pyarrow.parquet
+import pytest
+
+from gossamer.node.planning.data_files import inspect_data
+from gossamer.node.shared_data.pinning import pin_files, select_files
+from gossamer.training.data.documents import DataError, Text
+from gossamer.training.data.loading.corpus_files import SERIES_PROBES
+from gossamer.training.data.loading.location import DataLocation
+from gossamer.training.data.loading.user_data import UserData
+from gossamer.training.data.read_report import ReadReport
+from gossamer.training.data.reading_rules import CURRENT_RULES, THIRD_RULES
+from gossamer.training.data.splits.held_out import Split
+from tests.training.both_readers import read_both_ways
+
+TEXTS = [f"Việt Nam {number}\n" for number in range(20)]
+ROWS = [{"id": "1", "text": text} for text in TEXTS]
+LINES = "".join(json.dumps(row) + "\n" for row in ROWS).encode()
+STORIES = "<|endoftext|>\n".join(TEXTS).encode()
+
+
+def parquet(rows):
+    out = io.BytesIO()
+    pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), out)
+    return out.getvalue()
+
+
+def write(folder, files):
+    for name, data in files.items():
+        (folder / name).parent.mkdir(parents=True, exist_ok=True)
+        (folder / name).write_bytes(data)
+    return folder
+
+
+def learned(folder, source=None, **options):
+    documents, *_ = read_both_ways(folder, source or inspect_data(folder).source, **options)
+    assert all(document.ends for document in documents)
+    return sorted(document.text for document in documents.elements())
+
+
+LAYOUTS = {
+    "AA/wiki_00": LINES,
+    "AA/wiki_00.bz2": bz2.compress(LINES[:100]) + bz2.compress(LINES[100:]),
+    "vi.jsonl.xz": lzma.compress(LINES),
+    "vi.txt.gz": gzip.compress(LINES),
+    "array": json.dumps(ROWS, indent=1).encode(),
+    "part-0": parquet(ROWS),
+    "vi.parquet.xz": lzma.compress(parquet(ROWS)),
+    "stories.txt": STORIES,
+    "stories.txt.xz": lzma.compress(STORIES.replace(b"\n", b"\r\n")),
+    "wrapped.txt": "".join(f"<s>\n{text}</s>\n" for text in TEXTS).encode(),
+    "AB/wiki_00": "".join(f'<doc id="1" title="a">\n{text}\n</doc>\n' for text in TEXTS).encode(),
+}
+
+
+@pytest.mark.parametrize("name", LAYOUTS)
+def test_the_founder_and_those_who_download_the_files_learn_only_the_texts(tmp_path, name):
+    own = write(tmp_path / "own", {name: LAYOUTS[name]})
+    assert learned(own) == sorted(TEXTS)
+    source = inspect_data(own).source
+    (shared,) = pin_files(select_files(source, DataLocation(own, rules=CURRENT_RULES))).listing.local_files
+    assert learned(write(tmp_path / "copy", {shared.name: LAYOUTS[name]}), source) == sorted(TEXTS)
+
+
+def test_earlier_recipes_keep_their_documents(tmp_path):
+    write(tmp_path, {name: LAYOUTS[name] for name in ("AA/wiki_00", "stories.txt", "vi.jsonl.xz")})
+    assert learned(tmp_path, "text", rules=THIRD_RULES) == [STORIES.decode(), LINES.decode()]
+
+
+def test_a_long_series_of_files_is_read_alike(tmp_path):
+    count = SERIES_PROBES + 2
+    write(tmp_path, {f"wiki_{number}": LINES for number in range(count)})
+    assert learned(tmp_path) == sorted(count * TEXTS)
+
+
+@pytest.mark.parametrize(
+    "text", ['END = "<|endoftext|>"\n', "User: Hi</s>\nBot: Ho</s>\n", '{"a": 1}\n', "BZh1 is it\n"]
+)
+def test_text_that_only_resembles_a_layout_is_learned_whole(tmp_path, text):
+    assert learned(write(tmp_path, {"a.txt": text.encode()})) == [text]
+    assert ";" not in inspect_data(tmp_path).description
+
+
+def test_a_book_beside_records_is_learned_but_a_readme_and_a_download_are_not(tmp_path):
+    write(tmp_path, {"a.jsonl": LINES, "a.jsonl.xz": lzma.compress(LINES), "README": b"About"})
+    assert learned(tmp_path) == sorted(TEXTS)
+    assert learned(write(tmp_path, {"book.txt": b"A book"})) == sorted(["A book", *TEXTS])
+
+
+@pytest.mark.parametrize(
+    ("files", "advice"),
+    [
+        ({"train.bin": bytes(1000), "prepare.py": b"import os", "readme.md": b"About"}, "token ids"),
+        ({"a.jsonl": b'{"input_ids": [1, 2]}\n'}, "token ids"),
+        ({"a.parquet": parquet([{"input_ids": [1, 2]}])}, "token ids"),
+        ({"a.lz4": bytes(1000)}, "decompress"),
+        ({"a.xz": lzma.compress(STORIES)[:30] + bytes(200)}, "decompress"),
+        ({"part-0": b'{"raw_content": "a"}\n'}, "--columns"),
+        ({"a.txt": b"<|endoftext|>\n"}, "text files"),
+    ],
+)
+def test_what_cannot_be_read_has_a_way_forward(tmp_path, files, advice):
+    with pytest.raises(DataError) as refusal:
+        inspect_data(write(tmp_path, files))
+    assert advice in refusal.value.fix
+
+
+@pytest.mark.parametrize(
+    "names",
+    [
+        ("train", "valid"),
+        ("childes.train", "childes.dev"),
+        ("train.txt.xz", "val.txt.bz2"),
+        ("training-news/en-00001-of-00100", "heldout-news/en.heldout-00000-of-00050"),
+    ],
+)
+def test_splits_are_found_under_any_suffix(tmp_path, names):
+    write(tmp_path, dict.fromkeys(names, b"text"))
+
+    def held_out(rules):
+        readers = UserData("text", DataLocation(tmp_path, rules=rules), ReadReport()).readers()
+        return [file.name for split, reader in readers if split == "validation" for file in reader.files]
+
+    assert held_out(CURRENT_RULES) == [names[1]]
+    assert held_out(THIRD_RULES) == []
+
+
+@pytest.mark.parametrize(
+    ("rules", "stride", "share"), [(CURRENT_RULES, 50, 1), (CURRENT_RULES, 300, 0), (THIRD_RULES, 50, 0)]
+)
+def test_overlap_is_found_without_punctuation(rules, stride, share):
+    text = "".join(random.Random(0).choices("กขคงจฉชซญดตถทนบปผพมยรลวสหอ", k=30_000))
+    windows = [Text(text[at : at + 300]) for at in range(0, len(text), stride)]
+    # The excerpt at the very beginning of a window is in no other.
+    assert Split.of(windows, rules=rules).overlap.trained == pytest.approx(share, abs=0.1)
