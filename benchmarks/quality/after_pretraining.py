@@ -71,8 +71,7 @@ def new_model(text: Path, folder: Path, width: int) -> RunSpec:
     return planned(folder, text, from_scratch=True)
 
 
-def trained(spec: RunSpec, base: Path, data: Path, earlier: Trainer | None = None) -> Trainer:
-    location = with_run_rules(DataLocation(data, cache=base.with_name("tokens")), spec)
+def trained(spec: RunSpec, base: Path, location: DataLocation, earlier: Trainer | None = None) -> Trainer:
     run = b"%d" % spec.seed
     trainer = Trainer.build(
         spec, location, device="cpu", run=run, pretrained=Pretrained.read(base), folder=base
@@ -93,19 +92,21 @@ def at_multiple(spec: RunSpec, multiple: float) -> RunSpec:
 def compare_continuations(text: Path, folder: Path) -> None:
     draft = new_model(text, folder / "shape", CONTINUED_WIDTH)
     base = folder / "base"
+    data = with_run_rules(DataLocation(text, cache=folder / "tokens"), draft)
     for seed in (1, 2):
         spec = trio.run(spec_with_random_base, replace(draft, seed=seed), folder / "shape", base)
-        first = trained(spec, base, text)
+        first = trained(spec, base, data)
         print(f"seed {seed}, {spec.train.steps} steps: {first.evaluate():.4f}", flush=True)
         for length in (0.15, 1.0):
             more = with_warmup_for(spec, round(length * spec.train.steps))
             default = rate_share(more.train.steps, spec.train.steps)
             for share in (default, 1.0) if length < 1 else (default,):
-                loss = trained(at_multiple(more, share), base, text, first).evaluate()
+                loss = trained(at_multiple(more, share), base, data, first).evaluate()
                 print(f"  {length:.0%} more at {share:.2f} of the peak: {loss:.4f}", flush=True)
 
 
 def compare_chat_rates(text: Path, folder: Path) -> None:
+    """A tenth of each file is held out, as in a spec without a recipe."""
     chats = folder / "chats.jsonl"
     chats.write_text(
         "".join(json.dumps({"messages": each}) + "\n" for each in sample_chats()), encoding="utf-8"
@@ -114,13 +115,15 @@ def compare_chat_rates(text: Path, folder: Path) -> None:
         base = folder / f"base-{width}"
         draft = with_warmup_for(new_model(text, folder / "shape", width), CHAT_PRETRAINING_STEPS)
         draft = replace(draft, train=replace(draft.train, batch=2))
-        first = trained(trio.run(spec_with_random_base, draft, folder / "shape", base), base, text)
+        first = trained(
+            trio.run(spec_with_random_base, draft, folder / "shape", base), base, DataLocation(text)
+        )
         print(f"width {width}, pretrained: text {first.evaluate():.3f}", flush=True)
         weights = {name: tensor.bfloat16() for name, tensor in first.layout.views(first.read()).items()}
         save_file(weights, base / "model.safetensors", {"format": "pt"})
         spec = trio.run(spec_based_on, planned(base, chats, full=True), base)
         for multiple in CHAT_MULTIPLES:
-            tuned = trained(at_multiple(spec, multiple), base, chats)
+            tuned = trained(at_multiple(spec, multiple), base, DataLocation(chats))
             losses = f"chats {tuned.evaluate():.3f}, text {first.evaluate(tuned.read()):.3f}"
             print(
                 f"width {width}, {spec.train.steps} steps at {multiple:.2g} times the usual rate: {losses}",

@@ -75,11 +75,12 @@ def test_a_run_that_is_continued_twice_reads_nothing_twice(gossamer, train):
     assert "unfinished" not in said
 
 
-def test_without_the_option_it_says_that_everything_starts_over(gossamer, train):
+def test_without_the_option_only_the_schedule_starts_over(gossamer, train):
     train(SPEC, 14)
     spec, said = continued(gossamer, "more.toml")
     assert spec.train.steps == 44
-    assert "last 30 steps, on unread data, add --remaining" in said
+    assert "last 30 steps, add --remaining" in said
+    assert "unread data first" in said
     assert gossamer("train", "continue", "x.toml", "--remaining", "--steps", "9").code == ExitCode.USAGE
 
 
