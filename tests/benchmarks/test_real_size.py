@@ -10,8 +10,8 @@ from benchmarks.merge.real_size.measure import measure
 SMALL_CASES = (
     "killed-members2-away30",
     "join-members2-quota200-away180",
-    "night-members3-size135-age1",
-    "slow-members3",
+    "night-members2-size135-age1",
+    "slow-members3-age2",
     "relayed-members2-age2",
     "stop-members3-age1",
     "steady-members2-size135-age1",

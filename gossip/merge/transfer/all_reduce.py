@@ -43,7 +43,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
 
 INPUTS_AT_ONCE = 8
-"""One contributor's inputs take at most half of the default ``fetches_max``, so a silent one cannot block the others."""
+"""One contributor's inputs take at most half of the default ``fetches_max``, so that it cannot block the others."""
 READERS_DIVIDED_MIN = 8
 UPDATE_RETRIES_S = (0.5, 1.5)
 """The pauses before an update is requested again."""
