@@ -13,6 +13,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.placement import place_nodes, ram_share
 from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.planner import KEEPER_REMEDY, LAST_REMEDY
 from gossamer.training.inner.workload import Workload
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -47,6 +48,8 @@ def check_node_count(configs: Sequence[NodeConfig], devices: Devices, spec: RunS
             plans = _plans(configs[:count], devices, spec, work)
         except FitError as error:
             if not fitting:
+                if error.fix == KEEPER_REMEDY:  # A testnet has no keepers.
+                    error.fixes = [LAST_REMEDY]
                 raise
             raise FitError(
                 f"{nodes} nodes do not fit in this machine's memory with this model",

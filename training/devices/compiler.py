@@ -38,7 +38,7 @@ def compiler_obstacle(device: torch.device) -> CompilerObstacle | None:
 def missing_tool(platform: str) -> CompilerObstacle | None:
     is_windows = platform == "win32"
     if importlib.util.find_spec("triton") is None:
-        fix = "install gossamer again, with the PyTorch build for this GPU"
+        fix = "repeat the installation, with the PyTorch build for this GPU"
         if is_windows:
             fix = "if it has a release for your PyTorch: pip install triton-windows"
         return CompilerObstacle("Triton is not installed", fix)

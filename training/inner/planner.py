@@ -36,6 +36,9 @@ CONTEXT_MIN = 64
 ADAPTERS_SHARE = 200
 """Typical ratio of base-model parameters to adapter parameters."""
 
+KEEPER_REMEDY = "use a machine with more memory    or only keep and serve the run's merges: add --no-train"
+LAST_REMEDY = "choose a smaller model, or a machine with more memory"
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class Preferences:
@@ -273,9 +276,7 @@ def _too_large(machine: DeviceCapabilities, workload: Workload, preferences: Pre
     return FitError(
         f"this model does not fit: training it needs about {_gib(needed)} of memory{streamed}",
         why=f"{why}, and a plan may use {MEMORY_SHARE:.0%} of that",
-        fix=next(
-            _remedies(machine, workload, preferences), "choose a smaller model, or a machine with more memory"
-        ),
+        fix=next(_remedies(machine, workload, preferences), LAST_REMEDY),
     )
 
 
@@ -302,7 +303,7 @@ def _remedies(machine: DeviceCapabilities, workload: Workload, preferences: Pref
             else FOUR_BIT_REMEDY
         )
     if preferences.can_be_keeper:
-        yield "use a machine with more memory    or only keep and serve the run's merges: add --no-train"
+        yield KEEPER_REMEDY
     adapted = replace(workload, trained=workload.parameters // ADAPTERS_SHARE, orthogonalized=())
     if workload.pretrained and not workload.frozen and fits(adapted, preferences):
         yield "train adapters (LoRA) instead of the whole model: add the section [model.lora] to the run spec"
