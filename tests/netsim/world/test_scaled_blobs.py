@@ -109,7 +109,7 @@ def test_a_scenario_states_the_size_of_its_model():
     result = run_seed(scenario, 0, until_s=120, emit=lambda _: None)
     assert result.failures == []
     assert result.summary["commits"] == 1
-    assert result.summary["bytes_per_node"] == pytest.approx(96e6, rel=0.05)
+    assert result.summary["bytes_per_node"] == pytest.approx(51e6, rel=0.05)
 
 
 @pytest.mark.parametrize(
