@@ -91,7 +91,9 @@ async def load_last_result(
     described = as_trained(
         pretrained, context=run.spec.model.context, is_new=run.spec.is_from_scratch, chats=is_chat_run
     )
-    chat_format = ChatFormat(described, is_chat_run=is_chat_run, style=data.prompt_style)
+    chat_format = ChatFormat(
+        described, is_chat_run=is_chat_run, may_continue=run.spec.may_chat, style=data.prompt_style
+    )
     check_template(chat_format)
     target, folder = resolve_device(config.device), home.run_folder(run.id) / FOLDER
     dtype = _DTYPES.get(config.base_precision) or trained_precision(home.run_folder(run.id), target.type)

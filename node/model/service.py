@@ -146,6 +146,7 @@ class ModelService:
                 self._format = ChatFormat(
                     self._language.described,
                     is_chat_run=self.facts.is_chat_run,
+                    may_continue=self._spec.may_chat,
                     style=self._language.prompt_style,
                 )
                 weakref.finalize(self, self._format.close)

@@ -40,9 +40,17 @@ class ChatFormat:
     """A model's tokenizer, chat template and recommended sampling. Thread-safe. Call ``close`` when done."""
 
     def __init__(
-        self, pretrained: Pretrained, *, is_chat_run: bool = False, style: PromptStyle | None = PLAIN
+        self,
+        pretrained: Pretrained,
+        *,
+        is_chat_run: bool = False,
+        may_continue: bool = False,
+        style: PromptStyle | None = PLAIN,
     ) -> None:
-        """Without a ``style``, prompts are the template's own. Raises GossamerError."""
+        """Without a ``style``, prompts are the template's own. Raises GossamerError.
+
+        With ``may_continue``, any model that knows no conversations continues text, as one from scratch does.
+        """
         self._encoder = ModelEncoder(pretrained)
         self._encoder.ask_in(style)
         self._lock = threading.Lock()
@@ -50,8 +58,8 @@ class ChatFormat:
         self.template = self._encoder.template
         self._trained_context = trained_context(pretrained)
         self.knows_conversations = is_chat_run or self.template.is_own
-        self.continues_text = bool(self._trained_context) and not self.knows_conversations
-        """True for a model from scratch that has seen only text. Its prompt is the last message, as plain text."""
+        self.continues_text = (may_continue or bool(self._trained_context)) and not self.knows_conversations
+        """True for a model that has seen only text. Its prompt is the last message, as plain text."""
         generation_config = json.loads(pretrained.extra_files.get("generation_config.json", "{}"))
         self.sampling = Sampling.recommended(generation_config)
         ends = generation_config.get("eos_token_id")

@@ -151,6 +151,7 @@ def test_records_of_text_make_no_chat_model(ok, train):
     write_records(f"file {number}" for number in range(200))
     trainer = train(*INPUTS, "--full", "--steps", "1", base=Path("model"))
     ok("export", "--which", "live", "--out", "folder")
+    assert json.loads(ok("chat", "f", "--json", "--max-tokens", "1"))["prompt_tokens"] == 1
     assert not trainer.task.chats
     assert trainer.spec.optimizer.learning_rate == FULL_TUNING_RATE
     assert transformers.AutoTokenizer.from_pretrained("folder").chat_template is None
