@@ -196,9 +196,7 @@ def facts_of(task: Task) -> ModelFacts:
         parameters_trained=trained if trained < total else None,
         base_precision=tuned.base_precision if tuned else "",
         unit=task.unit,
-        vocabulary=tuned.model.config.get_text_config().vocab_size
-        if tuned and tuned.spec.from_scratch
-        else None,
+        vocabulary=tuned.vocabulary if tuned and tuned.spec.from_scratch else None,
         data=task.summary,
         held_out_bytes=task.held_out_bytes,
         held_out_digest=task.held_out_digest.hex(),

@@ -45,7 +45,7 @@ def _lineage(home: Home, past: PastRun) -> list[PastRun]:
 def _trained_tokens(home: Home, run: PastRun) -> int:
     """Return how much of its planned length ``run`` has trained. Members divide that length if the data is shared."""
     history = trio.run(read_history, LocalDisk(home.run_folder(run.id)))
-    counts = [member.tokens for member in history.members.values()]
+    counts = [member.tokens or 0 for member in history.members.values()]
     reported = sum(counts) if run.spec.shared_data else max(counts, default=0)
     step_tokens = _step_tokens(run.spec)
     return min(max(reported, run.own_step * step_tokens), run.spec.train.steps * step_tokens)

@@ -117,7 +117,9 @@ def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:
     if data is None:
         return True
     remembered, _ = remembered_data(home, past)
-    return remembered is not None and os.path.realpath(data) == os.path.realpath(remembered)
+    if remembered is None:  # The data has probably moved. If it is other data, the node notices that.
+        return past.spec.shared_data is None
+    return os.path.realpath(data) == os.path.realpath(remembered)
 
 
 def _shares_same_files(earlier: RunSpec, spec: RunSpec) -> bool:

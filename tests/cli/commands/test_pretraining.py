@@ -1,6 +1,5 @@
 """``--from-scratch`` and ``--full``: the specs that they plan, their refusals, and the initial weights."""
 
-import contextlib
 import json
 from pathlib import Path
 
@@ -13,47 +12,15 @@ from safetensors.torch import load_file
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.planning import length, new_run, process
-from gossamer.node.planning.step_time import StepTime
-from gossamer.node.starting import preparing
+from gossamer.node.planning import new_run
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.run_spec import load_run_spec, run_id
+from gossamer.training.spec.run_spec import run_id
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec
-from tests.cli.commands.starts import record_starts
+from tests.cli.commands.new_models import CONFIG, INPUTS, planned, write_notes
+from tests.cli.commands.new_models import starts as starts
 from tests.node.downloads.hub_mock import NAME, open_hub
-from tests.training.tiny_models import edit_json, save_model
-
-INPUTS = ("--model", "model", "--data", "notes.txt", "--device", "cpu")
-TOKENS_PER_S = 1000
-CONFIG = Path("model/config.json")
-
-
-def write_notes(lines):
-    Path("notes.txt").write_text("".join(f"file {number} line {number}\n" for number in range(lines)))
-
-
-@pytest.fixture(autouse=True)
-def starts(home, monkeypatch):
-    """Everything up to the start of the node is real, but runs in this process at a fixed speed."""
-    save_model(Path("model"), "llama")
-    write_notes(3000)
-
-    def step_time(spec, *_):
-        tokens = spec.train.batch * (spec.train.accumulate or 1) * spec.model.context
-        return StepTime(tokens / TOKENS_PER_S, "cpu", is_timed=True)
-
-    monkeypatch.setattr(length, "step_time", step_time)
-    monkeypatch.setattr(process, "plan_in_subprocess", process.plan_run)
-    monkeypatch.setattr(preparing, "inspecting_trainer", lambda *_: contextlib.nullcontext())
-    return record_starts(monkeypatch)
-
-
-def planned(gossamer, *options):
-    Path("run.toml").unlink(missing_ok=True)
-    done = gossamer("train", "new", "run.toml", *INPUTS, *options, "--json")
-    assert done.code == ExitCode.OK, done.err
-    return load_run_spec(Path("run.toml")), json.loads(done.out)
+from tests.training.tiny_models import edit_json
 
 
 def test_the_default_is_twenty_tokens_per_parameter_and_more_in_a_swarm_but_at_most_four_epochs(gossamer):

@@ -56,6 +56,10 @@ class TunedModel:
         """True if the model has learned a chat template, in this run or before."""
         self.model = self._build(spec.seed, device, frozen)
 
+    @property
+    def vocabulary(self) -> int:
+        return int(self.model.get_input_embeddings().num_embeddings)
+
     @cached_property
     def described(self) -> Pretrained:
         """The config and the tokenizer for exports and chats. Raises PretrainedError."""
