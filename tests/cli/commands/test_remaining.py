@@ -71,7 +71,7 @@ def test_a_run_that_is_continued_twice_reads_nothing_twice(gossamer, train):
     assert len(set(read)) == 44 * 4
     assert "no steps left" in gossamer("train", "continue", "more.toml", "--remaining").err
     afresh, said = continued(gossamer, "more.toml")
-    assert not afresh.train.continues
+    assert len(afresh.train.continues) == 3
     assert "unfinished" not in said
 
 
