@@ -63,8 +63,8 @@ TRAIN_NEW_NOTES = f"""
 The same, but at most {defaults.TUNING_STEPS}, and fewer for larger models |
 
 Long records [raise the context](DATA.md#long-records), and with it the tokens per step. `--public` sets
-`merge.replicas = 2`, `merge.newcomers = "earned"` and `outer.rate = {defaults.REPLICATED_NF2_RATE}`, and selects AdamW
-for adapters. Pretraining has [its own values](PRETRAINING.md#defaults).
+`merge.replicas = 2`, `merge.newcomers = "earned"` and, for 2 bits, `outer.rate = {defaults.REPLICATED_NF2_RATE}`. It
+selects AdamW for adapters. Pretraining has [its own values](PRETRAINING.md#defaults).
 """
 MODELS: dict[str, Table] = {
     "LoRA": {"kind": "huggingface", "lora": {}},
