@@ -128,7 +128,7 @@ class _Case:
     def _signs(self) -> _Results:
         """The digest of the encoder also covers the decoding of its output."""
         outputs = self.scales[0], self.codes[0]
-        packed = Input(None, *map(ctypes.addressof, outputs), None, 8)
+        packed = Input(scales=ctypes.addressof(outputs[0]), packed=ctypes.addressof(outputs[1]), each=8)
         for subtrahend in (self.vectors[2], None):
             self.library.sign_pack(self.vectors[0], self.count, subtrahend, None, 1e38, *outputs)
             yield "sign_pack", b"".join(outputs)

@@ -12,18 +12,33 @@ from benchmarks.merge.stand_in import MBIT
 from benchmarks.quality.pretraining.baselines import trainer_of
 from benchmarks.quality.pretraining.replay import Replay
 from benchmarks.quality.pretraining.swarms import ALONE_S, Member, Swarm
-from benchmarks.quality.pretraining.timing import Cycle, measure_cycle
+from benchmarks.quality.pretraining.timing import Cycle, equip, measure_cycle
 from benchmarks.quality.pretraining.workload import TINY, WIDE, Llama
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.stored_results import ResultStore, StoredRow
 from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
 from gossamer.netsim.world.signer import machine_peer
+from gossamer.netsim.world.world import World
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
 
 class _StoredCycle(StoredRow, frozen=True, kw_only=True):
     cycle: Cycle
+
+
+@dataclass(frozen=True, slots=True)
+class _AsTimed:
+    """A script that gives whole nodes the machines on which a cycle is measured."""
+
+    swarm: Swarm
+
+    def prepare(self, world: World) -> None:
+        for machine, member in zip(world.machines, self.swarm.members, strict=True):
+            equip(world, machine, member)
+
+    async def run(self, world: World) -> None:
+        """Nothing changes during the run."""
 
 
 def _key(conditions: object, spec: RunSpec) -> str:
@@ -41,7 +56,7 @@ class Row:
     times_tiny_steps: bool = False
     """True if the cycle is measured with the tiny model's steps, to compare the replay with whole nodes."""
     on_nodes: bool = False
-    """True if whole nodes train the tiny model instead. Their links must be equal."""
+    """True if whole nodes train the tiny model instead."""
 
     def spec(self, seed: int) -> RunSpec:
         return self.swarm.tiny_spec(seed, self.changes, model=self.model, is_continued=self.is_continued)
@@ -88,6 +103,7 @@ class Row:
                 LinkSpec(swarm.members[0].up_mbit * MBIT, swarm.latency_s),
                 seed=spec.seed,
                 step_s=[swarm.alone_s / spec.train.steps * each.slowdown for each in swarm.members],
+                script=_AsTimed(swarm),
                 model_values=swarm.millions * 10**6,
             )
         if not result.together:

@@ -19,7 +19,7 @@ import trio
 from benchmarks.merge.real_size.cases import DOWN_MBIT
 from benchmarks.merge.real_size.swarm import node_of, until
 from benchmarks.merge.stand_in import MBIT, PROBLEM, PooledQuadratic
-from benchmarks.quality.pretraining.swarms import Swarm
+from benchmarks.quality.pretraining.swarms import Member, Swarm
 from gossamer.common.size_policy import Scale
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.messages import BlobRef
@@ -101,6 +101,13 @@ async def _measure(swarm: Swarm, spec: RunSpec) -> Cycle:
     return cycle
 
 
+def equip(world: World, machine: SimMachine, member: Member) -> None:
+    machine.runs_ahead = True
+    world.network.set_bandwidth(
+        machine.peer, up_bytes_per_s=member.up_mbit * MBIT, down_bytes_per_s=DOWN_MBIT * MBIT
+    )
+
+
 def _stand_in(spec: RunSpec, peer: str) -> PooledQuadratic:
     problem = replace(PROBLEM, dimension=VALUES, optimizer_bytes=MUON_BYTES)
     return PooledQuadratic(spec, problem, run=run_id(spec), peer=peer, part=None)
@@ -172,10 +179,7 @@ class _Recorder:
             partitions=len(self._partitions),
         )
         machine = world.add_machine(costs=costs)
-        machine.runs_ahead = True
-        world.network.set_bandwidth(
-            machine.peer, up_bytes_per_s=hardware.up_mbit * MBIT, down_bytes_per_s=DOWN_MBIT * MBIT
-        )
+        equip(world, machine, hardware)
         await world.switch_on(machine.number, bootstrap=[each.number for each in world.up()]).wait()
         self._member_of[machine.peer] = member
         self._nodes.append(node := node_of(machine))

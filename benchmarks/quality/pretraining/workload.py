@@ -87,7 +87,7 @@ class Llama:
 
 
 TINY = Llama(32)
-WIDE = Llama(64)
+WIDE = Llama(48)
 
 
 def _write_model(folder: Path, width: int) -> None:
