@@ -57,13 +57,11 @@ def numbers_in(packed):
 
 
 class Member:
-    def __init__(self, home, data, state=None, *, part=None, source="jsonl"):
+    def __init__(self, home, data, state=None, *, part=None, source="jsonl", rules=CURRENT_RULES):
         if not isinstance(data, DataLocation):
             data = DataLocation(data, may_shard=True, notes=home / "notes", has_unified_reader=True)
         held_out = HeldOutSize(0.1, 500)
-        location = replace(
-            data, cache=home / "tokens", rules=CURRENT_RULES, held_out=held_out, context=CONTEXT
-        )
+        location = replace(data, cache=home / "tokens", rules=rules, held_out=held_out, context=CONTEXT)
         self.encoder = ByteEncoder()
         self.tokens = TokenRequest(location, 4096, part, CONTEXT, 1, b"").open(source, self.encoder)
         self.reader = reader_of(self.tokens.sequences, run=b"run", peer=home.name)

@@ -263,7 +263,9 @@ class UnmergedProgress:
         tokens = list(pending.tokens)
         for shard in self._shards_in(moved):
             tokens[shard.number] = range(shard.settled, shard.settled)
-        rest = {partition: values for partition, values in pending.sent.items() if partition not in moved}
+        # A call for the whole model encodes the spent shards again, even if its round is then abandoned.
+        unspent = {at for shard in self.shards if tokens[shard.number] for at in shard.partitions}
+        rest = {partition: values for partition, values in pending.sent.items() if partition in unspent}
         self._set_aside = replace(pending, tokens=tuple(tokens), sent=rest), inputs
 
     def rounds_ended(self) -> None:

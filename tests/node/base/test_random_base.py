@@ -2,7 +2,6 @@
 
 import pytest
 import torch
-from msgspec.structs import replace
 
 from gossamer.node.base.base import pack_model
 from gossamer.node.base.base_source import _fill_by_drawing
@@ -16,9 +15,7 @@ from tests.node.downloads.members import Member
 from tests.training.tiny_models import save_model
 
 SEGMENT = 8192
-SPEC = parse_run_spec(
-    f'name = "a"\nrecipe = {LATEST}\nmodel = {{ kind = "huggingface", from_scratch = true, context = 16 }}'
-)
+SPEC = 'name = "a"\nmodel = { kind = "huggingface", from_scratch = true, context = 16 }'
 
 
 @pytest.fixture(autouse=True)
@@ -30,7 +27,7 @@ def _small_segments(monkeypatch):
 async def join(folder, redraw, *, recipe=LATEST, family="llama"):
     save_model(folder / "shape", family)
     base = folder / "founder"
-    spec = await spec_with_random_base(replace(SPEC, recipe=recipe), folder / "shape", base)
+    spec = await spec_with_random_base(parse_run_spec(f"recipe = {recipe}\n{SPEC}"), folder / "shape", base)
     pretrained = Pretrained.from_bytes((await pack_model(base, Pretrained.read(base))).to_bytes())
     member = Member(folder)
     await member.folder.fill_from_local(pretrained, own=None, elsewhere=[])

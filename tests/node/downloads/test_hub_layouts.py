@@ -173,7 +173,6 @@ def test_recipe_3_keeps_its_order(tmp_path, monkeypatch, suffix, expected):
     file = remote.RemoteFile("train", f"a{suffix}", len(content), (0, len(content)))
     data = remote.RemoteData(b"", [file], lambda _, start, size: content[start : start + size])
     spec = parse_run_spec('name = "old"\nrecipe = 3\ndata.source = "jsonl"')
-    member = Member(
-        tmp_path / "a", with_run_rules(DataLocation(tmp_path / "listing", may_shard=True, remote=data), spec)
-    )
+    location = with_run_rules(DataLocation(tmp_path / "listing", may_shard=True, remote=data), spec)
+    member = Member(tmp_path / "a", location, rules=location.rules)
     assert blake3(member.reader.digest + repr(member.read(100)).encode()).hexdigest(8) == expected
