@@ -60,13 +60,13 @@ from gossamer.netsim.scenario import (
 )
 
 SCENARIO, OTHER_SCENARIOS = "users-swarm-test", ("long-swarm-test", "adaptive-swarm-test", "swarm-test")
-SEEDS = "48000:48100"
+SEEDS = "50000:50100"
 """Each release takes a new range, because seeds that have prompted fixes say little about the remaining bugs."""
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
 COUNTS = ("forks", "combinations", "liveness_commits", "votes_earned", "steps_marked", *LOSSES)
-KEPT_MIN = {"friends": 0.9, "strangers": 0.8}
-"""The share of all marked steps that the models must hold. Strangers drop a branch that does any harm."""
+KEPT_MIN = {"friends": 0.9, "strangers": 0.9}
+"""The share of all marked steps that the models must hold. Strangers drop a branch that does harm."""
 
 PROBE_NODES, PROBE_S, PROBE_CALM_S = 4, 1500.0, 240.0
 PROBE_MERGES = 20

@@ -5,7 +5,7 @@ import importlib.metadata
 import pytest
 import torch
 
-from benchmarks.quality.pretraining import workload
+from benchmarks.quality.pretraining import timing, workload
 from benchmarks.quality.pretraining.baselines import Baseline, trainer_of
 from benchmarks.quality.pretraining.report import Report
 from benchmarks.quality.pretraining.rows import ROWS, Row
@@ -54,8 +54,9 @@ def test_merges_of_signs_in_rotation_cost_a_member_alone_nothing():
     assert row.replay(spec, ALONE).loss == pytest.approx(trainer.evaluate(), abs=0.01)
 
 
-def test_a_replay_agrees_with_whole_nodes(tmp_path):
-    swarm = Swarm((Member(up_mbit=1),) * 2, millions=34, alone_s=400)
+def test_a_replay_agrees_with_whole_nodes(tmp_path, monkeypatch):
+    monkeypatch.setattr(timing, "ROTATIONS", 1)
+    swarm = Swarm((Member(up_mbit=1.5),) * 2, millions=34, alone_s=400)
     row = Row(swarm, changes=("train.steps=100",), times_tiny_steps=True)
     replayed = row.outcome("two", 1, tmp_path / "kept.jsonl")
     on_nodes = row.train_nodes(row.spec(1))

@@ -41,7 +41,7 @@ class Report:
         self._add(name, row, outcomes, details[:2] if row.on_nodes else details)
 
     def add_data_parallel(self, name: str, row: Row) -> None:
-        """All machines together read one machine's tokens, each in batches of a member's size or less."""
+        """All machines together read one machine's tokens, each in batches of a member's size."""
         machines = row.swarm.machines
         parallel = Baseline(row.model, row.is_continued, batch=machines).with_best_rate(self._trials)
         time_s = row.swarm.alone_s / machines

@@ -20,6 +20,7 @@ from gossamer.netsim.run.runner import simulating
 from gossamer.netsim.run.trained_swarm import LinkSpec, train_swarm
 from gossamer.netsim.world.signer import machine_peer
 from gossamer.netsim.world.world import World
+from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
 
 
@@ -62,7 +63,9 @@ class Row:
         return self.swarm.tiny_spec(seed, self.changes, model=self.model, is_continued=self.is_continued)
 
     def cycle(self, file: Path) -> Cycle:
-        spec = self.spec(0) if self.times_tiny_steps else self.swarm.real_spec()
+        spec = self.swarm.real_spec()
+        if self.times_tiny_steps:
+            spec = with_shared_data(self.spec(0), spec.shared_data)  # The stand-in has data for one epoch.
         conditions = self.swarm, spec.train, spec.exchange, spec.merge, spec.outer.wire, spec.model_shards
         key = blake3(repr(conditions).encode()).hexdigest()
         store = ResultStore(file, _StoredCycle)

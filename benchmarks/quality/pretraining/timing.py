@@ -40,7 +40,7 @@ VALUES = 1 << 17
 SETTLING_MERGES = 2
 """Members need these and one rotation to measure their uplinks and to agree on an interval."""
 ROTATIONS = 3
-TIMEOUT_S = 6 * 3600.0
+TIMEOUT_S = 3600.0
 
 
 class Input(msgspec.Struct, frozen=True, array_like=True):
