@@ -4,6 +4,7 @@ import importlib.metadata
 
 import pytest
 import torch
+from msgspec.structs import replace
 
 from benchmarks.quality.pretraining import timing, workload
 from benchmarks.quality.pretraining.baselines import Baseline, trainer_of
@@ -12,6 +13,7 @@ from benchmarks.quality.pretraining.rows import ROWS, Row
 from benchmarks.quality.pretraining.swarms import ALONE_S, Member, Swarm
 from benchmarks.quality.pretraining.timing import Cycle, Input, TimedMerge
 from benchmarks.quality.worth.store import Outcome
+from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 
 pytestmark = pytest.mark.skipif(
@@ -59,7 +61,10 @@ def test_a_replay_agrees_with_whole_nodes(tmp_path, monkeypatch):
     swarm = Swarm((Member(up_mbit=1.5),) * 2, millions=34, alone_s=400)
     row = Row(swarm, changes=("train.steps=100",), times_tiny_steps=True)
     replayed = row.outcome("two", 1, tmp_path / "kept.jsonl")
-    on_nodes = row.train_nodes(row.spec(1))
+    # Nodes end by the epochs, so those must shrink with the steps.
+    whole = swarm.tiny_spec(1)
+    shared = replace(whole.shared_data, epochs=whole.shared_data.epochs * 100 / whole.train.steps)
+    on_nodes = row.train_nodes(with_shared_data(row.spec(1), shared))
     assert replayed.loss < 5
     assert replayed.loss == pytest.approx(on_nodes.loss, abs=0.25)
 

@@ -74,7 +74,7 @@ async def pretrain(patch):
         "acme/farm",
         "--share-data",
         "--steps",
-        "100000",
+        "8000",  # A merge is then due every four steps. With only a few merges, the answers vary.
     )
     patch.setenv("HF_HOME", str(Path("hf-ada").absolute()))
     with ada.running(*options, *MEMBER, "--private", "--wait-for", "2"):
