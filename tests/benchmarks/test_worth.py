@@ -111,7 +111,7 @@ def test_command_writes_the_page_and_reuses_its_trials(trained, tmp_path, monkey
     page.write_text(command.PAGE.read_text("utf-8"), "utf-8")
     arguments = ["--page", str(page), "--kept", str(kept)]
     command.main(arguments)
-    assert "| 1, 1, 1, 1 | **2.00, 2.00** | 4 |" in page.read_text("utf-8")
+    assert "| 1, 1, 1, 1 | **2.00** | **2.00** | 4 |" in page.read_text("utf-8")
 
     trained.clear()
     command.main(arguments)

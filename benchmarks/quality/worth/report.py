@@ -12,8 +12,6 @@ from benchmarks.quality.worth.store import Outcome
 from benchmarks.sim.experiments import as_markdown
 from gossamer.netsim.run.worth import worth_of
 
-HEADER = ("Job", "Speeds", "Worth", "Ideal", "Loss", "Loss alone", "Minutes", "Minutes alone", "Merges")
-
 
 @dataclass(frozen=True, slots=True)
 class RowResult:
@@ -22,16 +20,22 @@ class RowResult:
     """By seed."""
     rival: Rival
 
-    def cells(self) -> list[str]:
-        row, rival, runs = self.row, self.rival, self.outcomes
-        worths = [worth_of(run.loss, run.time_s, rival.curve(seed, run.loss)) for seed, run in runs.items()]
+    def worth_cell(self, seed: int) -> str:
+        run = self.outcomes.get(seed)
+        if run is None:
+            return ""
+        return f"**{worth_of(run.loss, run.time_s, self.rival.curve(seed, run.loss)).text(2)}**"
+
+    def cells(self, seeds: Sequence[int]) -> list[str]:
+        row = self.row
+        runs = self.outcomes
         return [
             row.job,
             row.title,
-            f"**{', '.join(worth.text(2) for worth in worths)}**",
+            *map(self.worth_cell, seeds),
             f"{sum(row.speeds):.3g}",
-            ", ".join(f"{run.loss:.3f}" for run in runs.values()),
-            ", ".join(f"{rival.loss(rival.tuned(), seed):.3f}" for seed in runs),
+            f"{fmean(run.loss for run in runs.values()):.3f}",
+            f"{fmean(self.rival.loss(self.rival.tuned(), seed) for seed in runs):.3f}",
             f"{fmean(run.time_s for run in runs.values()) / 60:.1f}",
             f"{row.alone_s / 60:.1f}",
             f"{fmean(run.merges for run in runs.values()):.0f}",
@@ -39,7 +43,11 @@ class RowResult:
 
 
 def worth_table(results: Sequence[RowResult]) -> str:
-    return as_markdown([list(HEADER), *(result.cells() for result in results)])
+    """Each seed has a column for its worth. The other figures are means over the seeds."""
+    seeds = sorted({seed for result in results for seed in result.outcomes})
+    worths = [f"Worth, seed {seed}" for seed in seeds]
+    header = ["Job", "Speeds", *worths, "Ideal", "Loss", "Loss alone", "Minutes", "Minutes alone", "Merges"]
+    return as_markdown([header, *(result.cells(seeds) for result in results)])
 
 
 def rival_table(results: Sequence[RowResult]) -> str:
