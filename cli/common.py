@@ -10,9 +10,9 @@ import functools
 import inspect
 import os
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, nullcontext
-from dataclasses import dataclass, fields, is_dataclass, replace
+from dataclasses import dataclass, is_dataclass, replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, Literal, TypeVar
 
@@ -195,32 +195,53 @@ _COMMON_PARAMETERS = [
 ]
 
 
+def _parameters_of(function: Any) -> list[inspect.Parameter]:
+    return list(inspect.signature(function, eval_str=True).parameters.values())
+
+
+def _is_group(parameter: inspect.Parameter) -> bool:
+    return isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation)
+
+
+def _flattened(parameters: list[inspect.Parameter]) -> Iterator[inspect.Parameter]:
+    for parameter in parameters:
+        if _is_group(parameter):
+            yield from _flattened(_parameters_of(parameter.annotation))
+        else:
+            yield parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY)
+
+
+def _grouped(parameters: list[inspect.Parameter], values: dict[str, Any]) -> dict[str, Any]:
+    """Return the arguments for ``parameters``, given the ``values`` of the flattened ones."""
+    arguments = {}
+    for parameter in parameters:
+        if _is_group(parameter):
+            group = parameter.annotation
+            arguments[parameter.name] = group(**_grouped(_parameters_of(group), values))
+        else:
+            arguments[parameter.name] = values[parameter.name]
+    return arguments
+
+
 def command(
     app: typer.Typer, name: str | None = None, *, is_default: bool = False, **settings: Any
 ) -> Callable[[T], T]:
     """Register ``function(common, ...)`` as a command, and pass it the global options as ``common``.
 
-    A parameter whose type is a dataclass is a group of options: each of its fields becomes one option. With
+    A parameter whose type is a dataclass is a group of options: each field is an option or a further group. With
     ``is_default``, the function runs if ``app`` is called without a subcommand.
     """
 
     def register(function: Any) -> Any:
-        own: list[inspect.Parameter] = []
-        groups: dict[str, Any] = {}
-        for parameter in list(inspect.signature(function, eval_str=True).parameters.values())[1:]:
-            if isinstance(parameter.annotation, type) and is_dataclass(parameter.annotation):
-                groups[parameter.name] = parameter.annotation
-                own += inspect.signature(parameter.annotation, eval_str=True).parameters.values()
-            else:
-                own.append(parameter.replace(kind=inspect.Parameter.KEYWORD_ONLY))
+        parameters = _parameters_of(function)[1:]
+        own = list(_flattened(parameters))
 
         @functools.wraps(function)
         def run(ctx: typer.Context, **values: Any) -> None:
             before: CommandContext = ctx.find_root().obj or CommandContext()
             after = {parameter.name: values.pop(parameter.name) for parameter in _COMMON_PARAMETERS}
             merged = {key: value or getattr(before, key) for key, value in after.items()}
-            for key, group in groups.items():
-                values[key] = group(**{field.name: values.pop(field.name) for field in fields(group)})
+            values = _grouped(parameters, values)
             if is_default and ctx.invoked_subcommand is not None:
                 ctx.find_root().obj = CommandContext(**merged)
                 # The options of `swarms --public show NAME` are meant for the subcommand.

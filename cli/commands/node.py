@@ -8,10 +8,10 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.hangups import exit_with_parent
-from gossamer.cli.commands.node_options import DataOption, ModelOption, NodeFlags, TuningFlags
+from gossamer.cli.commands.node_options import NodeFlags
 from gossamer.cli.common import CommandContext
-from gossamer.cli.inputs.data_options import DataOptions, MixOption, mixed_data, single_data
-from gossamer.cli.inputs.length_options import LengthOptions
+from gossamer.cli.inputs.data_options import mixed_data, single_data
+from gossamer.cli.inputs.new_run_options import DataOption, NewRunOptions
 from gossamer.cli.inputs.swarm_lists import From
 from gossamer.common.system.access import PRIVATE
 
@@ -47,9 +47,7 @@ def init(common: CommandContext) -> None:
 def run(
     common: CommandContext,
     *,
-    model: ModelOption = None,
-    data: DataOption = None,
-    mix: MixOption = None,
+    new_run: NewRunOptions,
     spec: Annotated[
         str | None,
         typer.Option(
@@ -66,14 +64,13 @@ def run(
             " is private if it replaces a private run of the same name.",
         ),
     ] = None,
-    length: LengthOptions,
-    tuning: TuningFlags,
-    usage: DataOptions,
     flags: NodeFlags,
     parent: Annotated[int | None, typer.Option("--parent", hidden=True)] = None,
     for_program: ForProgram = False,
 ) -> None:
     """Fine-tune or pretrain a model, start a run from a spec, or resume the last run.
+
+    With --model and --data, it plans a run and prints an invite. Repeat the command to resume that run.
 
     The node trains and merges with the other members until you stop it. In a run of `gossamer.Swarm`, it holds the
     weights and waits for a program.
@@ -84,9 +81,8 @@ def run(
 
     if parent is not None:
         exit_with_parent(parent)
-    if model is not None and spec is not None:
-        raise typer.BadParameter("--model writes its own run spec: leave out --run or --model")
-    first, others = mixed_data(common, data, mix)
+    new_run.check_without_spec(spec)
+    first, others = mixed_data(common, new_run.data, new_run.mix)
     request = launch.request_of(
         common,
         flags,
@@ -95,7 +91,7 @@ def run(
         private=private,
         in_testnet=parent is not None,
     )
-    fine_tune = quick_start.request_of(common, request, model, tuning, length, usage, others)
+    fine_tune = quick_start.request_of(common, request, new_run, others)
     launch.run(common, request, spec, fine_tune)
 
 

@@ -5,18 +5,7 @@ from typing import Annotated, Any
 
 import typer
 
-from gossamer.cli.inputs.model_size import size_option
 from gossamer.training.data.parsing.columns import COLUMNS_HELP
-
-TUNING_PANEL = "New run"
-FULL_HELP = (
-    "Train all weights of --model instead of LoRA adapters. On a large amount of plain text, the run gets the steps"
-    " and rates of continued pretraining."
-)
-FROM_SCRATCH_HELP = (
-    "Pretrain a new model on plain text, with only the config and tokenizer of --model. By default, one machine"
-    " reads 20 tokens per parameter, and a swarm more."
-)
 
 
 def _network(flag: str, text: str, **settings: Any) -> Any:
@@ -87,24 +76,6 @@ _LINGER = _training(
     "--linger/--no-linger", "Keep running after the run has finished, to serve its result to other members."
 )
 
-ModelOption = Annotated[
-    str | None,
-    typer.Option(
-        "--model",
-        metavar="NAME|DIR",
-        help="Train this Hugging Face model on --data, by default with LoRA, and print an invite. The run spec is"
-        " written as by `gossamer train new`. Repeat the command to resume.",
-    ),
-]
-DataOption = Annotated[
-    list[str] | None,
-    typer.Option(
-        "--data",
-        help="This node's training data: a file or folder with text, JSON Lines, CSV, Parquet or .npz,"
-        " or the name of a data set on the Hugging Face Hub.",
-        metavar="PATH",
-    ),
-]
 BootstrapOnly = Annotated[
     bool,
     typer.Option(
@@ -112,33 +83,6 @@ BootstrapOnly = Annotated[
         help="Run as a rendezvous, which introduces members to each other but holds no model and does not train.",
     ),
 ]
-
-
-@dataclass(frozen=True, kw_only=True)
-class TuningFlags:
-    name: Annotated[
-        str | None,
-        typer.Option(
-            "--name",
-            metavar="NAME",
-            help="Name of the run. Defaults to the model's.",
-            rich_help_panel=TUNING_PANEL,
-        ),
-    ] = None
-    share_data: Annotated[
-        bool,
-        typer.Option(
-            "--share-data",
-            help="Let every member download the data, so that they need none of their own. Anyone who can join the run"
-            " can then read it.",
-            rich_help_panel=TUNING_PANEL,
-        ),
-    ] = False
-    full: Annotated[bool, typer.Option("--full", help=FULL_HELP, rich_help_panel=TUNING_PANEL)] = False
-    from_scratch: Annotated[
-        bool, typer.Option("--from-scratch", help=FROM_SCRATCH_HELP, rich_help_panel=TUNING_PANEL)
-    ] = False
-    size: Annotated[int | None, size_option(TUNING_PANEL)] = None
 
 
 @dataclass(frozen=True, kw_only=True)

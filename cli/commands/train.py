@@ -5,16 +5,20 @@ from __future__ import annotations
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
-from typing import Annotated, Literal
+from typing import Annotated
 
 import typer
 from rich.markup import escape
 
-from gossamer.cli.commands.node_options import FROM_SCRATCH_HELP, FULL_HELP
-from gossamer.cli.common import CommandContext, command, path_option
-from gossamer.cli.inputs.data_options import DataOptions, MixOption, ShareDataOption, mixed_data, single_data
+from gossamer.cli.common import CommandContext, command, parse_path, path_option
+from gossamer.cli.inputs.data_options import (
+    SHARE_DATA_HELP,
+    DataOptions,
+    mixed_data,
+    single_data,
+)
 from gossamer.cli.inputs.length_options import LengthOptions
-from gossamer.cli.inputs.model_size import size_option
+from gossamer.cli.inputs.new_run_options import NewRunOptions
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
@@ -39,54 +43,8 @@ def new(
     common: CommandContext,
     file: NewFile,
     *,
-    asked: LengthOptions,
-    usage: DataOptions,
-    name: Annotated[
-        str | None,
-        typer.Option(
-            "--name",
-            metavar="NAME",
-            help="Name of the run, which lists of runs and swarms show. Defaults to the file name;"
-            " for run.toml with --share-data, to the names of the model and the data.",
-        ),
-    ] = None,
-    model: Annotated[
-        str | None,
-        typer.Option(
-            "--model",
-            metavar="NAME|DIR",
-            help="Hugging Face model to train: a Hub name or a local directory,"
-            " which may hold peft adapters to train further."
-            " Without it, a small GPT is trained from scratch.",
-        ),
-    ] = None,
-    lora: Annotated[
-        bool,
-        typer.Option("--lora", help="Train LoRA adapters and keep the base model frozen. Needs --model."),
-    ] = False,
-    full: Annotated[bool, typer.Option("--full", help=FULL_HELP)] = False,
-    from_scratch: Annotated[bool, typer.Option("--from-scratch", help=FROM_SCRATCH_HELP)] = False,
-    size: Annotated[int | None, size_option()] = None,
-    one_byte: Annotated[
-        bool,
-        typer.Option(
-            "--one-byte",
-            help="Train small adapters in one-byte mode, for links that are too slow or too intermittent for merges,"
-            " and for machines that can only run the model. Needs --model.",
-        ),
-    ] = False,
-    paths: Annotated[
-        list[Path] | None,
-        path_option(
-            "--data",
-            "PATH",
-            help="Training data to inspect and fit the spec to: text, JSON Lines, CSV, Parquet or .npz,"
-            " or the name of a data set on the Hugging Face Hub. With --model, it defaults to the data_path setting.",
-        ),
-    ] = None,
-    mix: MixOption = None,
+    new_run: NewRunOptions,
     flags: PlanningFlags,
-    share_data: ShareDataOption = False,
     public: Annotated[
         bool,
         typer.Option(
@@ -95,40 +53,21 @@ def new(
             " weight and their vote.",
         ),
     ] = False,
-    sized_for: Annotated[
-        Literal["cpu", "gpu"] | None,
-        typer.Option(
-            "--sized-for",
-            help="What the members will train on. Defaults to gpu if this machine has one or the model has over"
-            " 900M parameters. Needs --model.",
-        ),
-    ] = None,
 ) -> None:
     """Write a commented run spec for a model and your data.
+
+    All weights of --model are trained, unless you add --lora or --one-byte. Without --model, a small GPT is trained.
 
     It prints how much of the data the run covers and about how long it takes on this machine.
     """
     config = flags.load(common)
-    data, others = mixed_data(common, paths, mix)
+    model = new_run.model
+    data, others = mixed_data(common, [*map(parse_path, new_run.data or ())], new_run.mix)
     # The setting may name data for other runs, so it is never shared, and does not replace the built-in example.
-    if data is None and model is not None and not share_data:
+    if data is None and model is not None and not new_run.share_data:
         data = configured_data(config)
-    request = RunRequest(
-        name=name or default_name(file, model, data if share_data else None),
-        model=model,
-        data=data,
-        mix=others,
-        length=asked,
-        usage=usage,
-        lora=lora,
-        full=full,
-        from_scratch=from_scratch,
-        size=size,
-        one_byte=one_byte,
-        public=public,
-        share_data=share_data,
-        sized_for=sized_for,
-    )
+    name = new_run.name or default_name(file, model, data if new_run.share_data else None)
+    request = replace(new_run, name=name).request(data, others, public=public, starts_here=False)
     check_not_exists(file)
     common.show_log(brief=True)
     with common.activity("reading the data" if model is None else "inspecting the model and the data"):
@@ -143,7 +82,7 @@ def new(
         common.hint(warning)
     lines = view.plan_lines(plan, request)
     lines += view.next_step_lines(file, plan, request, flags.columns, flags.for_run())
-    if name is None and (public or share_data):
+    if new_run.name is None and (public or new_run.share_data):
         lines.insert(0, view.name_line(request.name))
     common.print({"file": str(file), **view.plan_facts(plan)}, escape(common.target.adapt("\n".join(lines))))
 
@@ -165,7 +104,7 @@ def continue_last(
         ),
     ] = None,
     flags: PlanningFlags,
-    share_data: ShareDataOption = False,
+    share_data: Annotated[bool, typer.Option("--share-data", help=SHARE_DATA_HELP)] = False,
     learning_rate: Annotated[
         float | None,
         typer.Option(

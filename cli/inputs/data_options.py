@@ -41,25 +41,10 @@ def resolve_columns(given: Columns | None, environ: Mapping[str, str]) -> Column
     return given or (parse_columns(text) if text else NO_COLUMNS)
 
 
-ShareDataOption = Annotated[
-    bool,
-    typer.Option(
-        "--share-data",
-        help="Let every member download the data of --data, so that they need none of their own. Anyone who can"
-        " join the run can then read it.",
-    ),
-]
-
-
-MixOption = Annotated[
-    str | None,
-    typer.Option(
-        "--mix",
-        metavar="WEIGHTS",
-        help="Mix several --data in these shares of the tokens, such as 80,20. A source with a weight of 0 is only"
-        " measured. Needs --model and --share-data.",
-    ),
-]
+SHARE_DATA_HELP = (
+    "Let every member download the data of --data, so that they need none of their own. Anyone who can join the run"
+    " can then read it."
+)
 
 
 def single_data(common: CommandContext, given: Sequence[T] | None) -> T | None:

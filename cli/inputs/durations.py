@@ -34,3 +34,9 @@ def parse_duration_s(text: str) -> int:
     """Like ``parse_time_s``, but round up to whole seconds, and read a number without a unit as seconds."""
     seconds = parse_time_s(f"{text}s" if text.isdecimal() else text)
     return max(1, math.ceil(round(seconds, 3)))  # In floating point, 1.1h is slightly more than 3,960 s.
+
+
+def time_argument(seconds: float) -> str:
+    """Return a text that ``parse_time_s`` reads as ``seconds``."""
+    unit = next((name for name in "dhm" if seconds % _UNIT_S[name] == 0), "s")
+    return f"{seconds / _UNIT_S[unit]:.9g}{unit}"

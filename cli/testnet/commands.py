@@ -3,14 +3,11 @@
 from __future__ import annotations
 
 import contextlib
-import os
-import shutil
 import subprocess
 import sys
 import threading
 import time
 from collections.abc import Callable, Iterator, Sequence
-from dataclasses import replace
 from pathlib import Path
 from typing import TYPE_CHECKING, Annotated, Any, TypeVar
 
@@ -19,33 +16,22 @@ import typer
 from rich.markup import escape
 
 from gossamer.cli.commands.dashboard import show_page
-from gossamer.cli.common import CommandContext, command, path_option
-from gossamer.cli.inputs.data_options import ColumnsOption, resolve_columns
-from gossamer.cli.inputs.length_options import PANEL, EpochsOption, LengthOptions
-from gossamer.cli.inputs.settings import data_settings
+from gossamer.cli.common import CommandContext, command
+from gossamer.cli.inputs.new_run_options import NewRunOptions
+from gossamer.cli.testnet.options import Folder, UpOptions
 from gossamer.cli.views.advice import TESTNET_FOLDER, CommandTarget, display_path
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import pluralize
 from gossamer.common.processes import final_error
 from gossamer.common.system import shell
-from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import AlreadyRunning
-from gossamer.node.planning.data_files import (
-    data_spec,
-    inspect_data,
-    is_labelled_file,
-    labelled_run,
-    locate_data,
-    resolve_data_path,
-)
-from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.sections import JsonlDataSpec
 
 if TYPE_CHECKING:
+    from gossamer.cli.testnet.folder import LaunchPlan
+    from gossamer.cli.testnet.report import FinalReport
     from gossamer.node.params import Params
-    from gossamer.node.planning.length import Length
     from gossamer.training.spec.run_spec import RunSpec
 
 T = TypeVar("T")
@@ -56,9 +42,6 @@ LOG_READ_BYTES = 1 << 20
 
 testnet_app = typer.Typer(help="Run a swarm of real nodes on this machine.", no_args_is_help=True)
 
-Folder = Annotated[
-    Path, path_option("--dir", "FOLDER", help="Folder for the testnet's homes, logs and report.")
-]
 Number = Annotated[
     int, typer.Argument(min=1, metavar="NODE", help="Number of the node, such as 2 for node-2.")
 ]
@@ -67,161 +50,46 @@ Number = Annotated[
 @command(testnet_app, "up")
 def up(
     common: CommandContext,
-    nodes: Annotated[
-        int, typer.Option("-n", "--nodes", min=1, max=64, help="Number of nodes in the swarm.")
-    ] = 4,
-    run: Annotated[
-        Path | None,
-        typer.Option(
-            "--run", metavar="SPEC.toml", help="Run spec to train. Defaults to a small built-in run."
-        ),
-    ] = None,
-    folder: Folder = TESTNET_FOLDER,
-    seed: Annotated[
-        int | None, typer.Option("--seed", min=0, help="Override the seed in the run spec.")
-    ] = None,
-    steps: Annotated[
-        int | None,
-        typer.Option(
-            "--steps", min=1, help="Override the number of steps in the run spec.", rich_help_panel=PANEL
-        ),
-    ] = None,
-    epochs: EpochsOption = None,
-    alone: Annotated[
-        int,
-        typer.Option(
-            "--alone", min=0, max=64, help="Number of extra nodes that train in isolation, as a baseline."
-        ),
-    ] = 0,
-    kill_demo: Annotated[
-        bool,
-        typer.Option(
-            "--kill-demo", help="Kill the last node at 40% of its steps and restart it 10 seconds later."
-        ),
-    ] = False,
-    base: Annotated[
-        Path | None,
-        typer.Option(
-            "--base",
-            metavar="PATH",
-            help="Model to start from if the run spec names none: a Hugging Face model directory or exported weights.",
-        ),
-    ] = None,
-    data: Annotated[
-        Path | None,
-        path_option(
-            "--data", "PATH", help="File or folder with the training data. Each node trains on its own part."
-        ),
-    ] = None,
-    device: Annotated[
-        str | None,
-        typer.Option(
-            "--device",
-            metavar="DEVICE",
-            help="Device for all nodes: cpu, cuda:N or mps. By default they are spread over this machine's GPUs.",
-        ),
-    ] = None,
-    columns: ColumnsOption = None,
-    keep: Annotated[
-        bool, typer.Option("--keep", help="Keep the nodes running after the final report.")
-    ] = False,
-    fresh: Annotated[
-        bool, typer.Option("--fresh", help="Delete an earlier testnet in the folder instead of resuming it.")
-    ] = False,
-    detach: Annotated[bool, typer.Option("--detach", help="Run in the background. Implies --keep.")] = False,
+    *,
+    new_run: NewRunOptions,
+    options: UpOptions,
+    prepared: Annotated[bool, typer.Option("--prepared", hidden=True)] = False,
 ) -> None:
-    """Start a local swarm, show its progress live and report the results."""
-    if alone > nodes:
-        raise typer.BadParameter(
-            "--alone cannot exceed --nodes, because each baseline node trains on one swarm node's data"
-        )
-    asked = LengthOptions(steps=steps, epochs=epochs, members=nodes)
+    """Start a local swarm, show its progress live and report the results.
+
+    With --model, it rehearses the job that `gossamer run` would start with the same options. The nodes divide the
+    data between them. With --run, --steps or --epochs override the length of the spec.
+    """
     began_s = time.monotonic()  # noqa: TID251 - there is no event loop yet
     with common.activity("preparing the run"):
-        common.show_log()
-        columns = resolve_columns(columns, os.environ)
-        spec = _spec(run, seed, steps, base, nodes, data, columns)
-        data_path = resolve_data_path(spec, data, os.environ)
-    folder = folder.resolve()
-    folder.mkdir(parents=True, exist_ok=True)
-    notice = "" if fresh else _finished_notice(folder, data_path)
-    if detach:
-        arguments = ["-n", str(nodes), "--dir", str(folder), "--alone", str(alone), "--keep"]
-        arguments += [flag for flag, given in [("--kill-demo", kill_demo), ("--fresh", fresh)] if given]
-        for name, value in [
-            ("--run", run and run.resolve()),
-            ("--seed", seed),
-            ("--steps", steps),
-            ("--epochs", epochs),
-            ("--base", base and base.resolve()),
-            ("--data", data_path),
-            ("--device", device),
-            ("--columns", columns or None),
-        ]:
-            arguments += [] if value is None else [name, str(value)]
+        common.show_log(brief=True)
+        from gossamer.cli.testnet.folder import LaunchPlan
+        from gossamer.cli.testnet.preparing import prepare_launch
+
+        plan = LaunchPlan.load(options.folder) if prepared else prepare_launch(common, options, new_run)
+    notice = "" if plan.fresh else _finished_notice(plan.folder, plan.data)
+    if options.detach:
         if notice:
             common.warn(notice)
-        _detach(common, folder, arguments)
-        return
+        plan.save()
+        _detach(common, plan.folder)
+    else:
+        _supervise(common, plan, notice, time.monotonic() - began_s)  # noqa: TID251
+
+
+def _supervise(common: CommandContext, plan: LaunchPlan, notice: str, prepared_s: float) -> None:
     import trio
 
-    from gossamer.cli.testnet.folder import (
-        LaunchPlan,
-        lock_folder,
-        random_base_folder,
-        supervisor_home,
-        with_legacy_defaults,
-    )
     from gossamer.cli.testnet.live_view import view_for
-    from gossamer.cli.testnet.report import FinalReport, check_weights, report_view
+    from gossamer.cli.testnet.report import check_weights, report_view
     from gossamer.cli.testnet.supervisor import Supervisor
 
-    if spec.needs_random_weights:
-        with lock_folder(folder), common.activity("drawing the initial weights"):
-            spec, base = _with_random_base(spec, base, random_base_folder(folder))
-    with common.activity("measuring the data"):
-        length = _length(spec, asked, base, data_path, columns)
-    spec = length.spec
-    if run is None and not fresh:
-        spec = with_legacy_defaults(folder, spec)
-    if spec.one_byte:
-        from gossamer.node.one_byte.building import with_subspace
-        from gossamer.node.runs.subspace_files import FOLDER
-
-        config = NodeConfig(
-            base_path=base,
-            data_path=data_path,
-            columns=tuple(map("=".join, columns.pairs)),
-            device=device or "auto",
-        )
-        with lock_folder(folder), common.activity("calibrating the run"):
-            if fresh:
-                shutil.rmtree(supervisor_home(folder).data_folder / FOLDER, ignore_errors=True)
-            spec = trio.run(with_subspace, spec, config, supervisor_home(folder))
-    plan = LaunchPlan(
-        folder,
-        spec,
-        nodes,
-        alone,
-        keep,
-        kill_demo,
-        fresh,
-        base and base.resolve(),
-        None
-        if spec.shared_data and spec.shared_data.name
-        else data_path,  # Nodes find it in the hub's cache.
-        device,
-        columns,
-    )
+    spec = plan.spec
     err = common.err()
+    steps = f"{'up to ' if spec.shared_data else ''}{spec.train.steps:,} steps each"
     err.print(
-        f"{pluralize(nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {spec.train.steps:,} steps each"
+        f"{pluralize(plan.nodes, 'node')} on 127.0.0.1, run '{spec.name}': {_size(spec)}, {steps}"
         + plan.adapt("    logs: gossamer testnet logs -f"),
-        soft_wrap=True,
-    )
-    err.print(
-        f"{'the node covers' if nodes == 1 else 'together they cover'} {length.coverage()}",
-        markup=False,
         soft_wrap=True,
     )
 
@@ -229,20 +97,22 @@ def up(
         common.print(report, report_view(report))
         if notice:
             common.warn(notice)
+        if report.weights_agree and spec.may_chat and not spec.probes_weights:
+            common.hint(
+                f"\ntalk to it: gossamer chat --home {shell.quote(display_path(plan.folder / 'node-1'))}"
+            )
+        _tell_real_run(common, report)
 
-    supervisor = Supervisor(
-        plan,
-        view_for(err, f"testnet {spec.name}"),
-        reported=show,
-        prepared_s=time.monotonic() - began_s,  # noqa: TID251
-    )
+    supervisor = Supervisor(plan, view_for(err, f"testnet {spec.name}"), reported=show, prepared_s=prepared_s)
     report = trio.run(supervisor.run)
     if report is None:
         raise KeyboardInterrupt
     check_weights(report)
-    has_examples = isinstance(spec.model, HuggingFaceSpec) and isinstance(spec.data, JsonlDataSpec)
-    if has_examples and not spec.probes_weights:
-        common.hint(f"\ntalk to it: gossamer chat --home {shell.quote(display_path(folder / 'node-1'))}")
+
+
+def _tell_real_run(common: CommandContext, report: FinalReport) -> None:
+    if report.real_run and report.weights_agree:
+        common.hint(f"start the real run: {report.real_run}")
 
 
 def _finished_notice(folder: Path, data: Path | None) -> str:
@@ -277,6 +147,7 @@ def status(common: CommandContext, folder: Folder = TESTNET_FOLDER) -> None:
     common.print(rows, nodes_table(rows) if rows else "not running; final report:")
     if report is not None:
         common.print(report, report_view(report))
+        _tell_real_run(common, report)
 
 
 @command(testnet_app, "dashboard")
@@ -341,7 +212,7 @@ def down(
     folder: Folder = TESTNET_FOLDER,
 ) -> None:
     """Stop all nodes cleanly, each with a checkpoint."""
-    from gossamer.cli.testnet.folder import lock_folder, supervisor_home
+    from gossamer.cli.testnet.folder import forget_preparation, is_claimed, lock_folder, supervisor_home
     from gossamer.cli.testnet.folder import purge as purge_folder
     from gossamer.node.daemon.control.socket import NoDaemon
 
@@ -364,10 +235,11 @@ def down(
     if running:
         with common.activity("stopping the nodes"):
             _wait_until(ended, DOWN_S_MAX, "the testnet is still stopping")
-    exists = (folder / "testnet.json").exists()
+    exists = is_claimed(folder)
     if purge and exists:
         with lock_folder(folder):
             purge_folder(folder)
+            forget_preparation(folder)
     text = "down" if not purge else "purged" if exists else f"there is no testnet in {escape(str(folder))}"
     common.print({"down": True, "purged": purge and exists}, text)
 
@@ -377,76 +249,8 @@ def _size(spec: RunSpec) -> str:
     return f"adapters for {size}" if isinstance(spec.model, HuggingFaceSpec) and spec.model.lora else size
 
 
-def _spec(
-    run: Path | None,
-    seed: int | None,
-    steps: int | None,
-    base: Path | None,
-    nodes: int,
-    data: Path | None = None,
-    columns: Columns | None = None,
-) -> RunSpec:
-    from gossamer.node.planning.length import with_warmup_for
-    from gossamer.node.starting.base_model import inspecting_trainer, resolve_base_model
-    from gossamer.training.spec.defaults import default_run, for_new_run
-    from gossamer.training.spec.run_spec import check_startable, load_run_spec
-    from gossamer.training.spec.schedules import check_fan_out
-
-    if run is None and data is not None and is_labelled_file(data):
-        spec = labelled_run("testnet", data)
-    elif run is None:
-        spec = default_run("testnet")
-        if data is not None:
-            spec = for_new_run(msgspec.structs.replace(spec, data=data_spec(inspect_data(data, columns))))
-    else:
-        spec = load_run_spec(run)
-    if seed is not None:
-        spec = msgspec.structs.replace(spec, seed=seed)
-    if steps is not None and run is None:
-        spec = with_warmup_for(spec, steps)
-    elif steps is not None:
-        spec = msgspec.structs.replace(spec, train=msgspec.structs.replace(spec.train, steps=steps))
-    if spec.start and (base is None or spec.one_byte):
-        raise GossamerError(
-            f"the run {spec.name} continues from weights that a testnet does not have",
-            why="they are in the home of a node that has trained before",
-            fix=[
-                f"start it there: gossamer run --run {run}",
-                *([] if spec.one_byte else ["or export the weights and pass the file: --base FILE"]),
-            ],
-        )
-    check_fan_out(spec, nodes)
-    if spec.needs_random_weights:  # They are drawn once the testnet has a folder.
-        return spec
-    with inspecting_trainer(spec) as trainer:
-        spec = resolve_base_model(
-            spec, NodeConfig(base_path=base), explicit=base is not None, trainer=trainer
-        )
-    check_startable(spec)
-    return spec
-
-
-def _with_random_base(spec: RunSpec, source: Path | None, folder: Path) -> tuple[RunSpec, Path]:
-    import trio
-
-    from gossamer.node.base.random_base import spec_with_random_base
-
-    return trio.run(spec_with_random_base, spec, source, folder), folder
-
-
-def _length(
-    spec: RunSpec, asked: LengthOptions, base: Path | None, data: Path | None, columns: Columns | None = None
-) -> Length:
-    """Apply ``--epochs`` and measure the coverage. Steps are not timed, because the nodes share this machine."""
-    from gossamer.node.planning.length import find_local_model, plan_length
-
-    config = data_settings(Path(os.devnull), columns)  # Its nodes do not read this home's settings.
-    location, model = locate_data(data, config), find_local_model(spec, base)
-    return plan_length(spec, replace(asked, steps=None), location, model, config, timed=False)
-
-
-def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> None:
-    """Start ``testnet up`` in the background, and return once its nodes are running."""
+def _detach(common: CommandContext, folder: Path) -> None:
+    """Start a supervisor of the saved plan in the background, and return once its nodes are running."""
     from gossamer.cli.testnet.folder import lock_folder, supervisor_home
     from gossamer.common.system.processes import DETACHED
 
@@ -457,7 +261,18 @@ def _detach(common: CommandContext, folder: Path, arguments: Sequence[str]) -> N
     log_file = folder / "testnet.log"
     with log_file.open("ab") as log:
         process = subprocess.Popen(  # noqa: S603 - our own interpreter, our own arguments
-            [sys.executable, "-P", "-m", "gossamer", "testnet", "up", "--json", *arguments],
+            [
+                sys.executable,
+                "-P",
+                "-m",
+                "gossamer",
+                "testnet",
+                "up",
+                "--json",
+                "--prepared",
+                "--dir",
+                str(folder),
+            ],
             stdin=subprocess.DEVNULL,
             stdout=log,
             stderr=log,

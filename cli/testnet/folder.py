@@ -19,9 +19,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import msgspec
-import torch
 
-from gossamer.cli.testnet.memory import check_node_count, with_shares
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.cli.views.advice import CommandTarget, display_path
 from gossamer.common.errors import GossamerError
@@ -30,10 +28,10 @@ from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.config_file import load_config
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.planning.length import find_local_model
-from gossamer.node.runs.subspace_files import copy_subspace
+from gossamer.node.planning.shared_machine import check_node_count, measure_devices, with_shares
+from gossamer.node.runs import subspace_files
+from gossamer.node.shared_data.origins import remember_origins
 from gossamer.training.data.parsing.columns import NO_COLUMNS, Columns
-from gossamer.training.devices.capabilities import detect_capabilities
-from gossamer.training.devices.placement import measure_gpus
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, load_run_spec, run_id, spec_as_toml
@@ -48,7 +46,7 @@ class TestnetError(GossamerError):
 
 @dataclass(frozen=True, slots=True)
 class LaunchPlan:
-    """The options of ``gossamer testnet up``."""
+    """Everything that the supervisor needs to start the nodes."""
 
     folder: Path
     spec: RunSpec
@@ -63,6 +61,20 @@ class LaunchPlan:
     device: str | None = None
     """The device for all nodes. Without it, each node's settings decide."""
     columns: Columns = NO_COLUMNS
+    mixed_data: tuple[Path, ...] = ()
+    """The further sources of a mixture."""
+    real_run: str = ""
+    """The command that starts the same job outside a testnet."""
+
+    def save(self) -> None:
+        """Leave this plan for a supervisor in the background."""
+        _plan_file(self.folder).write_bytes(msgspec.json.encode(self, enc_hook=str))
+
+    @classmethod
+    def load(cls, folder: Path) -> LaunchPlan:
+        return msgspec.json.decode(
+            _plan_file(folder).read_bytes(), type=cls, dec_hook=lambda _, text: Path(text)
+        )
 
     def adapt(self, text: str) -> str:
         return CommandTarget.for_testnet(self.folder).adapt(text)
@@ -90,15 +102,16 @@ def prepare_nodes(plan: LaunchPlan) -> tuple[list[NodeProcess], list[NodeProcess
     alone = [_baseline_node(plan, number, port) for number, port in enumerate(ports[plan.nodes :], start=1)]
     _assign_devices([*swarm, *alone], plan)
     for node in (*swarm, *alone):
-        copy_subspace(plan.spec, supervisor_home(plan.folder), node.home)
+        subspace_files.copy_subspace(plan.spec, supervisor_home(plan.folder), node.home)
+        if plan.mixed_data:
+            remember_origins(node.home, plan.spec, plan.mixed_data)
     return swarm, alone
 
 
 def _assign_devices(nodes: list[NodeProcess], plan: LaunchPlan) -> None:
     """Spread the nodes over the GPUs, and divide the memory. Raises FitError."""
     configs = [load_config(node.home.config_file, {}, {"device": plan.device}).config for node in nodes]
-    gpus = {} if {config.device for config in configs} == {"cpu"} else measure_gpus()
-    devices = {"cpu": detect_capabilities(torch.device("cpu")), **gpus}
+    devices = measure_devices(configs)
     model = None if plan.spec.probes_weights else find_local_model(plan.spec, plan.base)
     if model is not None and (work := workload_of(plan.spec, model.pretrained.config)):
         check_node_count(configs, devices, plan.spec, work)
@@ -136,7 +149,8 @@ def _baseline_node(plan: LaunchPlan, number: int, port: int) -> NodeProcess:
     """Return a node that trains in a separate run on the same data as ``node-<number>``."""
     # A different name gives a different run id, so a baseline node can never join another node.
     name = f"alone-{number}"
-    schedule = plan.spec.schedule if plan.spec.one_byte else ScheduleSpec(preset="final-only")
+    needs_schedule = plan.spec.one_byte or plan.spec.shared_data or plan.spec.train.slowdown_max
+    schedule = plan.spec.schedule if needs_schedule else ScheduleSpec(preset="final-only")
     spec = msgspec.structs.replace(plan.spec, name=f"{plan.spec.name[:38]}.{name}", schedule=schedule)
     spec_file = plan.folder / f"{name}.toml"
     write_text(spec_file, spec_as_toml(spec))
@@ -161,9 +175,20 @@ def supervisor_home(folder: Path) -> Home:
     return Home.at(folder / "supervisor")
 
 
-def random_base_folder(folder: Path) -> Path:
-    """Return where the initial weights of a run from scratch are. ``--fresh`` leaves them there."""
-    return supervisor_home(folder).data_folder / "base"
+def _plan_file(folder: Path) -> Path:
+    return supervisor_home(folder).data_folder / "launch.json"
+
+
+def is_claimed(folder: Path) -> bool:
+    return (folder / "testnet.json").exists()
+
+
+def forget_preparation(folder: Path) -> None:
+    """Delete the planned specs, drawn weights and calibrations, which ``purge`` leaves for the next testnet."""
+    home = supervisor_home(folder)
+    for each in (home.specs_folder, home.runs_folder, home.data_folder / subspace_files.FOLDER):
+        if each.exists():
+            delete_tree(each)
 
 
 @contextlib.contextmanager
@@ -210,8 +235,8 @@ def claim_folder(plan: LaunchPlan) -> None:
             fix="name another folder: --dir PATH",
         )
     if others and plan.fresh:
-        drawn = random_base_folder(plan.folder)
-        for path in (None if plan.base == drawn else plan.base, plan.data):
+        is_drawn = plan.base and plan.base.is_relative_to(supervisor_home(plan.folder).data_folder)
+        for path in (None if is_drawn else plan.base, plan.data, *plan.mixed_data):
             if path is not None and path.resolve().is_relative_to(plan.folder.resolve()):
                 raise TestnetError(
                     f"{path} is inside {plan.folder}, which --fresh would empty",
@@ -220,12 +245,16 @@ def claim_folder(plan: LaunchPlan) -> None:
                 )
         purge(plan.folder)
     elif others and json.loads(marker.read_bytes()) != claim:
-        raise TestnetError(
-            f"{plan.folder} holds another testnet",
-            why="its nodes cannot resume with this run spec and number of nodes",
-            fix=["delete it and start over: --fresh", "or name another folder: --dir PATH"],
-        )
+        raise another_testnet(plan.folder)
     write_text(marker, json.dumps(claim) + "\n")
+
+
+def another_testnet(folder: Path) -> TestnetError:
+    return TestnetError(
+        f"{folder} holds another testnet",
+        why="its nodes cannot resume with this run spec and number of nodes",
+        fix=["delete it and start over: --fresh", "or name another folder: --dir PATH"],
+    )
 
 
 def purge(folder: Path) -> None:

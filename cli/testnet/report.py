@@ -80,6 +80,8 @@ class FinalReport(msgspec.Struct, frozen=True, kw_only=True):
     """Why the run ended before its last step; empty if it did not."""
     warnings: list[str] = []
     """The problems that the first node reports at the end, such as a rising held-out loss."""
+    real_run: str = ""
+    """The command that starts the same job outside a testnet; empty for the built-in demo."""
 
 
 def build_report(rows: Sequence[NodeRow], *, run_id: str, seconds: float) -> FinalReport:

@@ -257,6 +257,7 @@ class Supervisor:
             sample=best_sample(tries),
             exported=exported["path"],
             exported_bytes=exported["bytes"],
+            real_run=plan.real_run,
         )
 
     async def _with_own_loss(self, result: AloneResult) -> AloneResult:

@@ -79,13 +79,14 @@ class CommandTarget:
     def from_arguments(cls, arguments: Sequence[str]) -> CommandTarget:
         words = [word for word in arguments if not word.startswith("-")]
         home = _value_of("--home", arguments)
+        plans_run = _value_of("--model", arguments) is not None and "chat" not in words[:2]
+        model_option = "--model" if plans_run else "--base"
         if "testnet" in words[:2]:
-            return cls(testnet=_value_of("--dir", arguments) or "")
+            return cls(testnet=_value_of("--dir", arguments) or "", model_option=model_option)
         # A testnet's supervisor started this node; the user typed a testnet command.
         if home is not None and "--parent" in arguments:
             return cls(testnet=str(Path(home).parent))
-        plans_run = _value_of("--model", arguments) is not None and "chat" not in words[:2]
-        return cls(home=home, model_option="--model" if plans_run else "--base")
+        return cls(home=home, model_option=model_option)
 
     @classmethod
     def for_testnet(cls, folder: Path) -> CommandTarget:

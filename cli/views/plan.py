@@ -78,11 +78,13 @@ def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
     """Return what ``run --model`` shows on a terminal. The node describes the data once it has read all of it."""
     assert plan.model is not None
     length, parameters = plan.length, plan.model.parameters - (plan.model.trained if plan.spec.lora else 0)
-    method = "with LoRA" if plan.spec.lora else "from scratch" if request.from_scratch else "with all weights"
+    method = _method_text(plan.spec)
     steps = f"{'up to ' if length.epochs_max else ''}{pluralize(plan.spec.train.steps, 'step')}"
     time = "unknown"
     if length.duration_s is not None:
         time = f"about {rough_duration(length.duration_s)} on this machine"
+        if request.testnet_nodes > 1:
+            time += ", and longer while several nodes share it"
     rows = [
         ("model", f"{plan.model.name or Path(str(request.model)).name} {method}, {parameters:,} parameters"),
         ("length", f"{steps}, {length.coverage()} with {pluralize(length.members, 'member')}"),
@@ -103,6 +105,14 @@ def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
     if request.public and not request.name:
         rows.append(("name", f"{plan.spec.name}, which others see; set it with --name"))
     return rows + _warning_rows(plan)
+
+
+def _method_text(spec: RunSpec) -> str:
+    if spec.one_byte:
+        return "in one-byte mode"
+    if spec.lora:
+        return "with LoRA"
+    return "from scratch" if spec.is_from_scratch else "with all weights"
 
 
 def _warning_rows(plan: Plan) -> list[tuple[str, str]]:

@@ -1,4 +1,4 @@
-"""Plans a new run, for ``gossamer train new`` and ``gossamer run --model``."""
+"""Plans a new run, for ``gossamer run``, ``train new`` and ``testnet up``."""
 
 from __future__ import annotations
 
@@ -31,6 +31,7 @@ from gossamer.node.planning.plan import DataFacts, Plan
 from gossamer.node.planning.pretraining import fit_pretraining
 from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
+from gossamer.node.planning.shared_machine import check_room
 from gossamer.node.planning.step_time import LocalModel
 from gossamer.node.planning.text_checks import text_warnings
 from gossamer.node.traffic import Traffic
@@ -61,6 +62,8 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     else:
         tune = draft_fine_tune(request, model or inspect_requested_model(request, config), data, config)
         tune.check(data)
+        if request.testnet_nodes:
+            check_room(request.testnet_nodes, config, tune.spec, tune.work)
         tune = fit_to_device(tune, request, data, config, doing)
         if to_share and data:
             tune = replace(tune, spec=to_share.pinned_in(tune.spec, location, data))
@@ -83,10 +86,18 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     )
 
 
+def _builtin_length(
+    spec: RunSpec, request: RunRequest, location: DataLocation, config: NodeConfig, doing: Doing
+) -> Length:
+    """A testnet shows no estimate of the time for these small models, so it does not wait for one."""
+    timed = not request.testnet_nodes or request.length.time_s is not None
+    return plan_length(spec, request.length, location, None, config, doing=doing, timed=timed)
+
+
 def _plan_gpt(
     spec: RunSpec, request: RunRequest, location: DataLocation, config: NodeConfig, doing: Doing
 ) -> Plan:
-    length = plan_length(spec, request.length, location, None, config, doing=doing)
+    length = _builtin_length(spec, request, location, config, doing)
     return Plan(length if request.length.epochs else length.with_usual_epochs_max())
 
 
@@ -144,7 +155,7 @@ def _plan_pretraining(
 def _plan_classifier(request: RunRequest, path: Path, config: NodeConfig, doing: Doing) -> Plan:
     spec = request.usage.apply(labelled_run(request.name, path))
     assert isinstance(spec.model, MlpSpec)
-    length = plan_length(spec, request.length, locate_data(path, config), None, config, doing=doing)
+    length = _builtin_length(spec, request, locate_data(path, config), config, doing)
     description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
     return Plan(length, DataFacts("npz", description))
 

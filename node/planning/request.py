@@ -84,6 +84,8 @@ class RunRequest:
     sized_for: Hardware | None = None
     starts_here: bool = False
     """True if this machine is about to train the run. Otherwise the spec may be meant for others."""
+    testnet_nodes: int = 0
+    """The number of nodes that will share this machine in a testnet. It does not change the spec."""
 
     def __post_init__(self) -> None:
         tuning = {"--lora": self.lora, "--sized-for": self.sized_for, "--one-byte": self.one_byte}
@@ -97,7 +99,9 @@ class RunRequest:
         if self.asks_for_all_weights:
             self._check_all_weights()
         if self.one_byte and self.public:
-            raise UsageError("--one-byte is only for members whom you trust: leave out --public")
+            raise UsageError(
+                "--one-byte is only for members whom you trust, because nobody can check a probe: leave out --public"
+            )
         if self.one_byte and self.share_data:
             raise UsageError("with --one-byte, each member brings its own data: leave out --share-data")
         if self.one_byte and self.length.patience:

@@ -26,7 +26,7 @@ from gossamer.node.shared_data.origins import remember_origins
 from gossamer.training.spec.run_spec import NAME_PATTERN, RunSpec
 from gossamer.training.spec.sizes import size_text
 
-NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full", "--mix"})
+NEVER_IMPLIED = frozenset({"--share-data", "--from-scratch", "--size", "--full", "--one-byte", "--mix"})
 """A command that leaves out one of these asks for another run."""
 NAME_CHARS_MAX = 44
 """Leaves room for a number."""
@@ -87,6 +87,8 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--from-scratch": _definition(Path(request.model or "")) if request.from_scratch else None,
         "--size": request.size,
         "--full": "" if request.full else None,
+        "--one-byte": "" if request.one_byte else None,
+        "--sized-for": request.sized_for,
         "--mix": [(fixed_path(path), share) for path, share in zip(mix.paths, mix.shares, strict=True)]
         or None,
         "--public": "" if request.public else None,

@@ -8,6 +8,7 @@ from __future__ import annotations
 import contextlib
 import os
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
 
@@ -74,20 +75,10 @@ def resolve_base_model(
     if not needs_base_model(spec, explicit=explicit):
         return spec
     with large_imports():
-        from gossamer.node.base.resolving import resolve_spec
         from gossamer.node.daemon.context import run_with_status
-        from gossamer.node.daemon.monitoring.activity import ACTIVITY
-        from gossamer.node.one_byte.building import with_subspace
         from gossamer.node.trainer.building import check_data
-        from gossamer.node.trainer.protocol import Resolve
 
-    async def find() -> RunSpec:
-        folder = None if home is None else home.data_folder
-        if trainer is None:
-            based = await resolve_spec(spec, config, folder)
-            return based if home is None else await with_subspace(based, config, home, ACTIVITY.set)
-        return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder), bytes))
-
+    find = partial(pin_base_model, spec, config, home, trainer)
     if home is None:
         return trio.run(find)
     check_data(home.data_folder, config, spec)
@@ -95,6 +86,22 @@ def resolve_base_model(
     if resolved is None:
         raise StoppedEarly
     return resolved
+
+
+async def pin_base_model(
+    spec: RunSpec, config: NodeConfig, home: Home | None, trainer: TrainerProcess | None
+) -> RunSpec:
+    """Do the work of ``resolve_base_model``, without answering on the home's control socket meanwhile."""
+    from gossamer.node.base.resolving import resolve_spec
+    from gossamer.node.daemon.monitoring.activity import ACTIVITY
+    from gossamer.node.one_byte.building import with_subspace
+    from gossamer.node.trainer.protocol import Resolve
+
+    folder = None if home is None else home.data_folder
+    if trainer is None:
+        based = await resolve_spec(spec, config, folder)
+        return based if home is None else await with_subspace(based, config, home, ACTIVITY.set)
+    return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder), bytes))
 
 
 def base_of(model: str, spec: RunSpec) -> Path | None:

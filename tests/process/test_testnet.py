@@ -23,6 +23,8 @@ from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from tests.process.swarm import WAIT_S_MAX, gossamer, with_steps
 from tests.training.exports import load_exported
+from tests.training.one_byte.adapters import write_texts
+from tests.training.tiny_models import save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
@@ -113,6 +115,28 @@ def test_two_nodes_and_one_alone_end_with_one_model(tmp_path: Path, spec_file: P
     # The report is still available after the testnet has stopped.
     after = ask("status", "--dir", folder, prints=Status)
     assert after == Status(nodes=[], report=report)
+
+
+@pytest.mark.parametrize(
+    ("options", "weights"),
+    [
+        ("--share-data", "adapter_model.safetensors"),
+        ("--from-scratch", "model.safetensors"),
+        ("--one-byte", "adapter_model.safetensors"),
+    ],
+)
+def test_a_job_is_rehearsed_up_to_its_export(tmp_path: Path, options: str, weights: str) -> None:
+    save_model(tmp_path / "base", "llama")
+    data = write_texts(tmp_path / "data.jsonl")
+    job = ["--model", tmp_path / "base", "--data", data, "--steps", "20", options]
+    ran = gossamer("testnet", "up", "-n", "2", "--dir", tmp_path / "swarm", *job, "--json")
+    assert ran.returncode == ExitCode.OK, ran.stderr
+    report = msgspec.json.decode(ran.stdout, type=FinalReport)
+    assert report.weights_agree
+    assert report.merged_loss < report.start_loss
+    assert load_file(Path(report.exported) / weights)
+    assert options in report.real_run
+    assert ran.stderr.rstrip().endswith(report.real_run)
 
 
 @contextlib.contextmanager

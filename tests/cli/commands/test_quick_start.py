@@ -182,3 +182,10 @@ def test_a_request_that_an_earlier_release_stored_is_recognized(gossamer, home, 
 
 def test_help_begins_with_the_model_and_the_data(gossamer):
     assert re.findall(r"--[a-z]+", gossamer("run", "--help").out)[:2] == ["--model", "--data"]
+
+
+def test_one_byte_mode_is_used_only_if_the_command_says_so(gossamer, starts):
+    for options in (["--one-byte"], [], ["--one-byte", "--forward-only"]):
+        gossamer(*START, *options)
+    assert [bool(each.spec.one_byte) for each in starts] == [True, False, True]
+    assert starts[2].spec == starts[0].spec

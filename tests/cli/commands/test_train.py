@@ -12,7 +12,6 @@ import torch
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
-from gossamer.cli.testnet.commands import _spec
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.starting.base_model import resolve_base_model
@@ -21,6 +20,7 @@ from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec, MlpSpec
 from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
+from tests.cli.testnet.launches import launch_plan
 from tests.node.downloads.hub_mock import COMMIT, NAME, open_hub
 from tests.training.publish import gguf_models
 from tests.training.tiny_models import CHATML, edit_json, save_model
@@ -63,8 +63,8 @@ def test_every_section_has_a_comment(tmp_path: Path) -> None:
     assert all(lines[number - 1].startswith("# ") for number in sections)
 
 
-def test_testnet_uses_the_same_default_run() -> None:
-    assert _spec(None, None, None, None, nodes=4) == default_run("testnet")
+def test_testnet_uses_the_same_default_run(tmp_path: Path) -> None:
+    assert launch_plan(tmp_path).spec == default_run("testnet")
 
 
 def test_existing_file_is_not_overwritten(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
@@ -260,7 +260,7 @@ def test_labelled_examples_get_a_matching_mlp(
     spec = load_run_spec(tmp_path / "run.toml")
     assert isinstance(spec.model, MlpSpec)
     read_examples(data, inputs=spec.model.inputs, classes=spec.model.classes)
-    assert _spec(None, None, None, None, nodes=2, data=data).model == spec.model
+    assert launch_plan(tmp_path / "swarm", "--data", data).spec.model == spec.model
 
 
 def test_error_names_the_model_option_instead_of_base(

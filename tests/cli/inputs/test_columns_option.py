@@ -7,8 +7,7 @@ import json
 import pytest
 
 from gossamer.cli.main import main
-from gossamer.cli.testnet.commands import _spec
-from gossamer.cli.testnet.folder import LaunchPlan, prepare_nodes, with_legacy_defaults
+from gossamer.cli.testnet.folder import prepare_nodes, with_legacy_defaults
 from gossamer.node.home.config import ConfigError
 from gossamer.node.home.config_file import load_config
 from gossamer.node.planning import length, step_time
@@ -18,6 +17,7 @@ from gossamer.training.inner.tasks import load_data
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import load_run_spec, spec_as_toml
 from gossamer.training.spec.sections import JsonlDataSpec
+from tests.cli.testnet.launches import launch_plan
 
 MAPPING = "question=Frage,answer=Antwort"
 COLUMNS = Columns.parse(MAPPING.split(","))
@@ -51,7 +51,7 @@ def test_node_learns_the_mapped_columns(tmp_path, sheet, origin):
     file.write_text(f"columns = {json.dumps(MAPPING.split(','))}" if origin == "file" else "")
     environ = {"GOSSAMER_COLUMNS": MAPPING} if origin == "environment" else {}
     flags = {"data_path": str(sheet), "columns": MAPPING if origin == "flag" else None}
-    spec = _spec(None, None, None, None, 1, sheet, COLUMNS)
+    spec = launch_plan(tmp_path / "swarm", "--data", sheet, "--columns", MAPPING).spec
     corpus = load_data(spec, data_location(tmp_path / "home", load_config(file, environ, flags).config, spec))
     assert b"?\nassistant: Oben.\n" in corpus.train.tobytes()
     assert corpus.summary.endswith("ignored fields: nr (50 records)")
@@ -63,16 +63,13 @@ def test_invalid_setting_names_its_origin(tmp_path):
 
 
 def test_testnet_passes_the_mapping_to_its_nodes(tmp_path, sheet):
-    (folder := tmp_path / "swarm").mkdir()
-    spec = _spec(None, None, None, None, 2, sheet, COLUMNS)
-    swarm, alone = prepare_nodes(
-        LaunchPlan(folder, spec, 2, 1, False, False, False, data=sheet, device="cpu", columns=COLUMNS)
-    )
+    plan = launch_plan(tmp_path / "swarm", "-n", 2, "--alone", 1, "--data", sheet, "--columns", MAPPING)
+    swarm, alone = prepare_nodes(plan)
     assert [MAPPING in node.command([]) for node in (*swarm, *alone)] == [True] * 3
 
 
 def test_testnet_from_before_the_reader_key_is_resumed(tmp_path, sheet):
-    spec = _spec(None, None, None, None, 2, sheet, COLUMNS)
+    spec = launch_plan(tmp_path / "swarm", "--data", sheet, "--columns", MAPPING).spec
     (tmp_path / "run.toml").write_text(
         spec_as_toml(spec)
         .replace("reader = 2\n", "")

@@ -7,9 +7,9 @@ import pytest
 
 from benchmarks.memory.cards import GIB, card
 from benchmarks.memory.models import MODELS, spec_of, workload_for
-from gossamer.cli.testnet.memory import check_node_count, with_shares
 from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.home.config import NodeConfig
+from gossamer.node.planning.shared_machine import check_node_count, with_shares
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
 from gossamer.training.inner.memory_plan import FitError

@@ -16,7 +16,7 @@ from rich.console import Console
 from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.main import main
-from gossamer.cli.testnet.commands import _ask, _detach, _spec, _wait_until
+from gossamer.cli.testnet.commands import _ask, _detach, _wait_until
 from gossamer.cli.testnet.folder import (
     LaunchPlan,
     TestnetError,
@@ -28,6 +28,7 @@ from gossamer.cli.testnet.folder import (
 )
 from gossamer.cli.testnet.live_view import LiveView, NodeRow, PlainView, row_line, time_left, view_for
 from gossamer.cli.testnet.node_process import SAMPLE_EVERY_S, StallDetector, free_ports
+from gossamer.cli.testnet.preparing import _spec_from_file
 from gossamer.cli.testnet.report import (
     FinalReport,
     WeightsDiffer,
@@ -44,6 +45,7 @@ from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, spec_as_toml
 from gossamer.training.spec.sections import JsonlDataSpec, TextDataSpec
 from tests.cli.fake_node import MERGE, status_of
+from tests.cli.testnet.launches import launch_plan
 
 SPEC = RunSpec(name="demo")
 
@@ -265,12 +267,13 @@ beta2 = 0.99
 
 
 def test_the_default_testnet_of_an_earlier_release_is_resumed(tmp_path: Path) -> None:
-    spec = _spec(None, None, None, None, 4)
+    spec = launch_plan(tmp_path).spec
     assert with_legacy_defaults(tmp_path, spec) == spec
     released = "be8c7944efd6aa0ed51110ed754a79b83038b645718f1ae44c1169cd5f21804a"
     (tmp_path / "testnet.json").write_text(json.dumps({"run_id": released, "nodes": 4, "alone": 0}))
     (tmp_path / "run.toml").write_text(RELEASED_SPEC)
-    shorter = _spec(None, None, 30, None, 4)
+    shorter = launch_plan(tmp_path, "--steps", 30).spec
+    assert shorter.train.steps == 30
     assert with_legacy_defaults(tmp_path, shorter) == shorter
     claim_folder(
         LaunchPlan(
@@ -379,7 +382,7 @@ def test_detached_testnet_reports_its_startup_error(tmp_path: Path, monkeypatch:
 
         monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
         with pytest.raises(GossamerError) as caught:
-            _detach(CommandContext(), tmp_path, [])
+            _detach(CommandContext(), tmp_path)
         return caught.value
 
     fields = '{"code":3,"what":"there is no text","why":"an error: none is there","fix":"add some"}'
@@ -399,7 +402,7 @@ def test_detached_testnet_suggests_status_and_down(
 
     monkeypatch.setattr("gossamer.cli.testnet.commands.subprocess.Popen", start)
     (tmp_path / "mine").mkdir()
-    _detach(CommandContext(), tmp_path / "mine", [])
+    _detach(CommandContext(), tmp_path / "mine")
     output = capsys.readouterr().out
     assert "gossamer testnet status --dir mine" in output
     assert "gossamer testnet down --dir mine" in output
@@ -421,7 +424,7 @@ def test_continued_run_needs_base_weights(tmp_path: Path) -> None:
     file = tmp_path / "more.toml"
     file.write_text(spec_as_toml(msgspec.structs.replace(SPEC, init="shared", start="ab" * 32)))
     with pytest.raises(GossamerError, match="weights that a testnet does not have") as caught:
-        _spec(file, None, None, None, nodes=2)
+        _spec_from_file(file, None, None)
     assert f"there: gossamer run --run {file}" in caught.value.fix
 
 

@@ -10,9 +10,8 @@ import typer
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.inputs.durations import parse_time_s
-from gossamer.cli.inputs.length_options import LengthOptions, parse_epochs
+from gossamer.cli.inputs.length_options import parse_epochs
 from gossamer.cli.main import main
-from gossamer.cli.testnet.commands import _length, _spec
 from gossamer.node.planning import epoch, length, step_time
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.labelled import LabelledData
@@ -22,6 +21,7 @@ from gossamer.training.spec.run_spec import load_run_spec
 from gossamer.training.tokens.dataset import TokenData
 from gossamer.training.tokens.run_rules import with_run_rules
 from gossamer.training.tokens.tokenization import ModelEncoder
+from tests.cli.testnet.launches import launch_plan
 from tests.training.tiny_models import CHATML, save_model
 
 
@@ -183,7 +183,10 @@ def test_short_run_reaches_its_peak_rate_and_merges(new, fixed_speed, records, s
     assert spec.train.steps == steps
     assert spec.optimizer.warmup_steps <= steps / 2
     assert steps // spec.exchange.every_steps >= min(steps, 5)
-    assert _spec(None, None, steps, None, 2).optimizer == spec.optimizer
+    assert (
+        launch_plan(records.parent / "swarm", "--data", records, "--steps", steps).spec.optimizer
+        == spec.optimizer
+    )
 
 
 def test_patience_needs_merges_during_the_run(new, fixed_speed, records, tmp_path):
@@ -193,11 +196,10 @@ def test_patience_needs_merges_during_the_run(new, fixed_speed, records, tmp_pat
     assert "cannot stop early" in new("--data", tmp_path / "digits.npz", "--patience", "50")[1]
 
 
-def test_testnet_divides_an_epoch_between_its_nodes(records):
-    spec = _spec(None, None, None, None, 4, records)
-    one, four = (_length(spec, LengthOptions(epochs=2, members=n), None, records) for n in (1, 4))
+def test_testnet_divides_an_epoch_between_its_nodes(records, tmp_path, capsys):
+    one, four = (launch_plan(tmp_path / "swarm", "--data", records, "--epochs", 2, "-n", n) for n in (1, 4))
     assert four.spec.train.steps == pytest.approx(one.spec.train.steps / 4, abs=1)
-    assert four.coverage() == "about 2 epochs of the data"
+    assert "4 nodes cover about 2 epochs of the data" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("with_data", [True, False])

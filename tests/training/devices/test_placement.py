@@ -7,11 +7,11 @@ from collections import Counter
 import psutil
 import pytest
 
-from gossamer.cli.testnet import folder as testnet_folder
 from gossamer.cli.testnet.folder import LaunchPlan, prepare_nodes
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config_file import load_config
+from gossamer.node.planning import shared_machine
 from gossamer.training.devices import placement
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.placement import PROCESS_BYTES, Placement, place_nodes
@@ -93,7 +93,7 @@ def settings_at_start(node, monkeypatch):
 )
 def test_a_testnet_passes_the_placement_to_its_nodes(tmp_path, monkeypatch, spec, flag, devices, limited):
     gpu = DeviceCapabilities("cuda", 8 * GIB, fast_bf16=True)
-    monkeypatch.setattr(testnet_folder, "measure_gpus", lambda: {"cuda:0": gpu, "cuda:1": gpu})
+    monkeypatch.setattr(shared_machine, "measure_gpus", lambda: {"cuda:0": gpu, "cuda:1": gpu})
     plan = LaunchPlan(tmp_path, spec, nodes=3, alone=1, keep=False, kill_demo=False, fresh=False, device=flag)
     home = prepare_nodes(plan)[0][1].home
     home.create()

@@ -1,0 +1,185 @@
+"""The options that describe a new run, for ``gossamer run``, ``train new`` and ``testnet up``."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Annotated, Any, Literal
+
+import typer
+
+from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions
+from gossamer.cli.inputs.durations import time_argument
+from gossamer.cli.inputs.length_options import LengthOptions
+from gossamer.node.planning.request import Mix, RunRequest
+from gossamer.training.spec.models import SIZE_MAX, SIZE_MIN
+from gossamer.training.spec.sizes import parse_size, size_text
+
+
+def _checked_size(text: str) -> int:
+    size = parse_size(text)
+    if size is None or not SIZE_MIN <= size <= SIZE_MAX:
+        raise typer.BadParameter(
+            f"{text!r} is not a number of parameters from {size_text(SIZE_MIN)} to {size_text(SIZE_MAX)}, such as 360M"
+        )
+    return size
+
+
+def _size_argument(size: int) -> str:
+    rounded = size_text(size)
+    return rounded if parse_size(rounded) == size else str(size)
+
+
+def _option(flag: str, text: str, **settings: Any) -> Any:
+    return typer.Option(flag, help=text, rich_help_panel="New run", **settings)
+
+
+_MODEL = typer.Option(
+    "--model",
+    metavar="NAME|DIR",
+    help="Hugging Face model to train: a Hub name or a local directory, which may hold peft adapters to train further.",
+)
+DataOption = Annotated[
+    list[str] | None,
+    typer.Option(
+        "--data",
+        metavar="PATH",
+        help="Training data: a file or folder with text, JSON Lines, CSV, Parquet or .npz,"
+        " or the name of a data set on the Hugging Face Hub.",
+    ),
+]
+_MIX = _option(
+    "--mix",
+    "Mix several --data in these shares of the tokens, such as 80,20. A source with a weight of 0 is only measured."
+    " Needs --model and --share-data.",
+    metavar="WEIGHTS",
+)
+_NAME = _option(
+    "--name",
+    "Name of the run, which lists of runs and swarms show. Defaults to the name of the model or the spec file.",
+    metavar="NAME",
+)
+_LORA = _option(
+    "--lora",
+    "Train LoRA adapters and keep --model frozen. This is the default, except in `gossamer train new`.",
+)
+_FULL = _option(
+    "--full",
+    "Train all weights of --model instead of LoRA adapters. On a large amount of plain text, the run gets the steps"
+    " and rates of continued pretraining.",
+)
+_FROM_SCRATCH = _option(
+    "--from-scratch",
+    "Pretrain a new model on plain text, with only the config and tokenizer of --model. By default, one machine"
+    " reads 20 tokens per parameter, and a swarm more.",
+)
+_SIZE = _option(
+    "--size",
+    "With --from-scratch, keep only the tokenizer of --model, and train a Qwen3 with about this many parameters,"
+    " such as 360M or 1.7B.",
+    metavar="NUMBER",
+    parser=_checked_size,
+)
+_ONE_BYTE = _option(
+    "--one-byte",
+    "Train small adapters in one-byte mode, for links that are too slow or too intermittent for merges, and for"
+    " machines that can only run the model. Needs --model.",
+)
+_SIZED_FOR = _option(
+    "--sized-for",
+    "What the members will train on. Defaults to gpu if this machine has one or the model has over 900M parameters."
+    " Needs --model.",
+)
+
+
+@dataclass(frozen=True, kw_only=True)
+class NewRunOptions:
+    model: Annotated[str | None, _MODEL] = None
+    data: DataOption = None
+    name: Annotated[str | None, _NAME] = None
+    share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
+    mix: Annotated[str | None, _MIX] = None
+    lora: Annotated[bool, _LORA] = False
+    full: Annotated[bool, _FULL] = False
+    from_scratch: Annotated[bool, _FROM_SCRATCH] = False
+    size: Annotated[int | None, _SIZE] = None
+    one_byte: Annotated[bool, _ONE_BYTE] = False
+    sized_for: Annotated[Literal["cpu", "gpu"] | None, _SIZED_FOR] = None
+    length: LengthOptions
+    usage: DataOptions
+
+    def request(self, data: Path | None, mix: Mix, *, public: bool, starts_here: bool) -> RunRequest:
+        """Return the run that the options describe. Raises UsageError or BadParameter.
+
+        The command chooses ``data``, because a setting may stand in for the option. If a model's run ``starts_here``,
+        it needs data, and trains adapters by default.
+        """
+        model = self.model
+        lora = self.lora
+        if starts_here and model is not None:
+            if not model.strip() or data is None:
+                raise typer.BadParameter("a new run needs a model and your data: --model NAME --data PATH")
+            if os.path.isdir(folder := os.path.expanduser(model)):
+                model = os.path.abspath(folder)
+            lora = lora or not (self.full or self.from_scratch or self.one_byte)
+        return RunRequest(
+            name=self.name or "",
+            model=model,
+            data=data,
+            mix=mix,
+            length=self.length,
+            usage=self.usage,
+            lora=lora,
+            full=self.full,
+            from_scratch=self.from_scratch,
+            size=self.size,
+            one_byte=self.one_byte,
+            public=public,
+            share_data=self.share_data,
+            sized_for=self.sized_for,
+            starts_here=starts_here,
+        )
+
+    def check_without_spec(self, spec: object) -> None:
+        if self.model is not None and spec is not None:
+            raise typer.BadParameter("--model writes its own run spec: leave out --run or --model")
+
+    def arguments(self) -> list[str]:
+        """Return the command-line arguments that give these options."""
+        length = self.length
+        values = [
+            ("--model", self.model),
+            ("--lora", self.lora),
+            ("--full", self.full),
+            ("--from-scratch", self.from_scratch),
+            ("--size", self.size and _size_argument(self.size)),
+            ("--one-byte", self.one_byte),
+            *(("--data", each) for each in self.data or ()),
+            ("--mix", self.mix),
+            ("--share-data", self.share_data),
+            ("--name", self.name),
+            ("--sized-for", self.sized_for),
+            ("--steps", length.steps),
+            ("--epochs", length.epochs),
+            ("--for", length.time_s and time_argument(length.time_s)),
+            ("--members", length.members > 1 and length.members),
+            ("--patience", length.patience),
+            ("--slowdown-max", length.slowdown_max),
+            ("--context", self.usage.context),
+            ("--held-out", self.usage.held_out),
+        ]
+        return as_arguments(*values)
+
+
+def as_arguments(*options: tuple[str, object]) -> list[str]:
+    """Turn flags and their values into arguments. True stands for a switch, and None or False for an absent option."""
+    arguments = []
+    for flag, value in options:
+        if value is True:
+            arguments.append(flag)
+        elif isinstance(value, float):
+            arguments += [flag, f"{value:.12g}"]
+        elif value is not None and value is not False:
+            arguments += [flag, str(value)]
+    return arguments

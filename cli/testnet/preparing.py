@@ -1,0 +1,192 @@
+"""Turns the options of ``testnet up`` into a ``LaunchPlan``. It plans and pins the run as ``gossamer run`` does."""
+
+from __future__ import annotations
+
+import os
+from dataclasses import replace
+from pathlib import Path
+
+import trio
+import typer
+from msgspec import structs
+
+from gossamer.cli.commands.quick_start import plan_spec
+from gossamer.cli.common import CommandContext, parse_path
+from gossamer.cli.inputs.data_options import mixed_data, resolve_columns
+from gossamer.cli.inputs.new_run_options import NewRunOptions, as_arguments
+from gossamer.cli.inputs.settings import data_settings
+from gossamer.cli.testnet.folder import (
+    LaunchPlan,
+    another_testnet,
+    forget_preparation,
+    is_claimed,
+    lock_folder,
+    supervisor_home,
+    with_legacy_defaults,
+)
+from gossamer.cli.testnet.options import UpOptions
+from gossamer.common.errors import GossamerError
+from gossamer.common.system import shell
+from gossamer.node.home.config import NodeConfig
+from gossamer.node.planning import saved_specs
+from gossamer.node.planning.data_files import locate_data, resolve_data_path
+from gossamer.node.planning.length import Length, find_local_model, plan_length
+from gossamer.node.planning.new_run import plan_run
+from gossamer.node.planning.request import LengthRequest, RunRequest
+from gossamer.node.starting.base_model import base_of, inspecting_trainer, needs_base_model, pin_base_model
+from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.run_spec import RunSpec, check_startable, load_run_spec, run_id
+from gossamer.training.spec.schedules import check_fan_out
+
+SPEC_OVERRIDES = ("--steps", "--epochs")
+"""The options of a new run that can also change a spec from ``--run``."""
+
+
+def prepare_launch(common: CommandContext, options: UpOptions, new_run: NewRunOptions) -> LaunchPlan:
+    """Do everything that precedes the start of the nodes. Raises GossamerError or BadParameter."""
+    request = _request(common, options, new_run)
+    columns = resolve_columns(options.columns, os.environ)
+    config = structs.replace(
+        data_settings(Path(os.devnull), columns),  # The nodes do not read this home's settings.
+        device=options.device or "auto",
+        base_path=options.base and options.base.resolve(),
+    )
+    folder = options.folder.resolve()
+    folder.mkdir(parents=True, exist_ok=True)
+    with lock_folder(folder):
+        if options.fresh or not is_claimed(folder):
+            forget_preparation(folder)
+        spec, config = _prepare_run(common, replace(options, folder=folder), request, config)
+    is_in_hub_cache = spec.shared_data and spec.shared_data.name
+    return LaunchPlan(
+        folder=folder,
+        spec=spec,
+        nodes=options.nodes,
+        alone=options.alone,
+        keep=options.keep or options.detach,
+        kill_demo=options.kill_demo,
+        fresh=options.fresh,
+        base=config.base_path,
+        data=None if is_in_hub_cache else config.data_path,
+        mixed_data=request.mix.paths,
+        device=options.device,
+        columns=columns,
+        real_run=_real_run(options, new_run),
+    )
+
+
+def _request(common: CommandContext, options: UpOptions, new_run: NewRunOptions) -> RunRequest:
+    new_run.check_without_spec(options.run)
+    if new_run.model is not None and options.base is not None:
+        raise typer.BadParameter("--model cannot be combined with --base")
+    data, mix = mixed_data(common, [*map(parse_path, new_run.data or ())], new_run.mix)
+    request = new_run.request(data, mix, public=options.public, starts_here=True)
+    unused = [flag for flag in saved_specs.given_options(request) if flag not in SPEC_OVERRIDES]
+    if options.run is not None and unused:
+        raise typer.BadParameter(f"{', '.join(unused)} can only describe a new run: leave out --run")
+    return replace(request, testnet_nodes=options.nodes + options.alone)
+
+
+def _prepare_run(
+    common: CommandContext, options: UpOptions, request: RunRequest, config: NodeConfig
+) -> tuple[RunSpec, NodeConfig]:
+    """Return the pinned spec, and ``config`` with the paths of the base model and the data."""
+    if options.run is not None:
+        spec = _spec_from_file(options.run, request.length.steps, options.base)
+    elif request.model is None:
+        spec = _builtin_spec(common, options, request, config)
+    else:
+        spec = _model_spec(common, options, request, config)
+        config = structs.replace(config, base_path=base_of(request.model, spec))
+    if options.seed is not None:
+        spec = structs.replace(spec, seed=options.seed)
+    check_fan_out(spec, options.nodes)
+    config = structs.replace(config, data_path=resolve_data_path(spec, request.data, os.environ))
+    spec, config = _pin(spec, config, options.folder)
+    if options.run is not None:
+        spec = _with_epochs(
+            common, spec, LengthRequest(epochs=request.length.epochs, members=options.nodes), config
+        )
+    elif request.model is None and not options.fresh:
+        spec = with_legacy_defaults(options.folder, spec)
+    return spec, config
+
+
+def _model_spec(
+    common: CommandContext, options: UpOptions, request: RunRequest, config: NodeConfig
+) -> RunSpec:
+    home = supervisor_home(options.folder)
+    if file := saved_specs.find_spec_file(home, request):
+        return load_run_spec(file)
+    if is_claimed(options.folder) and not options.fresh:
+        raise another_testnet(options.folder)
+    file, plan = plan_spec(common, home, request, config)
+    _tell_coverage(common, replace(plan.length, members=options.nodes))
+    return load_run_spec(file)
+
+
+def _builtin_spec(
+    common: CommandContext, options: UpOptions, request: RunRequest, config: NodeConfig
+) -> RunSpec:
+    length = replace(request.length, members=options.nodes)
+    plan = plan_run(replace(request, name=request.name or "testnet", length=length), config, common.doing)
+    _tell_coverage(common, plan.length)
+    return for_strangers(plan.spec) if request.public else plan.spec
+
+
+def _spec_from_file(file: Path, steps: int | None, base: Path | None) -> RunSpec:
+    spec = load_run_spec(file)
+    if spec.start and (base is None or spec.one_byte):
+        raise GossamerError(
+            f"the run {spec.name} continues from weights that a testnet does not have",
+            why="they are in the home of a node that has trained before",
+            fix=[
+                f"start it there: gossamer run --run {file}",
+                *([] if spec.one_byte else ["or export the weights and pass the file: --base FILE"]),
+            ],
+        )
+    return structs.replace(spec, train=structs.replace(spec.train, steps=steps or spec.train.steps))
+
+
+def _pin(spec: RunSpec, config: NodeConfig, folder: Path) -> tuple[RunSpec, NodeConfig]:
+    """Hash, draw or calibrate the base model once for all nodes."""
+    home = supervisor_home(folder)
+    pinned = spec
+    if needs_base_model(spec, explicit=config.base_path is not None):
+        with inspecting_trainer(spec) as trainer:
+            pinned = trio.run(pin_base_model, spec, config, home, trainer)
+    check_startable(pinned)
+    if spec.needs_random_weights:
+        config = structs.replace(config, base_path=home.random_base_folder(run_id(spec)))
+    return pinned, config
+
+
+def _with_epochs(common: CommandContext, spec: RunSpec, asked: LengthRequest, config: NodeConfig) -> RunSpec:
+    location = locate_data(config.data_path, config)
+    model = find_local_model(spec, config.base_path)
+    length = plan_length(spec, asked, location, model, config, doing=common.doing, timed=False)
+    _tell_coverage(common, length)
+    return length.spec
+
+
+def _tell_coverage(common: CommandContext, length: Length) -> None:
+    who = "the node covers" if length.members == 1 else f"together, the {length.members} nodes cover"
+    common.hint(f"{who} {length.coverage()}")
+
+
+def _real_run(options: UpOptions, new_run: NewRunOptions) -> str:
+    """Return the command that starts the same job for others to join. The built-in demo has none."""
+    if new_run.model is not None:
+        job = new_run.arguments()
+    elif options.run is not None:
+        data = new_run.data[-1] if new_run.data else None
+        job = as_arguments(("--run", options.run), ("--base", options.base), ("--data", data))
+    else:
+        return ""
+    node = as_arguments(
+        ("--columns", options.columns),
+        ("--device", options.device),
+        ("--public", options.public),
+        ("--private", options.private or new_run.one_byte),
+    )
+    return shell.join(["gossamer", "run", *job, *node])
