@@ -7,6 +7,7 @@ It prints the table in docs/PRETRAINING.md, and compares the estimate with a tra
 
 from __future__ import annotations
 
+import math
 from dataclasses import dataclass
 from typing import Any
 from unittest import mock
@@ -17,6 +18,7 @@ from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import workload_for
 from benchmarks.throughput.roofline import BANDWIDTH_SHARE, PRODUCT_SHARE, RTX_3060, RTX_4090, Card, Roofline
+from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.model_sizes import member_needs
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner import muon
@@ -28,7 +30,7 @@ from gossamer.training.models.sized_model import shape_for
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, Pretraining
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.run_spec import SHARDED_READING_POWER, RunSpec
 from gossamer.training.spec.sizes import size_text
 
 README_SIZE, SMOLLM2_TOKENS = 360_000_000, 49_152
@@ -37,6 +39,8 @@ CARDS_GB = (6, 8, 12, 16, 24)
 MACS_GB = (8, 16, 24, 32, 48, 64)
 MAC_GPU_SHARE = 2 / 3
 """macOS lets the GPU use about this share of the memory."""
+UPLINK_BYTES_PER_S = 20e6 / 8
+"""The home connection that the other benchmarks assume too."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -87,13 +91,25 @@ def estimate_over_trace(run: SizedRun, card: Card) -> float:
     return estimated_speed(work, card, is_compiled=False) / traced_speed
 
 
-def duration_text(work: Workload, card: Card, *, is_compiled: bool = True) -> str:
+def duration_s(work: Workload, card: Card, *, is_compiled: bool = True, members: int = 1) -> float:
+    """Return the time for the default length, which grows with the swarm."""
+    tokens = TOKENS_PER_PARAMETER * work.parameters * math.pow(members, SHARDED_READING_POWER)
+    return tokens / (members * estimated_speed(work, card, is_compiled=is_compiled))
+
+
+def duration_text(work: Workload, card: Card, *, is_compiled: bool = True, members: int = 1) -> str:
     if not _fits(cards.card(card.size_gb), work):
         return "Does not fit"
-    hours = (
-        TOKENS_PER_PARAMETER * work.parameters / estimated_speed(work, card, is_compiled=is_compiled) / 3600
-    )
+    hours = duration_s(work, card, is_compiled=is_compiled, members=members) / 3600
     return f"{hours:.0f} hours" if hours < 72 else f"{hours / 24:.0f} days"
+
+
+def _traffic_text(work: Workload, card: Card, members: int) -> str:
+    """Return what a member sends if merges take their whole share of its uplink throughout the run."""
+    if not _fits(cards.card(card.size_gb), work):
+        return "Does not fit"
+    sent = NodeConfig().uplink_share * UPLINK_BYTES_PER_S * duration_s(work, card, members=members)
+    return f"{round(sent / 1e9, -1):.0f} GB"
 
 
 def table() -> str:
@@ -108,17 +124,22 @@ def _column(size: int) -> dict[str, str]:
     needs = member_needs(run.spec, work, for_gpus=True)
     return {
         "`--size`": size_text(size),
-        "Tokens": size_text(TOKENS_PER_PARAMETER * size),
-        "One RTX 4090": duration_text(work, RTX_4090),
-        "The same without [compilation](HARDWARE.md#compilation)": duration_text(
-            work, RTX_4090, is_compiled=False
-        ),
-        "One RTX 3060": duration_text(work, RTX_3060),
         "Smallest card": next(f"{gb} GB" for gb in CARDS_GB if _fits(cards.card(gb), work)),
         "RAM beside the card": f"{needs.ram / cards.GIB:.0f} GiB",
         "Smallest Mac": next(f"{gb} GB" for gb in MACS_GB if _fits(_mac(gb), work)),
         "Disk": f"{needs.disk / cards.GIB:.0f} GiB",
-        "Download to join": f"{needs.download / cards.GIB:.1f} GiB",
+        "Tokens for one machine": size_text(TOKENS_PER_PARAMETER * size),
+        "Time on one RTX 4090": duration_text(work, RTX_4090),
+        "The same without [compilation](HARDWARE.md#compilation)": duration_text(
+            work, RTX_4090, is_compiled=False
+        ),
+        "Time on four RTX 4090s": duration_text(work, RTX_4090, members=4),
+        "Time on one RTX 3060": duration_text(work, RTX_3060),
+        "Time on four RTX 3060s": duration_text(work, RTX_3060, members=4),
+        "Traffic with four RTX 4090s, up to": _traffic_text(work, RTX_4090, members=4),
+        "Traffic with four RTX 3060s, up to": _traffic_text(work, RTX_3060, members=4),
+        "Download to join": f"{needs.download / 1e9:.1f} GB",
+        "Time to download it from one member": f"{needs.download / UPLINK_BYTES_PER_S / 60:.0f} minutes",
     }
 
 
