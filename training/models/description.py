@@ -21,6 +21,14 @@ from gossamer.training.models.pretrained import GENERATION_CONFIG, TOKENIZER_CON
 from gossamer.training.models.templates.chat_templates import TEMPLATE_FILE, ChatTemplate
 
 _POSITIONS = "max_position_embeddings"
+_DERIVED_KEYS = (
+    _POSITIONS,
+    TRAINED_CONTEXT,
+    TRAINABLE_CONTEXT,
+    "bos_token_id",
+    "eos_token_id",
+    "pad_token_id",
+)
 _RELATIVE_SCALINGS = ("dynamic", "longrope", "yarn")
 """Rotary embeddings of these types depend on ``max_position_embeddings``."""
 
@@ -52,6 +60,15 @@ def trained_context(model: Pretrained) -> int | None:
     """Return None unless ``model`` comes from a run from scratch."""
     context = json.loads(model.config).get(TRAINED_CONTEXT)
     return context if isinstance(context, int) and context > 0 else None
+
+
+def differ_only_in_description(one: Pretrained, other: Pretrained) -> bool:
+    """Return whether both have the same shape and tokenizer, and at least one comes from a run from scratch."""
+    if not (trained_context(one) or trained_context(other)):
+        return False
+    ignored = dict.fromkeys(_DERIVED_KEYS)
+    have_one_shape = json.loads(one.config) | ignored == json.loads(other.config) | ignored
+    return have_one_shape and one.open_tokenizer().get_vocab() == other.open_tokenizer().get_vocab()
 
 
 def _special_ids(model: Pretrained) -> dict[str, int | None]:

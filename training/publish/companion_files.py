@@ -8,6 +8,7 @@ from pathlib import Path
 from gossamer.common.errors import GossamerError
 from gossamer.training.models.definition.attachments import CARD, is_attachment
 from gossamer.training.models.definition.pretrained_config import PretrainedError
+from gossamer.training.models.description import differ_only_in_description
 from gossamer.training.models.loading.pretrained_weights import WEIGHTS
 from gossamer.training.models.pretrained import GENERATION_CONFIG, Pretrained
 from gossamer.training.models.tuning.tuned_model import TunedModel
@@ -32,11 +33,14 @@ def companion_files(task: TunedModel) -> dict[str, bytes]:
 def write_companions(weights: Path, task: TunedModel) -> None:
     """Write the files next to the single file ``weights``. Raises GossamerError or OSError.
 
-    The folder may be a copy of the base model. Its files are then changed only where training made them
-    outdated, and only if ``weights`` replaces its weights. Files of any other model are never overwritten.
+    The folder may hold the base model, or another description of it. Its files are then changed only where training
+    made them outdated, and only if ``weights`` replaces its weights. Files of any other model are never overwritten.
     """
-    folder, files = weights.parent, companion_files(task)
-    present, base = _canonical_files(folder), task.pretrained.files()
+    folder = weights.parent
+    files = companion_files(task)
+    found = _model_in(folder)
+    present = found.files() if found else {}
+    base = present if found and differ_only_in_description(found, task.described) else task.pretrained.files()
     changed = {name: data for name, data in files.items() if not (folder / name).exists()}
     for name, data in files.items():
         if (
@@ -58,8 +62,7 @@ def write_companions(weights: Path, task: TunedModel) -> None:
             stack.enter_context(replacing_file(folder / name)).write_bytes(data)
 
 
-def _canonical_files(folder: Path) -> dict[str, bytes]:
-    """Return the files of the model in ``folder`` in the form that a run stores them, or none if it holds no model."""
+def _model_in(folder: Path) -> Pretrained | None:
     with suppress(PretrainedError):
-        return Pretrained.read(folder).files()
-    return {}
+        return Pretrained.read(folder)
+    return None

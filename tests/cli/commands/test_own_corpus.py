@@ -138,6 +138,11 @@ def test_every_export_and_the_chat_describe_the_trained_model(ok, gossamer, trai
     ok("export", "--which", "live", "--out", "longer")
     assert transformers.AutoConfig.from_pretrained("longer").max_position_embeddings == 32
 
+    # Single files of runs with one shape may share a folder, which describes its model.safetensors.
+    for name, positions in (("other", 16), ("model", 32)):
+        ok("export", "--which", "live", "--out", f"single/{name}.safetensors")
+        assert transformers.AutoConfig.from_pretrained("single").max_position_embeddings == positions
+
 
 def test_a_table_of_positions_keeps_its_size(ok, train):
     save_model(Path("model"), "gpt2")
