@@ -25,6 +25,8 @@ from gossamer.training.spec.run_spec import RunSpec
 TUNING_SEED = 1
 RATE_POWERS = range(-6, 7)
 BATCH_POWERS = range(7)
+CURVE_SHARES = tuple(point / 16 for point in range(1, 17))
+"""The shares of a run after which the loss is measured."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,12 +51,21 @@ class Baseline:
         trainer.run_slice(trainer.spec.train.steps)
         return trainer
 
-    def loss(self, trials: Trials, seed: int = TUNING_SEED) -> float:
+    def _measure(self, seed: int) -> Outcome:
+        trainer = trainer_of(self.spec(seed), self.model, is_continued=self.is_continued)
+        curve = []
+        for share in CURVE_SHARES:
+            trainer.run_slice(math.ceil(share * trainer.spec.train.steps) - trainer.step)
+            curve.append((share, trainer.evaluate()))
+        return Outcome(loss=curve[-1][1], curve=tuple(curve))
+
+    def outcome(self, trials: Trials, seed: int) -> Outcome:
         spec = self.spec(seed)
         key = blake3(repr((self.model, spec.optimizer, spec.train, seed)).encode()).hexdigest()
-        return trials.outcome(
-            key, f"{self}, seed {seed}", lambda: Outcome(loss=self.train(seed).evaluate())
-        ).loss
+        return trials.outcome(key, f"{self}, seed {seed}", lambda: self._measure(seed))
+
+    def loss(self, trials: Trials, seed: int = TUNING_SEED) -> float:
+        return self.outcome(trials, seed).loss
 
     def with_best_rate(self, trials: Trials) -> Baseline:
         candidates = {power: replace(self, rate=self.rate * 2**power) for power in RATE_POWERS}

@@ -18,6 +18,7 @@ from functools import partial
 from torch import Tensor
 
 from benchmarks.merge.stand_in import MBIT
+from benchmarks.quality.pretraining.baselines import CURVE_SHARES
 from benchmarks.quality.pretraining.global_model import GlobalModel
 from benchmarks.quality.pretraining.swarms import Swarm
 from benchmarks.quality.pretraining.timing import Cycle, Input, TimedMerge
@@ -119,6 +120,7 @@ class Replay:
         ]
         self._events: list[tuple[float, int, Callable[[], None]]] = []
         self._order = itertools.count()
+        self._curve: list[tuple[float, float]] = []
 
     def run(self) -> Outcome:
         step_s = self._swarm.alone_s / self._spec.train.steps / self._cycle.busy_share
@@ -128,17 +130,24 @@ class Replay:
             self._at(index * step_s, self._train, step)
         for repetition in range(math.ceil(end_s / self._cycle.duration_s)):
             self._plan_cycle(repetition * self._cycle.duration_s, end_s)
+        time_s = end_s + self._final_merge_s()
+        for share in CURVE_SHARES[:-1]:
+            self._at(share * time_s, self._evaluate, share)
         while self._events:
             heapq.heappop(self._events)[-1]()
         self._merge_finally()
-        time_s = end_s + self._final_merge_s()
+        self._evaluate(1.0)
         return Outcome(
-            loss=self._members[0].trainer.evaluate(self.model.weights),
+            loss=self._curve[-1][1],
+            curve=tuple(self._curve),
             time_s=time_s,
             merges=self.model.height,
             bytes_per_member=self._cycle.sent_bytes_per_s * time_s,
             rejected_share=self.model.rejected_share,
         )
+
+    def _evaluate(self, share: float) -> None:
+        self._curve.append((share, self._members[0].trainer.evaluate(self.model.weights)))
 
     def _scheduled_steps(self, step_s: float) -> list[int]:
         """Return the place in the schedule of each of the fastest member's steps, under the limit on the epochs."""

@@ -29,6 +29,8 @@ class Outcome(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     bytes_per_member: float = 0.0
     rejected_share: float = 0.0
     """Of all contributions, where that was counted."""
+    curve: tuple[tuple[float, float], ...] = ()
+    """Shares of the run's time and the held-out loss at each, where that was measured."""
 
 
 class TrialRow(StoredRow, frozen=True, kw_only=True):
