@@ -9,7 +9,7 @@
 
 from __future__ import annotations
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Self
 
 from gossamer.gossip.merge.messages import MergeRecord
@@ -45,6 +45,8 @@ class OuterRule:
     def averaging(self, *, holds_buffers: bool) -> RobustRule:
         """Return the rule for one partition. Buffers get the plain average, because their scale says nothing."""
         limits = AMONG_STRANGERS if self.weighting.earned else AMONG_FRIENDS
+        # Streaks count rotations, but each shard's merge judges a member anew.
+        limits = replace(limits, probation=limits.probation / self.spec.model_shards)
         if holds_buffers:
             return RobustRule(compares=False, correction=None, limits=limits)
         return RobustRule(

@@ -93,3 +93,16 @@ def test_a_fast_friend_is_left_out_as_too_long_only_after_the_others_warm_up(spe
     assert 0 < 50 * merged(spec, steps, norms, streak=0)[0] < 1.5 * 6**0.5
     assert merged(spec, steps, norms)[0] == 0
     assert merged(for_strangers(spec), steps, norms, streak=0)[0] == 0
+
+
+@pytest.mark.parametrize(("merges", "is_kept"), [(8, False), (12, True)])
+@pytest.mark.parametrize("shards", ["", "outer.shards = 4"])
+def test_a_friend_with_unusual_data_is_trusted_after_as_many_merges_with_shards(shards, merges, is_kept):
+    spec = parse_run_spec(f'name = "run"\nrecipe = {LATEST}\n{shards}')
+    rows = torch.eye(4, COUNT)
+    rows[:, -1] = torch.tensor([1, 1, 1, -0.5])
+    values = [EncodedValues(FP32, FP32.encode(row), COUNT) for row in rows]
+    member = Contributor(100, 100, 0, merges // spec.model_shards, share=1.0, is_established=True)
+    rule = Recipe.of(spec).outer.averaging(holds_buffers=False)
+    judgement = robust_average(values, [member] * 4, SPANS, rule, seed=b"").judgement
+    assert judgement.opposed == (() if is_kept else (3,))
