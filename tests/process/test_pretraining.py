@@ -74,7 +74,7 @@ async def pretrain(patch):
         "acme/farm",
         "--share-data",
         "--steps",
-        "8000",  # A merge is then due every four steps. With only a few merges, the answers vary.
+        "100000",
     )
     patch.setenv("HF_HOME", str(Path("hf-ada").absolute()))
     with ada.running(*options, *MEMBER, "--private", "--wait-for", "2"):

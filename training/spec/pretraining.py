@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe import LINEAR_DECAY, PRETRAINING
+from gossamer.training.spec.recipe import LINEAR_DECAY, PRETRAINING, SHARDED_PRETRAINING
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, NesterovSpec
 
@@ -57,8 +57,9 @@ def is_pretraining(spec: RunSpec) -> bool:
 
 
 def pretraining_outer(*, is_sharded: bool) -> NesterovSpec:
-    outer = msgspec.convert(PRETRAINING["outer"], NesterovSpec)
-    return replace(outer, shards=SHARDS) if is_sharded else outer
+    if is_sharded:
+        return msgspec.convert(SHARDED_PRETRAINING["outer"] | {"shards": SHARDS}, NesterovSpec)
+    return msgspec.convert(PRETRAINING["outer"], NesterovSpec)
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

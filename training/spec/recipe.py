@@ -69,12 +69,11 @@ _WITH_MOMENTUM: Table = _FROM_SCRATCH | {"outer": _STABLE_OUTER | {"scale_with_s
 
 LINEAR_DECAY: Table = {"decay_share": 0.5, "min_rate_fraction": 0.0}
 
-# Signs allow twice as many merges again. They also shorten each step, so that variance correction does not overshoot.
-# Scaling the inner rate or momentum with the swarm gains nothing on top of that.
-PRETRAINING: Table = _FROM_SCRATCH | {
-    "optimizer": _FROM_SCRATCH["optimizer"] | LINEAR_DECAY,
-    "outer": _OUTER | {"wire": "sign", "scale_with_swarm": False},
-}
+PRETRAINING: Table = _WITH_MOMENTUM | {"optimizer": _FROM_SCRATCH["optimizer"] | LINEAR_DECAY}
+
+# Where sending limits the merges, signs allow twice as many again. Elsewhere they would only lose precision. They also
+# shorten each step, so that variance correction does not overshoot. Scaling with the swarm then gains nothing.
+SHARDED_PRETRAINING: Table = PRETRAINING | {"outer": _OUTER | {"wire": "sign", "scale_with_swarm": False}}
 
 _CLASSIFIER: Table = {
     "optimizer": {"kind": "sgd"},
@@ -161,6 +160,8 @@ def recipe_defaults(fields: Table) -> Table:
             defaults = _ONE_BYTE_ADAPTERS
         case {"one_byte": _}:
             defaults = {"init": "shared"}
+        case {"model": {"from_scratch": True}, "outer": {"shards": _}}:
+            defaults = SHARDED_PRETRAINING
         case {"model": {"from_scratch": True}}:
             defaults = PRETRAINING if rules.has_model_shards else _WITH_MOMENTUM
         case {"model": {"kind": "huggingface"} as model}:

@@ -27,7 +27,7 @@ def test_the_default_is_twenty_tokens_per_parameter_and_more_in_a_swarm_but_at_m
     assert planned(gossamer, "--from-scratch", "--share-data")[0].shared_data.epochs == 4
     write_notes(15_000)
     spec, shared = planned(gossamer, "--from-scratch", "--share-data", "--public", "--members", "4")
-    assert (type(spec.optimizer), spec.sends_signs, is_for_strangers(spec)) == (MuonSpec, True, True)
+    assert (type(spec.optimizer), spec.adapts_momentum, is_for_strangers(spec)) == (MuonSpec, True, True)
     extra = spec.epochs_for(4) / spec.shared_data.epochs
     assert extra > 1
     assert extra * spec.shared_data.epochs == pytest.approx(shared["epochs"], rel=0.01)

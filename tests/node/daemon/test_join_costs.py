@@ -14,7 +14,8 @@ from gossamer.training.spec.run_spec import parse_run_spec
 TRAINED = 362_000_000
 DAY_S = 86_400
 RUN = f'name = "a"\nrecipe = {LATEST}\ntrain.steps = 60_000\nmodel.kind = "huggingface"\n'
-SPEC = parse_run_spec(RUN + "model.from_scratch = true")
+SCRATCH = RUN + "model.from_scratch = true"
+SPEC = parse_run_spec(SCRATCH + "\nouter.shards = 4")
 HALFWAY = Overview(
     state="training",
     members=2,
@@ -31,9 +32,9 @@ HALFWAY = Overview(
 @pytest.mark.parametrize(
     ("spec", "trains", "download", "disk"),
     [
-        (SPEC, True, 8, 86),
-        (SPEC, False, 8, 84),
-        (replace(SPEC, recipe=4), True, 10, 86),
+        (SPEC, True, 4, 86),
+        (SPEC, False, 4, 84),
+        (parse_run_spec(SCRATCH.replace(f"recipe = {LATEST}", "recipe = 4")), True, 10, 86),
         (parse_run_spec(RUN + "outer.momentum = 0.0"), True, 6, 86),
     ],
 )

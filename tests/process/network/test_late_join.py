@@ -94,7 +94,7 @@ async def test_a_late_friend_resumes_its_download_and_contributes(spaces, reques
             await ask(ada.home.control_socket, "merge_now", MergeNow(), timeout_s=WAIT_S_MAX)
         old = await status_when(ada, lambda now: height(now) > AGE and now.tokens_per_s)
         step_s = old.tokens / old.step / old.tokens_per_s
-        state = state_bytes(old.parameters, momentum=False)
+        state = state_bytes(old.parameters)
         bits_per_s = min(BITS_PER_S_MAX, 8 * state / (DOWNLOAD_STEPS * step_s))
         limit_uplinks(spaces, bits_per_s)
         print(f"\n{format_bytes(state)} at {bits_per_s / 1e6:.1f} Mbit/s")

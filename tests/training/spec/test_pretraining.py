@@ -44,8 +44,8 @@ def test_shards_are_chosen_where_sending_takes_most_of_a_merge(text, millions, f
     rules = Pretraining(parameters=millions * 10**6, width=960, for_gpus=for_gpus)
     spec = rules.applied_to(parse_run_spec(text))
     assert spec.model_shards == shards
-    assert spec.sends_signs
-    assert not spec.stores_momentum
+    assert spec.sends_signs == (shards > 1)
+    assert spec.stores_momentum == (shards == 1)
 
 
 @pytest.mark.parametrize("line", ['outer.wire = "sign"', "optimizer.decay_share = 0.5"])
