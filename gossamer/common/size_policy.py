@@ -22,8 +22,8 @@ ROTATING_OWNERS_VALUES_MAX = 1 << 26
 
 LARGE_STATE_BYTES = 64 << 20
 """A state this large takes long to write, so most merges write only their updates."""
-SAVED_CONTRIBUTION_BYTES_MAX = 16 << 20
-"""Saving a larger contribution with a checkpoint would stall the event loop."""
+INLINE_CONTRIBUTION_BYTES_MAX = 16 << 20
+"""A larger contribution is saved in parts, because encoding it as one value would stall the event loop."""
 WRITE_AHEAD_BYTES_MIN = 1 << 20
 """Updates of this size are written while they are applied. Smaller ones are faster to write together on acceptance."""
 SEEDED_BYTES_MIN = 1 << 20

@@ -25,7 +25,8 @@ from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 
 ROUNDING = 1e-6
-BASES_TRACKED = 3
+BASES_TRACKED = 8
+"""A round may outlast several processes, and merge the contribution of any of them."""
 
 
 class _Base(NamedTuple):

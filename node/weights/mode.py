@@ -177,7 +177,7 @@ class WeightsMode:
                 self.sharing.on_heartbeat(member.peer, member.heartbeat)
 
     async def _checkpoint_saved(self, based_on: bytes) -> None:
-        await self.merge_host.live.resumption.save(self.node.runtime.disk)
+        await self.merge_host.live.resumption.save(self.node.runtime.disk, based_on)
         await self.merges.remember(based_on)
 
     async def _free_space(self) -> bool:
@@ -377,7 +377,7 @@ class WeightsMode:
             log.info("resumed", step=self.trainer.step, brief=True)
         self.merges.resume(self.checkpointer.resumed)
         await self.merge_host.live.resumption.restore(
-            self.node.runtime.disk, self.merge_host.progress.based_on, self.trainer
+            self.node.runtime.disk, self.merge_host.progress.based_on
         )
         await self.branches.restore()
         if self.merger.head_record is not None:

@@ -13,6 +13,7 @@ from collections.abc import Collection, Sequence
 from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
+from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.gossip.merge.rules.work import keeps, lead, work_of
 from gossamer.node.status import DiscardReason
@@ -53,23 +54,21 @@ class AdoptionPlan:
         return Change(blocks, bool(self.replaced), is_whole, merge, partitions.span_of(self.moved))
 
 
-def continues(before: MergeRecord, after: MergeRecord) -> bool:
+def continues(before: MergeRecord, after: MergeRecord, rules: MergeRules) -> bool:
     """Return whether the node's steps since ``before`` can be carried over to ``after``, however far away that is.
 
-    They can if ``after`` has all the training of ``before``. They also can if strangers have refused that branch,
-    because a refusal is no evidence of harm, and the next merge checks those steps like any others.
+    They can if ``after`` has all the training of ``before``. They also can if strangers have refused or replaced that
+    branch, because that is no evidence of harm, and the next merge checks those steps like any others.
     """
     if not (before.work and after.work) or (after.review and after.review.rollback_height > before.height):
         return False
-    is_refused = lead(before.work, after.work) > 0
-    return is_refused or keeps(after.work, before.work)
+    is_given_up = lead(before.work, after.work) > 0
+    return rules.distrusts_branches or is_given_up or keeps(after.work, before.work)
 
 
 def has_contributed(before: MergeRecord, after: MergeRecord, local: str) -> bool:
     """Return whether records show a contribution of this node between ``before`` and ``after``."""
-    earlier = work_of(before.work or (), local)
-    later = work_of(after.work or (), local)
-    return later != earlier and later.tokens >= earlier.tokens
+    return merged_tokens(before, after, local) > 0
 
 
 def carry_over(state: ModelOuterState, before: ModelOuterState, moved: Sequence[int]) -> AdoptionPlan:
@@ -99,7 +98,7 @@ class AdoptionPlanner:
 
     def plan(self, record: MergeRecord, state: ModelOuterState, pending: Included | None) -> AdoptionPlan:
         """Plan the move to ``state``, the results of ``record``. ``pending`` is this node's part of the average."""
-        if not self._is_next(record):
+        if not self.is_next(record):
             return self._plan_jump(record, state, pending)
         included = self._included_part(record, pending)
         if self.head_state is None or not self.keeps_progress or restored_height(record):
@@ -112,7 +111,7 @@ class AdoptionPlanner:
     def merged_unseen(self, record: MergeRecord) -> Included | None:
         """Return the contribution that a merge before ``record`` has included while this node slept or was cut off."""
         last = self.head_record
-        if self._is_next(record) or last is None or not has_contributed(last, record, self.local):
+        if self.is_next(record) or last is None or not has_contributed(last, record, self.local):
             return None
         # If the round was called both for a shard and for the whole model, only the weight tells which was merged.
         merged = merged_tokens(last, record, self.local)
@@ -124,13 +123,18 @@ class AdoptionPlanner:
     ) -> AdoptionPlan:
         everything = range(len(record.results))
         last = self.head_record
-        if self.head_state and last and self.based_on == self.head and continues(last, record):
+        if (
+            self.head_state
+            and last
+            and self.based_on == self.head
+            and continues(last, record, self.values.shape.rules)
+        ):
             if not has_contributed(last, record, self.local):
                 return carry_over(state, self.head_state, everything)
             pending = pending or self.merged_unseen(record)
         return AdoptionPlan(state, everything, self._included_part(record, pending))
 
-    def _is_next(self, record: MergeRecord) -> bool:
+    def is_next(self, record: MergeRecord) -> bool:
         """Return whether ``record`` follows from the global weights by one ordinary merge."""
         return record.parent == self.head and not record.combines
 

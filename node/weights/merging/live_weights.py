@@ -50,7 +50,7 @@ class LiveWeights:
         self._backstop = backstop
         self.progress = progress
         self.cancel_mixes = cancel_mixes
-        self.resumption = Resumption(values, progress, local)
+        self.resumption = Resumption(trainer, values, progress, local)
         self.lock = trio.Lock()
         """Serializes changes of the global and the live weights, so that the later one wins."""
         self.is_refused = False
@@ -102,8 +102,9 @@ class LiveWeights:
         """Plan the first move after a restart, and count an earlier process's contribution as merged."""
         if restored_height(record) or self.is_refused or not self._trainer.has_weights:
             return None
-        if self.progress.has_detached_contribution:
+        if self.progress.has_detached_contribution and not self._planner().is_next(record):
             return None  # The merged contribution may be this process's.
+        self.progress.drop_set_aside()  # It repeats the steps of the earlier contribution.
         return self.resumption.plan(record, state)
 
     def _planner(self) -> AdoptionPlanner:

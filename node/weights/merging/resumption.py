@@ -10,11 +10,10 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
+from functools import partial
 
-import msgspec
 from torch import Tensor
 
-from gossamer.common.size_policy import SAVED_CONTRIBUTION_BYTES_MAX
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import Precision
@@ -23,29 +22,15 @@ from gossamer.gossip.stored_file import SEALED_CBOR, StoredFile
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.adoption import AdoptionPlan, continues, merged_tokens
 from gossamer.node.weights.merging.progress import UnmergedProgress
+from gossamer.node.weights.merging.saved_contributions import SavedContributions, SentContribution
 from gossamer.node.weights.merging.values import Included, MergeValues, PendingContribution
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.outer.state import ModelOuterState
 
-
-class SavedContribution(msgspec.Struct, frozen=True, omit_defaults=True):
-    parent: bytes
-    weight: int
-    tokens: int
-    """The trainer's tokens when it contributed."""
-    inputs: list[bytes]
-    first_partition: int = 0
-
-    @property
-    def moved(self) -> list[int]:
-        return list(range(self.first_partition, self.first_partition + len(self.inputs)))
-
-
 OwnMerge = tuple[list[int], int]
 """The partitions and the weight of a contribution that was merged."""
 
-_FILE = StoredFile("merges/contribution", SavedContribution, SEALED_CBOR)
 _ORIGIN = StoredFile("merges/origin", MergeRecord, SEALED_CBOR)
 
 
@@ -60,7 +45,10 @@ class Origin:
 
 
 class Resumption:
-    def __init__(self, values: MergeValues, progress: UnmergedProgress, local: str) -> None:
+    def __init__(
+        self, trainer: TrainerHandle, values: MergeValues, progress: UnmergedProgress, local: str
+    ) -> None:
+        self._trainer = trainer
         self._progress = progress
         self._values = values
         self._local = local
@@ -68,51 +56,47 @@ class Resumption:
         """The merge of the resumed checkpoint, until the first rebase."""
         self.saved_origin: MergeRecord | None = None
         """The record of that merge, if an earlier process saved it when the chain dropped it."""
-        self._inherited: SavedContribution | None = None
+        self._inherited: list[SentContribution] = []
         self._resumed: tuple[Tensor, int] | None = None
         """The checkpoint's weights and tokens. A contribution that followed it has all of its steps."""
-        self._unsaved: SavedContribution | None = None
-        self._saved_parent = b""
+        self._saved = SavedContributions(values.size.scale, partial(trainer.in_background, cost_s=0.0))
+        self._captured: list[SentContribution] = []
 
     def capture(self, parent: bytes) -> None:
         """Note the contribution to the round after ``parent``, for a checkpoint. Call this on the training worker."""
+        self._captured = []
         pending = self._progress.if_live(self._progress.pending.get(parent))
-        if pending is None or parent == self._saved_parent or not self._values.recipe.combines_branches:
+        if pending is None or not self._values.recipe.combines_branches:
             return
         sent = dict(pending.sent)
-        offers = self._progress.live_offers(parent)
-        moved = offers[0][0].moved if offers else range(len(self._values.partitions))
-        parts = [sent[partition].data for partition in moved if partition in sent]
-        if (
-            len(parts) == len(moved)
-            and self._values.size.scale.up(sum(map(len, parts))) <= SAVED_CONTRIBUTION_BYTES_MAX
-        ):
-            weight = self._progress.weight_of(pending, moved)
-            tokens = min(each.stop for each in pending.tokens)
-            self._unsaved = SavedContribution(parent, weight, tokens, list(map(bytes, parts)), moved[0])
+        tokens = min(each.stop for each in pending.tokens)
+        forms = [offer.moved for offer, _ in self._progress.live_offers(parent)]
+        for moved in forms or [range(len(self._values.partitions))]:
+            if all(partition in sent for partition in moved):
+                inputs = [sent[partition].data for partition in moved]
+                weight = self._progress.weight_of(pending, moved)
+                self._captured.append(SentContribution(list(moved), weight, tokens, inputs))
 
-    async def save(self, disk: Disk) -> None:
-        contribution = self._unsaved
-        self._unsaved = None
-        if contribution is not None:
-            # Checkpoints report a full disk, and the next one tries again.
-            with contextlib.suppress(OSError):
-                await _FILE.write(disk, contribution)
-                self._saved_parent = contribution.parent
+    async def save(self, disk: Disk, parent: bytes) -> None:
+        captured = self._captured
+        self._captured = []
+        # Checkpoints report a full disk, and the next one tries again.
+        with contextlib.suppress(OSError):
+            for contribution in captured:
+                await self._saved.save(disk, parent, contribution)
 
     async def save_origin(self, disk: Disk, record: MergeRecord) -> None:
         await _ORIGIN.write(disk, record)
 
-    async def restore(self, disk: Disk, based_on: bytes, trainer: TrainerHandle) -> None:
-        """Call this once ``trainer`` has resumed a checkpoint that is ``based_on`` that merge."""
+    async def restore(self, disk: Disk, based_on: bytes) -> None:
+        """Call this once the trainer has resumed a checkpoint that is ``based_on`` that merge."""
+        trainer = self._trainer
         if not (self._values.recipe.combines_branches and trainer.tokens and trainer.has_weights):
             return
         origin = await _ORIGIN.load(disk)
         if origin is not None and record_hash(origin) == based_on:
             self.saved_origin = origin
-        saved = await _FILE.load(disk)
-        if saved is not None and saved.parent == based_on and saved.tokens <= trainer.tokens:
-            self._inherited = saved
+        self._inherited = await self._saved.load(disk, based_on, trainer.tokens)
         if trainer.size.copies_resumed_weights and not trainer.spec.is_custom:
             with contextlib.suppress(WeightsUnavailable):  # The trainer has died, and is being replaced.
                 self._resumed = await trainer.between_steps(trainer.copy), trainer.tokens
@@ -125,7 +109,9 @@ class Resumption:
         origin = self.origin
         if origin is None or record_hash(origin.record) != self._progress.based_on:
             return None
-        if not continues(origin.record, record) or (own := self._own_merges(origin, record)) is None:
+        if not continues(origin.record, record, self._values.shape.rules):
+            return None
+        if (own := self._own_merges(origin, record)) is None:
             return None
         merged = {partition for moved, _ in own for partition in moved}
         sent = self._settle_inherited(own)
@@ -143,8 +129,8 @@ class Resumption:
 
     def _settle_inherited(self, own: Sequence[OwnMerge]) -> dict[int, EncodedValues]:
         """Return the saved contribution in the partitions where it is the only one merged, and count it there."""
-        saved = self._inherited
-        if saved is None or not own or own[0] != (saved.moved, saved.weight):
+        saved = next((each for each in self._inherited if (each.moved, each.weight) in own[:1]), None)
+        if saved is None:
             return {}
         later = {partition for moved, _ in own[1:] for partition in moved}
         inputs = zip(saved.moved, saved.inputs, strict=True)
@@ -169,10 +155,12 @@ class Resumption:
         """Infer the contributions from their total weight, where their records are gone."""
         if tokens <= 0:  # The count falls if strangers have refused the branch.
             return []
-        if self._inherited is not None and self._inherited.weight == tokens:
-            return [(self._inherited.moved, tokens)]
+        matching = [(each.moved, tokens) for each in self._inherited if each.weight == tokens]
+        if len(matching) == 1:
+            return matching
         shard, *others = self._values.shape.shards
         return None if others else [(list(shard), tokens)]
 
     def end(self) -> None:
-        self.origin = self.saved_origin = self._inherited = self._resumed = None
+        self.origin = self.saved_origin = self._resumed = None
+        self._inherited = []

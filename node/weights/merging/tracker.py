@@ -163,6 +163,12 @@ class MergeTracker:
             await self._progress.wait()
         return self.last
 
+    def tokens_since_head(self) -> int:
+        progress = self._host.progress
+        if progress.based_on != self._merger.head:
+            return 0
+        return max(0, self._trainer.tokens - max(shard.settled for shard in progress.shards))
+
     def is_settled(self) -> bool:
         if self._merger.in_progress:
             return False

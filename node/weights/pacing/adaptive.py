@@ -270,6 +270,7 @@ class AdaptivePace:
     # --- requesting merges ------------------------------------------------------------------------------------
 
     async def run(self, merger: Merger, merges: AdoptedMerges) -> None:
+        self._restore_skipped(merges.tokens_since_head())
         await self._absent.restore()
         while True:
             if self._schedule.points_passed < self._last_point:  # A finished run has been reopened.
@@ -295,6 +296,14 @@ class AdaptivePace:
                 merger.due(self._point_at(step), this_round_only=True)
             with trio.move_on_after(_poll_s(wait_s, swarm.interval_s)):
                 await self._node.changed.wait()
+
+    def _restore_skipped(self, tokens_since_head: int) -> None:
+        """After a restart, a node that had skipped steps must not take those since the last merge a second time."""
+        point = self._schedule.points_passed
+        if tokens_since_head and not self._schedule.is_final(point):
+            skipped_to = self._step_at(point) - SLACK_POINTS * self._step_at(1)
+            step = min(skipped_to + tokens_since_head * self._steps_per_token(), self._step_at(point + 1))
+            self._skipped = max(0, int(step - self._trainer.step))
 
     def _follow_schedule(self, swarm: SwarmPace, merger: Merger) -> None:
         """Note the last merge's point, and skip steps if this node has fallen behind it.

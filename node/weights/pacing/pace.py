@@ -21,6 +21,9 @@ class AdoptedMerges(Protocol):
     last: MergeReport | None
     last_s: float | None
 
+    def tokens_since_head(self) -> int:
+        """Return the tokens that no merge has covered yet, or 0 if the live weights are not based on the head."""
+
     def is_settled(self) -> bool:
         """Return whether no merge is in progress, and the head has been adopted and reported."""
 

@@ -8,6 +8,7 @@ import trio
 from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.trainer import trainer_of
+from gossamer.node.weights.merging import saved_contributions
 from tests.netsim.marked_swarm import FOUR_SHARDS, simulate_marked
 from tests.sim.departures import until
 
@@ -185,3 +186,47 @@ def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribut
         assert missing() == lost_with_trainer <= 1
 
     simulate(script)
+
+
+def test_steps_survive_two_restarts_before_a_large_contribution_is_merged(monkeypatch):
+    monkeypatch.setattr(saved_contributions, "INLINE_CONTRIBUTION_BYTES_MAX", 0)
+
+    async def script(swarm):
+        world = swarm.world
+        mode = swarm.node(0).mode
+        override(mode.merger.chain.add_branch, lambda *_: trio.sleep_forever())
+        assert len((await swarm.node(1).mode.merges.wait_reported(2)).contributors) == 2
+        with world.asleep(1):
+            for _ in range(2):
+                await trio.sleep(3)
+                await mode.merger.step.contribute(mode.merger.chain.current_round, 2)
+                await mode.checkpointer.take()
+                world.kill(0)
+                mode = (await world.start(0)).mode
+            await trio.sleep(3)
+        await mode.merges.wait_reported(2)
+        assert not mode.merge_host.progress.discarded
+        running_at_kills = 2
+        assert swarm.steps_in(trainer_of(swarm.node(0)).observe(), 0) >= swarm.taken(0) - running_at_kills
+
+    simulate_marked(script, FOUR_SHARDS, step_s=(1.0, 1.0), is_large=True)
+
+
+def test_lagging_member_keeps_its_place_in_the_schedule_across_a_restart():
+    def place(node):
+        return node.step + node.heartbeat_of(node.contact.local).pace.steps_skipped
+
+    async def script(swarm):
+        await swarm.merges(5)
+        await swarm.node(0).mode.merge_now(60)
+        with swarm.world.asleep(0), swarm.world.asleep(1):
+            await trio.sleep(16)
+            await swarm.node(2).mode.checkpointer.take()
+            before = place(swarm.node(2))
+            assert before > swarm.node(2).step + 4
+            swarm.world.kill(2)
+            node = await swarm.world.start(2)
+            await trio.sleep(3)
+            assert place(node) >= before - 1
+
+    simulate_marked(script, step_s=(1.0, 1.0, 2.5))

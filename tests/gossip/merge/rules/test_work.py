@@ -21,7 +21,7 @@ from gossamer.gossip.merge.rules.work import (
     with_tokens,
 )
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.weights.merging.adoption import continues
+from gossamer.node.weights.merging.adoption import continues, has_contributed
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.gossip.world import RUN
 
@@ -136,5 +136,12 @@ def test_unmerged_steps_outlast_a_refusal_but_not_a_harmful_branch():
     own, rival = branch(ADA, 100), branch(BO, 30)
     before = combination(rival, branch(CY, 1))
     dropping = combination(own, MergeRound.after(before), "own")
-    assert not continues(before, dropping)
-    assert continues(before, structs.replace(dropping, work=list(own.work)))
+    assert not continues(before, dropping, RULES)
+    assert continues(before, dropping, replace(RULES, distrusts_branches=True))
+    assert continues(before, structs.replace(dropping, work=list(own.work)), RULES)
+
+
+def test_dropping_a_members_branch_is_not_a_merge_of_its_contribution():
+    before = combination(branch(BO, 30), branch(CY, 1))
+    dropping = combination(branch(ADA, 100), MergeRound.after(before), "own")
+    assert not has_contributed(before, dropping, BO)
