@@ -31,7 +31,7 @@ STRANGERS_RATIO_MAX = 4
 
 
 class Combinations(BaseChecker):
-    """A combination is the mean of two committed heads, each weighted by the tokens that the other lacks.
+    """A combination is the mean of two committed heads, each weighted by the kept tokens that the other lacks.
 
     Tokens are recounted from the contributions, so no branch can count twice. A branch may be dropped only if it
     clearly raises some member's loss. Strangers cap a rival's weight, and drop a branch for any rise, or unseen if a
@@ -102,7 +102,7 @@ class Combinations(BaseChecker):
             self._point_of(own, other, combination),
         ):
             return "does not continue the height and the merge point of both branches"
-        leads = self._graph.lead(*heads), self._graph.lead(*reversed(heads))
+        leads = self._graph.kept_lead(*heads), self._graph.kept_lead(*reversed(heads))
         if among_strangers and leads[1] and leads[1] >= STRANGERS_RATIO_MAX * leads[0]:
             leads = 1, STRANGERS_RATIO_MAX
         keeps_own = combination.kept == "own" or (combination.kept == "both" and not leads[1])

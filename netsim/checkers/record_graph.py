@@ -19,6 +19,8 @@ class RecordGraph:
         self.records: dict[bytes, MergeRecord] = {}
         self.tokens: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         """Each member's capped tokens in a record, its ancestors and the branches that they combine."""
+        self._dropped: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
+        """Those of the tokens that are not in the weights, because a combination has dropped their branch."""
         self.holders: defaultdict[bytes, set[int]] = defaultdict(set)
         """The machines that have stored each record."""
         self._signers: dict[bytes, int] = {}
@@ -35,6 +37,7 @@ class RecordGraph:
         self.records[name] = record
         if record.work:
             self.tokens[name] = self._count(record)
+            self._dropped[name] = self._count_dropped(record, self.tokens[name])
         return True
 
     def _count(self, record: MergeRecord) -> Counter[str]:
@@ -52,6 +55,16 @@ class RecordGraph:
             {each.peer: min(each.weight, cap) for each in record.contributors}
         )
 
+    def _count_dropped(self, record: MergeRecord, tokens: Counter[str]) -> Counter[str]:
+        if not record.combines or self.is_refusal(record):
+            return self._dropped[record.parent]
+        rival = record.combines.branch.record
+        inherited = self._dropped[record.parent] | self._dropped[rival]
+        if record.combines.kept == "both":
+            return inherited
+        survivor = record.parent if record.combines.kept == "own" else rival
+        return inherited | (tokens - (self.tokens[survivor] - self._dropped[survivor]))
+
     def is_refusal(self, record: MergeRecord) -> bool:
         """Return whether ``record`` drops a branch without taking over its counts."""
         parent = self.records.get(record.parent)
@@ -68,6 +81,10 @@ class RecordGraph:
 
     def lead(self, head: bytes, over: bytes) -> int:
         return (self.tokens[head] - self.tokens[over]).total()
+
+    def kept_lead(self, head: bytes, over: bytes) -> int:
+        """Return the part of the lead that is in the weights of ``head``."""
+        return (self.tokens[head] - self.tokens[over] - (self._dropped[head] - self._dropped[over])).total()
 
     def since_fork(self, head: bytes, other: bytes) -> set[bytes]:
         """Return ``head`` and its ancestors, without ``other`` and its ancestors."""

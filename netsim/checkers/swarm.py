@@ -18,7 +18,8 @@ from gossamer.netsim.checkers.base import (
     short_hash,
 )
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.weights.pacing.adaptive import SLACK_POINTS
+from gossamer.node.weights.pacing.adaptive import SLACK_POINTS, AdaptivePace
+from gossamer.node.weights.pacing.shares import CAUTION
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.schedules import Schedule
@@ -134,8 +135,11 @@ class MergeProgress(BaseChecker):
         self._highest_point = 0
         """Of any branch. A member's schedule does not go back when its branch is dropped."""
         self._waiting_since_s: float | None = None
+        self._paced_since_s = 0.0
+        """The time of the last merge or start. A node that starts follows the shares from the last merge's point."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
+        self._paced_since_s = trio.current_time()
         self.hook(node.mode.merger.chain.move_head).after(lambda *_: self._forget_rank())
 
     def _forget_rank(self) -> None:
@@ -151,6 +155,7 @@ class MergeProgress(BaseChecker):
         self._latest_steps |= {node.contact.local: node.mode.trainer.step for node in nodes}
         if rank > self._rank:
             self._steps = dict(self._latest_steps)
+            self._paced_since_s = now_s
         can_commit = is_fault_free(self.world, now_s, HEALED_S) and self._is_due(nodes) and has_quorum(nodes)
         if rank > self._rank or not can_commit:
             self._rank, self._waiting_since_s = max(rank, self._rank), None
@@ -171,6 +176,8 @@ class MergeProgress(BaseChecker):
         steps_total = self.world.spec.train.steps
         point, before = self._points[passed], self._points[passed - 1] if passed else 0.0
         steps_between = (point - before) * steps_total
+        if trio.current_time() < self._paced_since_s + self._stretched_s(nodes, before, point):
+            return False
         advanced = [
             node.mode.trainer.step >= min(steps_total, self._due_step(node, steps_between))
             for node in self._counted(nodes)
@@ -178,6 +185,18 @@ class MergeProgress(BaseChecker):
         return 2 * sum(advanced) > len(advanced) and any(
             node.mode.trainer.step >= point * steps_total for node in nodes
         )
+
+    def _stretched_s(self, nodes: list[WeightsNode], before: float, point: float) -> float:
+        """Return the time between two points while the run waits for the data of a member that is behind them."""
+        total = self.world.spec.train.steps
+        paces = [node.mode.pace for node in nodes]
+        awaited = {pace.shares.slowest for pace in paces if isinstance(pace, AdaptivePace)}
+        left_s = [
+            (total - node.step) / node.steps_per_s
+            for node in nodes
+            if node.contact.local in awaited and node.steps_per_s and node.step < point * total
+        ]
+        return CAUTION * max(left_s, default=0.0) * (point - before) / (1 - before)
 
     def _counted(self, nodes: list[WeightsNode]) -> list[WeightsNode]:
         """The progress of newcomers that have yet to earn a vote makes no merge due."""
