@@ -337,7 +337,9 @@ class Merger:
     def _quorum_wait_text(self, timeout_s: float) -> str:
         if self._adopter.lacks_weights:
             return ""  # This node will not merge without the others, however long it waits.
-        return quorum_wait_text(self.chain.current_round.height, *self.attendance.turnout(), timeout_s)
+        return quorum_wait_text(
+            self.chain.current_round.height, *self.attendance.expected_turnout(), timeout_s
+        )
 
     @property
     def others_have_left(self) -> bool:
@@ -456,11 +458,8 @@ class Merger:
     # --- requests ---------------------------------------------------------------------------------------------
 
     def _sitting_out(self) -> frozenset[PeerId]:
-        if self.watchdog.was_held:
-            return (
-                self.chain.current_round.members
-            )  # The outage may have kept any of them out of a binding record.
-        return self.participation.slow_members().union(self.rivals.members(), self.non_voters.lapses)
+        slow = self.participation.slow_members()
+        return slow.union(self.rivals.members(), self.non_voters.lapses, self.watchdog.were_away)
 
     async def _request(self, peer: PeerId, request: GossipMessage, timeout_s: float) -> MergeReply:
         """Send ``request`` to ``peer``, which may be this node, and return the reply. Raises GossamerError."""

@@ -28,6 +28,8 @@ INTERRUPTED_SHARE = 0.75
 NIGHT_MERGES = 30
 """More than the number of rotations whose updates members retain."""
 TRAINER_START_S = 30
+PROBLEM_S_MIN = 210
+"""However frequent merges are, a node measures its link for up to three minutes before it calls it slow."""
 
 
 async def steady(swarm: Swarm) -> None:
@@ -268,7 +270,7 @@ async def _expect_merged(swarm: Swarm, tokens: int) -> None:
 
 async def _expect_problem(swarm: Swarm, word: str) -> None:
     seen = swarm.observe()
-    limit_s = 60 * swarm.case.wait or 6 * swarm.case.rotation_s
+    limit_s = 60 * swarm.case.wait or max(PROBLEM_S_MIN, 6 * swarm.case.rotation_s)
     is_shown = await until(lambda: any(word in text for text in seen.problems.values()), limit_s)
     swarm.figures["min until a problem" if is_shown else "min without a problem"] = seen.elapsed_s / 60
     swarm.figures["GB received"] = seen.received(swarm.last) / 1e9

@@ -143,6 +143,8 @@ class Liveness:
     """The members that are expected to answer most calls without a contribution."""
     witnesses: Collection[PeerId] = ()
     """A sole voter briefly waits for one of these to store the results, or they would disappear with that voter."""
+    behind: Collection[PeerId] = ()
+    """The members that are catching up. Their downloads may delay even a refusal, so only a quorum waits for them."""
 
 
 class Proposal:
@@ -171,6 +173,7 @@ class Proposal:
         self._ballot = ballot
         self._point = point
         self._alive = frozenset(liveness.alive)
+        self._expected = self._alive.difference(liveness.behind)
         self._slow = frozenset(liveness.slow)
         self._witnesses = frozenset(liveness.witnesses)
         self._absent = sorted(liveness.absent)
@@ -236,7 +239,7 @@ class Proposal:
     def on_deadline(self, stage: int) -> list[ProposerEffect]:
         if stage != self._stage:
             return []
-        if self._phase == "calling" and self._awaited & self._alive:
+        if self._phase == "calling" and self._awaited & self._expected:
             self._timeouts.reset_calls()
         self._awaited.clear()
         return self._advance()
@@ -505,7 +508,7 @@ class Proposal:
 
     def _call_progress(self) -> list[ProposerEffect]:
         promised, needed = len(self._promises.promised_by & self._voters), quorum(self._voters)
-        if promised >= needed and not self._awaited & self._alive:
+        if promised >= needed and not self._awaited & self._expected:
             return self._end_call()
         if len((self._promises.promised_by | self._awaited) & self._voters) < needed:
             return self._fail(

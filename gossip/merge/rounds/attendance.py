@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection
 
 import trio
 
+from gossamer.gossip.membership.states import BEHIND
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.defense.guard import Guard
 from gossamer.gossip.merge.paxos.waiting import seconds_until_quorum
@@ -15,6 +16,8 @@ from gossamer.gossip.merge.rules.record import ROSTER_ROUNDS, can_decide
 from gossamer.gossip.merge.timeouts import ABSENT_PERIODS, ASSUMED_UPLINK_BYTES_PER_S
 from gossamer.p2p.transport import PeerId
 
+LATE_HEARTBEAT_S_MAX = 20.0
+"""Heartbeats travel by way of random members, and a busy link or machine may delay them this much."""
 MISSED_AMONG_FRIENDS = 16
 """This many merges take about as long as a repair, and a sum believes a contribution of that many intervals."""
 MISSED_AMONG_STRANGERS = 6
@@ -61,6 +64,17 @@ class Attendance:
         alive = self.alive()
         return len(voters & alive), {peer: self.silent_s(peer) for peer in voters - alive}
 
+    def expected_turnout(self) -> tuple[int, dict[PeerId, float]]:
+        """Like ``turnout``, but a connected voter whose heartbeat is only late counts as live."""
+        present, silent_s = self.turnout()
+        connected = set(self._swarm.peer_set.peers())
+        missing = {
+            peer: seconds
+            for peer, seconds in silent_s.items()
+            if peer not in connected or seconds > LATE_HEARTBEAT_S_MAX
+        }
+        return present + len(silent_s) - len(missing), missing
+
     def may_be_cut_off(self) -> bool:
         """Return whether the silent voters may be merging elsewhere, and are still worth waiting for."""
         if (wait_s := self.fork_after_s) == self.absent_after_s:
@@ -104,6 +118,10 @@ class Attendance:
         """Return the members that are alive and may vote, including this node."""
         alive = frozenset(self._swarm.alive())
         return alive - self._departures.abstaining() - self._guard.expelled(alive) - self._rivals.members()
+
+    def behind(self) -> set[PeerId]:
+        members = self._swarm.members.members(trio.current_time())
+        return {member.peer for member in members if member.heartbeat.state == BEHIND}
 
     def founders(self) -> set[PeerId]:
         """Return the members that could form a new electorate if no voter is left."""

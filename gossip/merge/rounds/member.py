@@ -255,7 +255,8 @@ class MergeMember:
             return MergeOffer(contribution=None, accepted=reply)
 
     def _on_want_offer(self, parent: bytes) -> MergeOffer | Ack:
-        if parent != self._called_after:
+        could_contribute = not self.problem and self._departures.own is None
+        if parent != self._called_after and could_contribute:
             return Ack()
         return MergeOffer(contribution=next(iter(self._step.contributions(parent)), None), accepted=None)
 

@@ -232,6 +232,7 @@ class ProposerTurns:
                 self._attendance.absent,
                 self._merger.participation.slow_members(),
                 self._standby.witnesses(),
+                self._attendance.behind(),
             ),
             shape=self._shape,
             timeouts=self._timeouts,

@@ -47,22 +47,23 @@ class Watchdog:
         """Since when this node has been waiting for its own workers."""
         self._held_s = -math.inf
         """When this node last held its merges back on purpose, was downloading a state, or woke up."""
-        self.was_held = False
-        """True if it has held them back in the current round."""
+        self.were_away: set[PeerId] = set()
+        """The voters that an outage, of theirs or of this node, may have kept out of a record of the current round."""
         self._left_out: dict[PeerId, str] = {}
         """The live members without which merges have gone on, and the codes of their failures."""
 
     async def run(self) -> None:
         """Requests may take as long as their transfers, so their timeouts would reveal a hung member only late."""
+        self.were_away.update(self._chain.current_round.members)
         while True:
             polled_s = trio.current_time()
             await trio.sleep(POLL_S)
             has_slept = trio.current_time() > polled_s + POLL_S + HUNG_S
-            if self._rotation.is_wanted and not self._adopter.is_behind and self._turns.holds_back():
+            is_held = self._rotation.is_wanted and not self._adopter.is_behind and self._turns.holds_back()
+            if is_held or has_slept or self._adopter.is_downloading_state:
                 self._held_s = trio.current_time()
-                self.was_held = True
-            if has_slept or self._adopter.is_downloading_state:
-                self._held_s = trio.current_time()
+            voters = self._chain.current_round.members
+            self.were_away.update(voters if is_held or has_slept else filter(self._is_silent, voters))
             if not self._step.has_contributed and self._step.adopted == self._chain.head:
                 self._rotation.forget_call(trio.current_time() - OVERDUE_S + 2 * POLL_S)
             if (
@@ -73,6 +74,9 @@ class Watchdog:
                 self._probed_s = trio.current_time()
                 await self._host.wait_responsive()
                 self._probed_s = math.inf
+
+    def _is_silent(self, peer: PeerId) -> bool:
+        return peer != self._swarm.local and self._swarm.unheard_s(peer) > HUNG_S
 
     @property
     def is_overdue(self) -> bool:
@@ -103,7 +107,7 @@ class Watchdog:
 
     def decided(self, record: MergeRecord) -> None:
         """Call this before the lapses of the round are forgotten."""
-        self.was_held = False
+        self.were_away.clear()
         alive = set(self._swarm.alive()) - {self._swarm.local}
         for peer, lapse in self._non_voters.lapses.items():
             if peer in record.absent and peer in alive and peer not in self._left_out:

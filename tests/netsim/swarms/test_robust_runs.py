@@ -210,6 +210,36 @@ def test_members_that_lost_their_inputs_in_a_power_cut_finish_the_interrupted_me
     run(script, spec=PUBLIC)
 
 
+def test_members_that_were_away_are_not_missed_in_an_interrupted_merge(log_entries):
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        world.kill(3)
+        await merges(nodes[:3], 1)
+        while sum(map(has_accepted, nodes[:3])) != 2:
+            await trio.sleep(0.001)
+        height = nodes[0].mode.merger.head_height
+        for number in range(3):
+            world.power_cut(number)
+        nodes = await world.start_all()
+        await until(lambda: nodes[0].mode.merger.head_height > height, 60)
+        assert len(head(nodes[0]).contributors) == 3
+        assert not [entry for entry in log_entries if entry["event"] == "objected to a merge"]
+
+    run(script)
+
+
+def test_member_with_a_full_disk_is_not_missed(log_entries):
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        world.machines[3].disk.capacity_bytes = 0
+        await merges(nodes[:3], 2)
+        assert not [entry for entry in log_entries if entry["event"] == "objected to a merge"]
+
+    run(script)
+
+
 def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
     objectors = set()
 

@@ -5,6 +5,7 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.netsim.world.forgery import override
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate
@@ -184,3 +185,15 @@ def test_the_only_voter_reports_a_device_that_hangs_between_merges(monkeypatch):
         await until(lambda: founder.contact.local in volunteer.mode.merger.non_voters.stuck, 90)
 
     run(script, for_strangers(merging_every(60, step_s=3)))
+
+
+def test_late_heartbeat_of_a_connected_member_is_not_reported_as_a_wait():
+    async def script(world):
+        first, second = await world.start_all()
+        await first.mode.merges.wait_reported(1)
+        override(first.contact.members.record_heartbeat, lambda *_, **__: None)
+        await until(lambda: second.contact.local not in first.contact.swarm.alive(), 15)
+        assert not first.mode.merger.waiting
+        await until(lambda: "no heartbeat" in first.mode.merger.waiting, 30)
+
+    run(script, checked=False)

@@ -23,7 +23,7 @@ from gossamer.gossip.merge.paxos.effects import (
     ReportPeer,
     SendRequest,
 )
-from gossamer.gossip.merge.paxos.proposer import Liveness, Proposal
+from gossamer.gossip.merge.paxos.proposer import CALLS_MAX, Liveness, Proposal
 from gossamer.gossip.merge.paxos.sums import PlanSums
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
 from gossamer.gossip.merge.rules.record import MergeRound, owners, sign_contribution
@@ -84,7 +84,7 @@ def run_until_inspection(
     return done
 
 
-def proposal_among(names):
+def proposal_among(names, behind=()):
     return Proposal(
         round_=ROUND,
         ballot=Ballot(attempt=0, proposer=names[0]),
@@ -93,6 +93,7 @@ def proposal_among(names):
             alive=names,
             absent=[],
             select_absent=lambda members: [],
+            behind=behind,
         ),
         shape=MergeShape(SHAPE.weights, rules=MergeRules(replicas=2)),
         timeouts=MergeTimeouts(Limits()),
@@ -170,3 +171,15 @@ def test_incomplete_plan_is_followed_by_a_smaller_one(data: st.DataObject) -> No
         sums.add_report(owner, MergeResults(results=results, missing=missing))
     if not sums.is_complete():
         assert len(sums.next_contributors()) < len(names)
+
+
+def test_call_does_not_wait_for_a_member_that_is_catching_up():
+    def has_ended(proposal):
+        proposal.start()
+        for name in names[:2] * CALLS_MAX:
+            effects = proposal.on_reply(name, 0, MergeOffer(contribution=None, accepted=None))
+        return bool(effects)
+
+    names = list(map(peer_named, range(3)))
+    assert not has_ended(proposal_among(names))
+    assert has_ended(proposal_among(names, behind=names[2:]))
