@@ -9,7 +9,7 @@ from gossamer.netsim.plan.registry import with_changes
 from gossamer.netsim.scenario import Job, LearnerSpec, Scenario
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
-from gossamer.training.spec.pretraining import Pretraining
+from gossamer.training.spec.pretraining import Pretraining, pretraining_outer
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import SharedDataSpec
 
@@ -36,6 +36,7 @@ def _written_spec(scenario: Scenario, job: Job) -> RunSpec:
     spec = fine_tuning_run(own.name, model=model, source="text", parameters=PARAMETERS, accelerated=True)
     if job.kind == "from-scratch":
         spec = Pretraining(parameters=PARAMETERS, width=WIDTH, for_gpus=True).applied_to(spec)
+        spec = replace(spec, outer=pretraining_outer(is_sharded=own.model_shards > 1))
     shards = own.model_shards if own.model_shards > 1 else UNSET  # A small learner may have too few values.
     spec = replace(spec, outer=replace(spec.outer, shards=shards))
     steps = own.train.steps * (2 if job.share_data else 1)
