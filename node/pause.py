@@ -2,7 +2,7 @@
 
 The user's commands, ``--hours`` and ``--no-train`` determine ``is_wanted``.
 The driver (``node.weights.drivers``) then stops training, writes a checkpoint
-and takes over the live weights, and the supervisor (``node.weights.supervisor``) later starts a new trainer.
+and takes over the live weights, and the supervisor (``node.supervision``) later starts a new trainer.
 """
 
 from __future__ import annotations

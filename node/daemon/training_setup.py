@@ -140,7 +140,7 @@ async def open_training(
 
 
 class TrainerLauncher:
-    """Implements ``node.weights.supervisor.Launcher`` with real processes."""
+    """Implements ``node.supervision.Launcher`` with real processes."""
 
     def __init__(self, context: DaemonContext, source: BaseSource, process: TrainerProcess | None) -> None:
         self._context = context

@@ -28,8 +28,10 @@ from gossamer.gossip.merge.messages import MergeRecord, VotingStatus
 from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.base.base import files_ref, start_ref
+from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
 from gossamer.node.daily_costs import DailyCosts
+from gossamer.node.data_sharing import DataSharing
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.initial import read_start
@@ -55,7 +57,6 @@ from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.checkpointer import Checkpointer
 from gossamer.node.weights.defense.defense import build_defense
 from gossamer.node.weights.evaluation.early_stopping import EarlyStopping
-from gossamer.node.weights.evaluation.held_out_curve import AdoptedMerge, CurveRecorder
 from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.overshoot import OvershootWarning
@@ -63,7 +64,6 @@ from gossamer.node.weights.merging.slow_link import SlowLink
 from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
-from gossamer.node.weights.pacing.data_sharing import DataSharing
 from gossamer.node.weights.pacing.fixed import FixedPace
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace

@@ -16,6 +16,8 @@ from gossamer.gossip.merge.messages import BranchHead, CommittedRecord, Kept, Me
 from gossamer.gossip.merge.rules.credibility import is_credible
 from gossamer.gossip.merge.rules.work import Work, lead, side_by_side, work_of
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
+from gossamer.node.curve.recorder import CurveRecorder
+from gossamer.node.data_sharing import DataSharing
 from gossamer.node.mode import Mode
 from gossamer.node.model.kept_branches import FILES, KeptBranches, read_branches, write_branches
 from gossamer.node.node import Node
@@ -25,9 +27,7 @@ from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.branches.lineage import Lineage
 from gossamer.node.weights.branches.means import BranchMeans
 from gossamer.node.weights.branches.verdicts import VerdictsAmongStrangers, choose
-from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.merging.host import NodeMergeHost
-from gossamer.node.weights.pacing.data_sharing import DataSharing
 from gossamer.node.weights.volunteering import AWAY_S
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import ReadingState

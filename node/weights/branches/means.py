@@ -16,10 +16,10 @@ from gossamer.gossip.merge.host import ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Kept
 from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.weights.branches.verdicts import BranchLosses
-from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.merging.host import RESULT_TIMEOUT_S, NodeMergeHost
 from gossamer.node.weights.merging.retention import RIVAL
 from gossamer.p2p.transport import PeerId

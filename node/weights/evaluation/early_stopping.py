@@ -18,12 +18,12 @@ from gossamer.common.formatting import pluralize
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import quorum
+from gossamer.node.curve.recorder import CurveRecorder
+from gossamer.node.finish_requests import FinishRequests
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import FinishVotes
-from gossamer.node.weights.evaluation.finish_requests import FinishRequests
-from gossamer.node.weights.evaluation.held_out_curve import CurveRecorder
 from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import Finished, NodeSchedule
 from gossamer.p2p.transport import PeerId

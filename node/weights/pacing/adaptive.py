@@ -24,11 +24,11 @@ from gossamer.gossip.membership.states import BEHIND
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
 from gossamer.node.contact import Allowance
+from gossamer.node.data_sharing import readings_of
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.weights.pacing.data_sharing import readings_of
 from gossamer.node.weights.pacing.delay_warnings import DelayWarnings
 from gossamer.node.weights.pacing.disk_pace import DiskPace
 from gossamer.node.weights.pacing.epoch_limit import EpochLimit

@@ -18,7 +18,7 @@ from typing import NamedTuple
 import msgspec
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.gossip.membership.messages import DataClaim
+from gossamer.node.readings import Reading, sequences_read
 from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
@@ -48,15 +48,6 @@ ABSENCE_S_MAX = 24 * 3600.0
 NEARLY_READ = 0.9
 RETURN_MARGIN = 1.5
 """A member that returns is slower while it catches up, which is no reason to give up a share that was awaited."""
-
-
-class Reading(NamedTuple):
-    """One member's report about its data."""
-
-    peer: PeerId
-    claim: DataClaim
-    steps_per_s: float
-    age_s: float = 0.0
 
 
 class Share(NamedTuple):
@@ -90,12 +81,6 @@ def slowdown_max_of(spec: RunSpec) -> int:
     if spec.merge.newcomers:
         return SLOWDOWN_AMONG_STRANGERS
     return spec.rules.slowdown_among_friends
-
-
-def sequences_read(claims: Sequence[DataClaim]) -> int:
-    """Return the sequences that the holders of one data set have read together."""
-    # The positions miss sequences that two members read, and the sum misses forgotten members.
-    return max(sum(claim.read for claim in claims), *(sum(claim.positions) for claim in claims))
 
 
 def shares_of(readings: Iterable[Reading], *, steps: int, batch: int) -> list[Share]:

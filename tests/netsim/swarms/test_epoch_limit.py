@@ -16,8 +16,8 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
+from gossamer.node.readings import Reading
 from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
-from gossamer.node.weights.pacing.shares import Reading
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.optimizers import learning_rate

@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import DataClaim
+from gossamer.node.readings import Reading
 from gossamer.node.weights.pacing.schedule import MemberProgress
-from gossamer.node.weights.pacing.shares import CAUTION, KnownShares, Reading, SharePace, shares_of
+from gossamer.node.weights.pacing.shares import CAUTION, KnownShares, SharePace, shares_of
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec

@@ -1,0 +1,126 @@
+"""Replaces the built-in trainer if it dies while the node runs, and at the end of a pause."""
+
+from __future__ import annotations
+
+from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol
+
+import structlog
+import trio
+from torch import Tensor
+
+from gossamer.common.background import open_service_nursery
+from gossamer.common.buffers import Data
+from gossamer.common.errors import GossamerError
+from gossamer.node.mode import Mode
+from gossamer.node.node import Node
+from gossamer.node.status import pause_text
+from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.link import Link
+from gossamer.node.trainer.protocol import Restore, Skip
+from gossamer.training.inner.dropped_steps import NonFiniteGradients
+
+RESTARTS_MAX, HEALTHY_S = 3, 600.0
+"""The node stops after this many restarts in a row, unless the trainer has run for ``HEALTHY_S`` in between."""
+
+log = structlog.get_logger()
+
+
+class Launcher(Protocol):
+    """Runs one trainer at a time. Its methods raise GossamerError."""
+
+    async def wait_ended(self) -> GossamerError: ...
+
+    async def relaunch(self) -> Link:
+        """Start a trainer that has the model and the data."""
+
+    async def move(self, command: Restore | Skip, payload: Sequence[Data] = ()) -> None:
+        """Set the new trainer's state before it is attached."""
+
+    async def initial_weights(self) -> Tensor:
+        """Return the run's initial weights. Call this between ``relaunch`` and ``move``."""
+
+    async def begin_afresh(self) -> None:
+        """Make the run's initial weights the live weights of the attached trainer."""
+
+    def close(self) -> None:
+        """End the trainer, which may still be starting."""
+
+
+class Supervised(Protocol):
+    """A mode that uses the built-in trainer."""
+
+    trainer_problem: str
+
+    @property
+    def node(self) -> Node[Mode]: ...
+
+    @property
+    def trainer(self) -> TrainerHandle: ...
+
+
+Attach = Callable[[], Awaitable[None]]
+Load = Callable[[], Awaitable[Attach]]
+"""Starts a trainer, and returns the call that puts it to use. A pause may cancel the start, but not that call."""
+
+
+async def keep_trainer_running(mode: Supervised, launcher: Launcher, load: Load) -> None:
+    """Restart the trainer whenever it dies. Raises its error if that does not help."""
+    # A node that starts paused has yet to restore its state.
+    while mode.trainer.is_released and not mode.node.pause.is_active:
+        await mode.node.changed.wait()
+    restarts, started_s = 0, trio.current_time()
+    failure = await launcher.wait_ended()
+    while True:
+        if mode.trainer.is_released:
+            await _resume_after_pause(mode, launcher, load)
+            failure = await launcher.wait_ended()
+            continue
+        restarts = 1 if trio.current_time() - started_s > HEALTHY_S else restarts + 1
+        if restarts > RESTARTS_MAX or isinstance(failure, NonFiniteGradients):
+            raise failure
+        mode.trainer_problem = f"{failure.what}; restarting the trainer from its checkpoint"
+        log.warning("problem", text=mode.trainer_problem, why=failure.why, fix=failure.fix)
+        started_s = trio.current_time()
+        try:
+            attach = await load()
+            await attach()
+        except GossamerError as error:
+            failure = error
+        else:
+            mode.trainer_problem = ""
+            log.info("the trainer was restarted", step=mode.node.step, brief=True)
+            failure = await launcher.wait_ended()
+
+
+async def _resume_after_pause(mode: Supervised, launcher: Launcher, load: Load) -> None:
+    """Return once the pause is over and a new trainer is attached."""
+    pause = mode.node.pause
+    while mode.trainer.is_released:
+        launcher.close()
+        pause.has_freed_device = True
+        if status := pause.status():
+            log.info("paused", step=mode.node.step, note=pause_text(status), next="gossamer resume")
+        await pause.wait_over()
+        pause.has_freed_device = False
+        log.info("resuming")
+        try:
+            if attach := await _load_unless_paused(mode, load):
+                await attach()
+        except GossamerError as error:
+            pause.failed_to_resume(error)
+            log.warning("problem", text=pause.problem, fix=error.fix)
+    log.info("resumed", step=mode.node.step)
+    mode.node.changed.notify()
+
+
+async def _load_unless_paused(mode: Supervised, load: Load) -> Attach | None:
+    async def give_up() -> None:
+        await mode.node.pause.wait_wanted()
+        loading.cancel()
+
+    with trio.CancelScope() as loading:
+        async with open_service_nursery() as nursery:
+            nursery.start_soon(give_up)
+            return await load()
+    return None
