@@ -144,13 +144,16 @@ class DataSharing:
         self._credit += self.step_share * skipped if skipped else self.step_share - 1
         return skipped
 
-    def epochs_read(self) -> dict[bytes, float]:
-        """Return how much of each data set its holders, including former ones, have read."""
+    def claims(self) -> dict[bytes, list[DataClaim]]:
+        """Return the reports of each data set's holders, including former ones."""
         claims = defaultdict(list, {self.digest: [self.claim()]})
         for member in self._contact.members.members(trio.current_time()):
             if claim := member.heartbeat.data:
                 claims[claim.digest].append(claim)
-        return {digest: sequences_read(group) / group[0].sequences for digest, group in claims.items()}
+        return claims
+
+    def epochs_read(self) -> dict[bytes, float]:
+        return {digest: sequences_read(group) / group[0].sequences for digest, group in self.claims().items()}
 
     def status(self) -> DataReading:
         return DataReading(

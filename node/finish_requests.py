@@ -29,6 +29,7 @@ from gossamer.p2p.transport import PeerId
 
 SAME_DEADLINE_S = 10.0
 """Members' views of one deadline differ by the delays of their heartbeats."""
+FINISH_REASON = "at least half of the members asked to finish it"
 
 log = structlog.get_logger()
 
@@ -39,6 +40,10 @@ class StoredRequest(msgspec.Struct, frozen=True):
 
 
 FILE = StoredFile("finish.json", StoredRequest, JSON)
+
+
+def already_finished() -> GossamerError:
+    return GossamerError("this run is already finished", fix="export it: gossamer export --out PATH")
 
 
 class FinishRequests:

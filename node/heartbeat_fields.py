@@ -9,6 +9,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.states import KEEPING
 from gossamer.gossip.messages import GossipMessage
 from gossamer.training.spec.run_spec import RunSpec
 
@@ -31,7 +32,7 @@ class Standby(NamedTuple):
 
 def is_keeper(beat: Heartbeat) -> bool:
     standby = Standby.read(beat)
-    return standby is not None and standby.is_keeper
+    return beat.state == KEEPING or (standby is not None and standby.is_keeper)
 
 
 class Signals(NamedTuple):

@@ -1,7 +1,7 @@
 """Decides when a node is paused: it then has no trainer process, but remains a member.
 
 The user's commands, ``--hours`` and ``--no-train`` determine ``is_wanted``.
-The driver (``node.weights.drivers``) then stops training, writes a checkpoint
+The mode then stops training, writes a checkpoint
 and takes over the live weights, and the supervisor (``node.supervision``) later starts a new trainer.
 """
 
@@ -37,9 +37,9 @@ def check_pausable(spec: RunSpec) -> None:
             why="your own program trains it, and only that program can free its memory",
             fix="end the program, and start it again later: it continues from the swarm's weights",
         )
-    if spec.one_byte:
+    if spec.probes_weights:
         raise GossamerError(
-            "a run in one-byte mode cannot be paused",
+            "a run in one-byte mode without adapters cannot be paused",
             why="the node itself holds the model, and needs it to apply the other members' probes",
             fix="stop the node, which loses nothing: gossamer stop    later: gossamer run",
         )
@@ -47,9 +47,9 @@ def check_pausable(spec: RunSpec) -> None:
 
 def check_standby(spec: RunSpec, *, trains: bool, hours: Hours | None) -> None:
     """Raise GossamerError if the run does not support ``--no-train`` or ``--hours``."""
-    if spec.one_byte and not trains:
+    if spec.probes_weights and not trains:
         raise GossamerError(
-            "--no-train is not available in one-byte mode",
+            "--no-train is not available in one-byte mode without adapters",
             why="that mode has no merges to keep, and every member needs the model to apply the probes",
             fix=["pass --train", "or only introduce its members: gossamer join 'INVITE' --bootstrap-only"],
         )

@@ -22,7 +22,7 @@ PHASES = (
     "idle",
     "paused",
 )
-"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` and ``paused`` only in
+"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in
 gossip mode, and ``idle`` only in a run of users' programs, while none is training on this node.
 """
 
@@ -516,6 +516,8 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     """May exceed ``steps_total``: a member that is done keeps training while it waits for slower ones."""
     steps_total: int
     """0 if the run has no fixed length, because the members' own programs train it."""
+    run_step: int | None = None
+    """How many of ``steps_total`` the whole run has behind it, if that may differ from this member's ``step``."""
     remaining_s: float | None = None
     """Estimated seconds until the run is finished, including the wait for slower members; None if unknown."""
     loss: float | None

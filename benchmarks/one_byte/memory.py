@@ -26,13 +26,16 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.one_byte.building import load_adapter_model
+from gossamer.node.trainer.building import build_trainer
+from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import ProbeRun
 from gossamer.training.one_byte.subspace import BASIS_CODEC, Basis, Subspace, pack_subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.run_spec import canonical_bytes
 
 LLAMA_1B = LlamaShape(vocabulary=32_000, width=2048, mlp_width=5632, layers=22, heads=32, key_value_heads=4)
 TOKENS, STEPS, SAMPLE_S = 256, 2, 0.005
@@ -74,7 +77,8 @@ def forward_only(folder: Path) -> int:
     spec, pretrained = trio.run(spec_based_on, spec, base), Pretrained.read(base)
     config = NodeConfig(device="cpu", base_precision="fp32", forward_only=True, data_path=folder / "data.txt")
     plan = plan_execution(config, spec, pretrained.config)
-    model = load_adapter_model(spec, config, folder / "home", "", pretrained, plan, base)
+    setup = Prepare(canonical_bytes(spec), config, folder / "home", folder / "run", "")
+    model = build_trainer(SubspaceTrainer, setup, pretrained, plan, base)
 
     def basis(width: int) -> Basis:
         return Basis(
@@ -85,7 +89,8 @@ def forward_only(folder: Path) -> int:
         [basis(each.inputs) for each in model.layers], [basis(each.outputs) for each in model.layers]
     )
     subspace = Subspace(packed, model.layers, spec.lora)
-    learner = AdapterLearner(spec, model, subspace, run=bytes(32), forward_only=plan.forward_only)
+    model.use_subspace(subspace)
+    learner = AdapterLearner(spec, model, subspace, run=bytes(32))
 
     def step() -> None:
         number = learner.step

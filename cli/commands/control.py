@@ -121,7 +121,7 @@ def finish(
         ),
     ] = None,
 ) -> None:
-    """End the run with a final merge, without waiting for the remaining steps.
+    """End the run for all members, without waiting for the remaining steps.
 
     It takes effect once half of the members have asked. An agreed time can be brought forward, but not put off.
     Without --in, a request lasts until its node stops.
@@ -141,7 +141,7 @@ def finish(
 def _finish_text(answer: FinishVotes, in_s: int | None) -> str:
     agreed = f"the run ends within {duration(answer.ends_in_s)}" if answer.ends_in_s else ""
     if (missing := answer.votes_needed - answer.votes) <= 0:
-        return agreed or "the run ends with the next merge"
+        return agreed or "the run ends as soon as the members have combined their last steps"
     state = f"{agreed}; to end it sooner" if agreed else "the run continues; to end it"
     return f"{state}, {pluralize(missing, 'more member')} must run: gossamer finish" + (
         " --in TIME" if in_s else ""

@@ -1,4 +1,4 @@
-"""What the ``state`` of a heartbeat says in a run that merges weights."""
+"""What the ``state`` of a heartbeat says, unless it is the hash of a one-byte run's weights."""
 
 from __future__ import annotations
 
@@ -10,8 +10,10 @@ there, so releases ignore the states that they do not know.
 """
 BEHIND = b"behind"
 """The ``state`` of a member that takes no part in merges until it has downloaded the swarm's weights."""
+KEEPING = b"keeping"
+"""The ``state`` of a keeper in one-byte mode, where the ``vector`` is in use."""
 
 
 def is_paused(beat: Heartbeat) -> bool:
     """In the other states, the ``vector`` of a standby member shows it."""
-    return beat.state == PAUSED or (beat.state in (STALE, STUCK) and bool(beat.vector))
+    return beat.state in (PAUSED, KEEPING) or (beat.state in (STALE, STUCK) and bool(beat.vector))

@@ -32,6 +32,7 @@ from gossamer.node.home.deferred_deletes import DeferredDeletes
 from gossamer.node.hours import Hours
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
+from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.pause import starts_paused
 from gossamer.node.persistent_state import NodeState, begin_incarnation
 from gossamer.node.runtime import NodeOptions, Runtime
@@ -43,7 +44,9 @@ from gossamer.p2p.transport import PeerId
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.inner.learner import Learner
 from gossamer.training.inner.trainer import Trainer
+from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import ProbeLearner
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec.run_spec import RunSpec, run_id
 
 BOOTSTRAP_ADDRESSES = 3
@@ -401,7 +404,12 @@ class World:
         self, machine: SimMachine, runtime: Runtime, options: NodeOptions, state: NodeState, paused: bool
     ) -> Node[Mode]:
         learner: Any = self._learners(machine)
-        if not self.spec.one_byte:
+        if isinstance(learner, AdapterLearner):
+            assert isinstance(learner.gradients, SubspaceTrainer)
+            trainer = SimTrainer(learner.gradients, machine.compute, machine.costs, paused=paused)
+            trainer.forward_only = learner.gradients.forward_only
+            learner.gradients = TrainerGradients(trainer, learner.subspace.packed)
+        elif not self.spec.one_byte:
             learner = SimTrainer(
                 learner, machine.compute, machine.costs, runs_ahead=machine.runs_ahead, paused=paused
             )

@@ -96,7 +96,7 @@ def plan_within_settings(
         base_streaming=config.base_streaming,
         checkpoint_activations=config.checkpoint_activations,
         fast_paths=config.fast_paths,
-        can_be_keeper=_is_existing_run(spec, config) and not spec.one_byte,
+        can_be_keeper=_is_existing_run(spec, config),
         earlier_dtype=earlier,
     )
     if not (spec.one_byte and spec.lora):

@@ -20,7 +20,7 @@ def training_footprint(
     spec: RunSpec, work: Workload | None, device: str, plan: MemoryPlan | None = None
 ) -> Footprint:
     """``device`` is a device type. Without a ``plan``, assume the smallest that neither quantizes nor streams."""
-    processes = TRAINER_BYTES if spec.one_byte else NODE_BYTES + TRAINER_BYTES
+    processes = TRAINER_BYTES if spec.probes_weights else NODE_BYTES + TRAINER_BYTES
     if work is None:
         return Footprint(trained=spec.model.parameters, ram=processes + swarm_bytes(spec.model.parameters))
     is_gpu = device != "cpu"

@@ -155,6 +155,21 @@ class CurveRecorder:
         losses = [await self._evaluator.piece_losses(turn, weights) for turn in turns]
         return measurement_of(losses, step=0, height=0).point.loss
 
+    async def is_empty(self) -> bool:
+        """Return whether no point has been measured on the trainer's present data. Raises TrainerPaused."""
+        async with self._lock:
+            await self._prepare()
+            return not self.curve.points
+
+    async def add_point(self, weights: Tensor, *, step: int, is_final: bool) -> None:
+        """Measure flat weights in a run without merges, and number them as one. Raises TrainerPaused."""
+        async with self._lock:
+            await self._prepare()
+            height = self.curve.points[-1].height + 1 if self.curve.points else 0
+            measurement, _ = await self._measure(weights, step=max(step, self.curve.last_step), height=height)
+            self.problem = ""
+            await self._save(self.curve.with_point(measurement, is_final=is_final))
+
     async def best_weights(self) -> tuple[BestMerge, Tensor]:
         """Return the best merge and its flat weights. Raises GossamerError."""
         async with self._lock:

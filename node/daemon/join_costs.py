@@ -18,7 +18,6 @@ from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.node.traffic import Traffic
 from gossamer.node.write_budget import DAY_S
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec, run_id
@@ -54,18 +53,13 @@ async def log_costs(
 
 
 async def log_costs_without_trainer(
-    context: DaemonContext,
-    providers: BaseProviders,
-    pretrained: Pretrained | None,
-    plan: MemoryPlan | None = None,
+    context: DaemonContext, providers: BaseProviders, pretrained: Pretrained | None
 ) -> None:
     """Inspect the model in this process, which imports its libraries."""
     if is_first_join(context):
         work = await in_thread(workload_of, context.spec, pretrained.config if pretrained else None)
         device = await in_thread(resolve_device, context.config.device)
-        await log_costs(
-            context, providers, training_footprint(context.spec, work, device.type, plan), pretrained
-        )
+        await log_costs(context, providers, training_footprint(context.spec, work, device.type), pretrained)
 
 
 def traffic_rows(

@@ -88,7 +88,8 @@ class TrainersModel:
         self.facts = facts
 
     async def ask(self, request: ModelRequest, kind: type[T], weights: Mapping[str, Tensor] = {}) -> T:
-        flat = [memory_of(tensor.flatten()) for tensor in weights.values()]
+        spans = self._trainer.layout.spans if weights else ()
+        flat = [memory_of(weights[span.name].flatten()) for span in spans]
         try:
             return await in_thread(lambda: self._trainer.link().send(UseModel(request), flat).result(kind))
         except (TrainerGone, TrainerPaused):
@@ -100,7 +101,7 @@ class TrainersModel:
 
 
 class OwnModel:
-    """The model of one-byte mode, which trains in the node's process."""
+    """The model of one-byte mode without adapters, which trains in the node's process."""
 
     def __init__(self, service: ModelService, compute: Compute) -> None:
         self._service = service

@@ -12,7 +12,6 @@ from typing import cast
 import structlog
 import torch
 import trio
-from msgspec import UNSET
 
 from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
@@ -46,6 +45,7 @@ from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.hours import Hours
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
+from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.pause import check_standby, check_trains, starts_paused
 from gossamer.node.persistent_state import begin_incarnation
 from gossamer.node.result.examples import read_examples
@@ -143,7 +143,7 @@ async def _load_and_run(
     context: DaemonContext, lobby: Lobby, gateway: ProgramGateway, trainer: TrainerProcess | None
 ) -> bool:
     config = context.config
-    if context.spec.one_byte is UNSET:
+    if not context.spec.probes_weights:
         torch.set_num_threads(1)  # The other cores are the trainer's.
     state = await begin_incarnation(context.disk, wall_time_s=wall_time_s())
     runtime = Runtime(
@@ -234,6 +234,8 @@ async def _run(
     ]
     if training.launcher is not None and isinstance(node.mode, WeightsMode):
         background.append(partial(supervise, node.mode, training.launcher))
+    if training.launcher is not None and isinstance(node.mode, AdapterMode):
+        background.append(partial(node.mode.supervise, training.launcher))
     if isinstance(node.mode, WeightsMode) and isinstance(node.mode.driver, ProgramDriver):
         await gateway.open(node.mode.driver.programs, commands.snapshot)
     handed_over = await serve_daemon(

@@ -50,7 +50,7 @@ class OverviewServer:
 
     async def run(self) -> None:
         self._node.contact.swarm.serve(OVERVIEW_PROTOCOL, WantOverview, self._answer)
-        if isinstance(mode := self._node.mode, WeightsMode):
+        if isinstance(mode := self._node.mode, WeightsMode | AdapterMode):
             answer = partial(self._answer_layout, pack_layout(mode.trainer.layout))
             self._node.contact.swarm.serve(LAYOUT_PROTOCOL, WantLayout, answer)
         await self._node.mode.wait_finished()

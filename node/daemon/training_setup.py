@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import random
 from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
-from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, asynccontextmanager, nullcontext
 from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
@@ -31,8 +31,6 @@ from gossamer.node.base.footprints import keeping_footprint
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.compute import Compute
 from gossamer.node.contact import parse_bootstrap
-from gossamer.node.curve.history import Curve
-from gossamer.node.curve.storage import write_curve
 from gossamer.node.daemon.context import AGENT, DaemonContext
 from gossamer.node.daemon.join_costs import is_first_join, log_costs, log_costs_without_trainer
 from gossamer.node.daemon.model_access import (
@@ -51,9 +49,8 @@ from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import rate_limiter_for
-from gossamer.node.one_byte.building import load_adapter_model
+from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.runs.subspace_files import own_subspace
-from gossamer.node.runs.trained_precision import remember_precision, trained_precision
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_data
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
@@ -72,7 +69,6 @@ from gossamer.node.trainer.protocol import (
     Restore,
     Skip,
 )
-from gossamer.node.trainer.resumed_plan import plan_resuming
 from gossamer.training.devices.allocator import limit_allocator
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.tasks import Task, load_data
@@ -81,10 +77,9 @@ from gossamer.training.models.formats.base_weights import BaseError, shapes_of
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import OneByteLearner, build_one_byte_task
-from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace import Subspace, adapted_layers
 from gossamer.training.outer.state import outer_optimizer_of
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
-from gossamer.training.spec.sections import OneByteSpec
 
 HOLDERS_KNOWN_MAX = 16
 
@@ -116,7 +111,7 @@ async def open_training(
     if config.forward_only and not spec.one_byte:
         log.warning(
             "forward_only applies only to one-byte mode: this run backpropagates",
-            fix="write a spec for that mode: gossamer train new run.toml --one-byte",
+            fix="start a run in that mode: gossamer run --model NAME --data PATH --one-byte",
         )
     providers = await _holders(context)
     if spec.is_custom:
@@ -126,7 +121,7 @@ async def open_training(
         return
     source = BaseSource(path=config.base_path, store=store, providers=providers, downloading=downloading)
     with ExitStack() as stack:
-        if isinstance(spec.one_byte, OneByteSpec):
+        if spec.probes_weights:
             learner = await _build_one_byte(context, source)
             service = ModelService(spec, learner.scorer, context.identity.peer)
             training = Training(learner, OwnModel(service, compute))
@@ -135,6 +130,10 @@ async def open_training(
             launcher = TrainerLauncher(context, source, process)
             stack.callback(launcher.close)
             training = await (launcher.start_paused if paused else launcher.start)(compute)
+            if spec.one_byte:
+                training = replace(
+                    training, learner=await _adapter_learner(context, source, launcher.trainer)
+                )
         await remember_base(context.disk, spec, config.base_path)
         yield training
 
@@ -153,7 +152,7 @@ class TrainerLauncher:
         built = await _load_model(self._context, self._source, process)
         training = self._open(built.layout, compute)
         await self._on_built(built)
-        await self._trainer.between_steps(partial(self._trainer.attach, process.link))
+        await self.trainer.between_steps(partial(self.trainer.attach, process.link))
         await self.begin_afresh()
         return training
 
@@ -175,19 +174,20 @@ class TrainerLauncher:
         else:
             await log_costs(context, source.providers, keeping_footprint(layout.total))
         training = self._open(layout, compute)
-        self._trainer.is_released = True
+        self.trainer.is_released = True
         return training
 
     def _open(self, layout: ParameterLayout, compute: Compute) -> Training:
         context, spec = self._context, self._context.spec
-        self._trainer = BuiltinHandle(spec, layout, compute, context.home.run_folder(run_id(spec)))
-        self._model = TrainersModel(self._trainer, facts_without_model(spec, layout), self._unloaded)
-        return Training(self._trainer, self._model, self if context.config.train else None)
+        self.trainer = BuiltinHandle(spec, layout, compute, context.home.run_folder(run_id(spec)))
+        self._model = TrainersModel(self.trainer, facts_without_model(spec, layout), self._unloaded)
+        return Training(self.trainer, self._model, self if context.config.train else None)
 
     async def _on_built(self, built: Built) -> None:
         """Take over what only a trainer can tell about the model and the data, unless it is known."""
-        context, trainer = self._context, self._trainer
+        context, trainer = self._context, self.trainer
         trainer.base_precision = built.base_precision
+        trainer.forward_only = built.forward_only
         known = self._model.facts = structs.replace(self._model.facts, base_precision=built.base_precision)
         if known.device and (known.data_digest, known.held_out_digest) == (
             built.facts.data_digest,
@@ -209,10 +209,10 @@ class TrainerLauncher:
                 run=context.spec.train.reading_key(run_id(context.spec)),
                 peer=context.identity.peer,
             )
-        await log_model_notes(built.facts, context.disk)
+        await log_model_notes(built.facts, context.disk, is_one_byte=bool(context.spec.one_byte))
 
     async def begin_afresh(self) -> None:
-        trainer = self._trainer
+        trainer = self.trainer
         weights = await _initial_weights(self._context, self._source, trainer.layout)
         await trainer.between_steps(
             trainer.keep_trainers_weights if weights is None else partial(trainer.write, weights)
@@ -220,7 +220,7 @@ class TrainerLauncher:
 
     async def initial_weights(self) -> Tensor:
         assert self._process is not None
-        layout, link = self._trainer.layout, self._process.link
+        layout, link = self.trainer.layout, self._process.link
         if (weights := await _initial_weights(self._context, self._source, layout)) is not None:
             return weights
         _, values = await in_thread(lambda: link.send(Peek(0, layout.total)).wait())
@@ -238,8 +238,8 @@ class TrainerLauncher:
     async def move(self, command: Restore | Skip, payload: Sequence[Data] = ()) -> None:
         assert self._process is not None
         progress = await self._process.ask(command, Progress, payload)
-        if self._trainer.is_released and self._trainer.reader and progress.reading:
-            self._trainer.reader.restore(progress.reading)
+        if self.trainer.is_released and self.trainer.reader and progress.reading:
+            self.trainer.reader.restore(progress.reading)
 
     def close(self) -> None:
         if self._process is not None:
@@ -313,7 +313,8 @@ async def _find_shared_data(context: DaemonContext, base: BaseSource) -> list[Ca
 async def _initial_weights(
     context: DaemonContext, source: BaseSource, layout: ParameterLayout
 ) -> Tensor | None:
-    if (start := start_ref(context.spec, layout.total)) is None:
+    """Return None if the trainer needs none. In one-byte mode, the node has them."""
+    if context.spec.one_byte or (start := start_ref(context.spec, layout.total)) is None:
         return None
     try:
         return await source.start(start, layout, context.spec)
@@ -372,49 +373,24 @@ async def _gather(first: Callable[[], Awaitable[S]], second: Callable[[], Awaita
     return results["first"], results["second"]
 
 
-async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner | AdapterLearner:
+async def _adapter_learner(
+    context: DaemonContext, source: BaseSource, trainer: BuiltinHandle
+) -> AdapterLearner:
+    spec = context.spec
+    assert spec.lora is not None
+    layers = adapted_layers(trainer.layout)
+    packed = await source.subspace(subspace_ref(spec, layers), own_subspace(context.home, spec))
+    subspace = await in_thread(Subspace, packed, layers, spec.lora)
+    ref = start_ref(spec, subspace.size)
+    start = None if ref is None else await replace(source, path=None).start(ref, trainer.layout, spec)
+    return AdapterLearner(spec, TrainerGradients(trainer, packed), subspace, run=run_id(spec), start=start)
+
+
+async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:
     await in_thread(warn_of_unused_gpu, context.config, context.home.adapt_commands)
     await in_thread(check_data, context.home.data_folder, context.config, context.spec)
-    if context.spec.lora:
-        return await _load_adapter_learner(context, source)
     with explain_out_of_memory("loading the model", remedy="use a machine with more memory"):
         return await _load_one_byte(context, source)
-
-
-async def _load_adapter_learner(context: DaemonContext, source: BaseSource) -> AdapterLearner:
-    spec, config, home, files = context.spec, context.config, context.home, files_ref(context.spec)
-    assert files is not None
-    assert spec.lora is not None
-    pretrained, run_folder = await source.pretrained(files, spec), home.run_folder(run_id(spec))
-    plan = await in_thread(plan_resuming, config, spec, pretrained.config, run_folder)
-    assert plan is not None
-    device_type = resolve_device(config.device).type
-    if trained_precision(run_folder, device_type) not in (None, plan.base_dtype):
-        log.warning("the base model's precision has changed: starting a new held-out curve")
-        with suppress(OSError):  # The node reports a full disk by itself.
-            await write_curve(context.disk, Curve())
-    remember_precision(run_folder, device_type, plan.base_dtype)
-    await log_costs_without_trainer(context, source.providers, pretrained, plan)
-    folder = await _model_folder(context, source, pretrained)
-    log.info("loading the model and the data", activity=True)
-    model = await in_thread(
-        load_adapter_model, spec, config, home.data_folder, context.identity.peer, pretrained, plan, folder
-    )
-    packed = await source.subspace(subspace_ref(spec, model.layers), own_subspace(home, spec))
-    subspace = await in_thread(Subspace, packed, model.layers, spec.lora)
-    ref = start_ref(spec, subspace.size)
-    start = None if ref is None else await replace(source, path=None).start(ref, model.layout, spec)
-    return await in_thread(
-        partial(
-            AdapterLearner,
-            spec,
-            model,
-            subspace,
-            run=run_id(spec),
-            start=start,
-            forward_only=plan.forward_only,
-        )
-    )
 
 
 async def _load_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:

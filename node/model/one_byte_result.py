@@ -68,11 +68,7 @@ async def flat_adapters(
         subspace = Subspace(await store.get(subspace_ref(run.spec, layers)), layers, run.spec.lora)
     except BlobMissing:
         raise _incomplete(run, "its subspace is missing or damaged") from None
-    values = coordinates.new_empty(layout.total)
-    views = layout.views(values)
-    for name, tensor in subspace.adapters(coordinates).items():
-        views[name].copy_(tensor)
-    return values
+    return subspace.flat_adapters(coordinates, layout)
 
 
 def _incomplete(run: PastRun, why: str) -> GossamerError:

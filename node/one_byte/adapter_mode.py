@@ -1,4 +1,8 @@
-"""One-byte mode with adapters: adds a pace that suits the links, a held-out curve, and averaging after a separation."""
+"""One-byte mode with adapters: the built-in trainer measures the gradients, and the node turns them into probes.
+
+Applying probes needs no model, so a paused node or a keeper stays up to date. This mode also adds a pace that suits the
+links, and averaging after a separation.
+"""
 
 from __future__ import annotations
 
@@ -14,26 +18,35 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member, heartbeat_interval_s
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.states import KEEPING, PAUSED, is_paused
 from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.node.base.base import start_ref
+from gossamer.node.finish_requests import already_finished
+from gossamer.node.heartbeat_fields import is_keeper
 from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
 from gossamer.node.node import Node
+from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.one_byte.held_out import HeldOutLosses
 from gossamer.node.one_byte.link_pace import LinkPace
-from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
+from gossamer.node.one_byte.mode import ONE_BYTE_PACE, POLL_S, OneByteMode, has_steps_left
 from gossamer.node.one_byte.probe_keeper import CHECKPOINT_S
-from gossamer.node.status import NodeStatus
+from gossamer.node.one_byte.progress import SPLIT_S_MAX, RunProgress
+from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus
+from gossamer.node.supervision import Attach, Launcher, keep_trainer_running
+from gossamer.node.trainer.link import Link
 from gossamer.p2p.transport import PeerId
+from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.one_byte.adapter_learner import AdapterLearner, StepLimits
+from gossamer.training.one_byte.subspace_trainer import DataNotReady
 
 APART_HEARTBEATS = 4.0
 """Two members are separated if one trains for this many heartbeat intervals without hearing from the other."""
 EXPECTED_BATCHES = 2.5
 """The expected delay in batch intervals: one to send a probe, one for the batch that reports it, and half to queue."""
-SPLIT_S_MAX = 1800.0
-"""A member that has been silent for this long is no longer expected to fetch what it has missed."""
+RETRY_STEP_S = 0.1
+"""How long to wait for a trainer that is restarting or has no data yet."""
 
 log = structlog.get_logger()
 
@@ -44,7 +57,12 @@ class AdapterMode(OneByteMode):
     def __init__(self, node: Node[Mode], *, learner: AdapterLearner) -> None:
         super().__init__(node, learner=learner)
         self.pace = LinkPace(trio.current_time())
-        self._losses = HeldOutLosses(learner, self.keeper, node.runtime.disk, node.options.measures)
+        assert isinstance(learner.gradients, TrainerGradients)
+        self.node = node
+        self.trainer = learner.gradients.trainer
+        self.trainer_problem = ""
+        self._losses = HeldOutLosses(node, learner, self.trainer)
+        self._progress = RunProgress(node, learner, self._losses.recorder)
         self._step_s = self._count_tokens_s = 0.0
         self._batches_seen: dict[bytes, int] = {}
         self._heard_s: dict[PeerId, float] = {}
@@ -58,10 +76,15 @@ class AdapterMode(OneByteMode):
             self._node.store.pin(ref, "base")  # Newcomers fetch it.
         await self._losses.restore()
         await super().restore()
+        await self._progress.restore()
+        self._progress.share_data(self.trainer.reader)
+        self._node.pause.is_active = self._node.pause.has_freed_device = self.trainer.is_released
+        self._node.changed.notify()
 
     def start(self, nursery: trio.Nursery) -> None:
         super().start(nursery)
         nursery.start_soon(self._follow_result)
+        nursery.start_soon(self._follow_pauses)
 
     async def persist(self) -> None:
         await super().persist()
@@ -71,20 +94,92 @@ class AdapterMode(OneByteMode):
         """Without a checkpoint, the steps since the last one would be repeated."""
         return super()._stop_timeout_s() + 2 * self._step_s
 
+    # --- the trainer --------------------------------------------------------------------------------------------------
+
+    async def supervise(self, launcher: Launcher) -> None:
+        async def load() -> Attach:
+            return partial(self._attach, await launcher.relaunch())
+
+        await keep_trainer_running(self, launcher, load)
+
+    async def _attach(self, link: Link) -> None:
+        self._progress.share_data(self.trainer.reader)
+        await self._losses.check_data()
+        await self.trainer.between_steps(partial(self.trainer.attach, link, keeps_its_weights=True))
+
+    async def _follow_pauses(self) -> None:
+        """End the trainer once the residual is sent and saved. The supervisor starts the next one."""
+        node = self._node
+        while True:
+            while self.trainer.is_released:
+                await node.changed.wait()
+            if node.pause.is_active:
+                node.pause.is_active = False
+                node.stepped_s = trio.current_time()
+                node.publish_heartbeat()
+                node.changed.notify()
+            await node.pause.wait_wanted()
+            await self.persist()
+            if node.pause.is_wanted:
+                node.pause.is_active = True
+                await self.trainer.repeated(self.trainer.release)
+                node.forget_speed()
+                node.publish_heartbeat()
+
     # --- training -----------------------------------------------------------------------------------------------------
+
+    def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
+        if not self._node.spec.rules.coordinates_probes:
+            return super().request_finish(cancel=cancel, in_s=in_s)
+        self._check_loaded()
+        if self._finished():
+            raise already_finished()
+        return self._progress.request_finish(math.inf if cancel else in_s)
 
     def heartbeat(self, common: Heartbeat) -> Heartbeat:
         """Report the last step only once its probes are sent, because the others then consider the run complete."""
+        beat = self._progress.heartbeat(super().heartbeat(common))
         if self.learner.pending_probes or self.author.unsealed:
-            common = replace(common, step=min(common.step, common.steps_total - 1))
-        return super().heartbeat(common)
+            return replace(beat, step=max(0, min(beat.step, beat.steps_total - 1)))
+        if self._node.pause.is_active and self._node.spec.rules.coordinates_probes:
+            return replace(beat, state=PAUSED if self._node.options.trains else KEEPING)
+        return beat
 
     async def _train(self) -> None:
-        if "start" in self._node.options.measures:
-            await self.initial_loss()
+        try:
+            await self._losses.measure_start()
+        except GossamerError as error:
+            log.warning("cannot measure the initial held-out loss", reason=error.what)
         await super()._train()
 
+    async def _rest(self) -> None:
+        node = self._node
+        while not await self._has_work():
+            phase = self._resting_phase()
+            node.pause.follow_run(is_finished=phase == "finished")
+            if phase != node.phase and not node.is_stopping:
+                node.phase = phase
+                node.publish_heartbeat()
+                node.changed.notify()
+                await self.keeper.save(
+                    always=True
+                )  # Skipped steps leave no probes that would cause a checkpoint.
+            with trio.move_on_after(POLL_S):
+                await node.changed.wait()
+
+    def _resting_phase(self) -> str:
+        if self._progress.is_done:
+            return "finished"
+        return "paused" if self._node.pause.status() else "waiting"
+
+    def _may_step(self) -> bool:
+        node = self._node
+        rests = node.pause.is_wanted or node.pause.is_active
+        return not (self._progress.is_done or rests or node.is_held or node.is_stopping)
+
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
+        if self._progress.sharing:
+            self._progress.sharing.on_heartbeat(author, beat)
         if author != self._contact.local and len(self._pending_heartbeats) < self._contact.limits.members_max:
             self._pending_heartbeats[author] = beat.step
         super().on_heartbeat(author, beat)
@@ -96,10 +191,11 @@ class AdapterMode(OneByteMode):
                 partial(self.learner.on_heartbeat, peer, step, self._apart_s())
             ):
                 log.info("averaging the progress made while a member was out of reach", peer=peer)
-        return await super()._has_work() or bool(self.learner.pending_probes)
+        await self._progress.update()
+        return self._may_step() or bool(self.learner.pending_probes)
 
     async def _take_step(self) -> None:
-        if not await super()._has_work():
+        if not self._may_step():
             # The rest of the residual is not paced. It is at most one sweep, and the others wait for it.
             self.learner.limits = StepLimits(self._one_byte.probes, trains=False)
             await self._probe(cost_s=0.0)
@@ -112,10 +208,19 @@ class AdapterMode(OneByteMode):
                 partial(self.learner.on_batch, batch.author, self._apart_s())
             )
         self.learner.limits = self._step_limits()
-        await self._train_step(cost_s=self._node.runtime.costs.step_s)
+        if self._progress.sharing:
+            self._progress.sharing.rebalance()
+        try:
+            await self._train_step(cost_s=self._node.runtime.costs.step_s)
+        except (WeightsUnavailable, DataNotReady):
+            await trio.sleep(RETRY_STEP_S)
+        else:
+            await self._after_step(began_s)
+
+    async def _after_step(self, began_s: float) -> None:
         self._step_s = trio.current_time() - began_s
         self.learner.trained(self._step_s)
-        if not self._node.is_stopping:
+        if self._may_step():
             await self._losses.after_step(self._step_s)
         if began_s >= self._count_tokens_s:
             self._count_tokens_s = began_s + CHECKPOINT_S
@@ -127,7 +232,7 @@ class AdapterMode(OneByteMode):
             peer: at_s for peer, at_s in self._heard_s.items() if now_s - at_s < self._apart_s() / 2
         }
         for member in self._contact.members.members(now_s):
-            if (beat := member.heartbeat).leaving or beat.step >= beat.steps_total:
+            if (beat := member.heartbeat).leaving or not has_steps_left(beat):
                 continue
             # On a busy link, batches arrive more reliably than heartbeats.
             if member.state == "alive" or member.peer in self._heard_s:
@@ -165,7 +270,7 @@ class AdapterMode(OneByteMode):
 
     async def wait_finished(self) -> None:
         await super().wait_finished()
-        await self._losses.measure_result()
+        await self._losses.measure_end()
 
     async def _follow_result(self) -> None:
         while True:
@@ -183,18 +288,11 @@ class AdapterMode(OneByteMode):
 
     def provenance(self, which: WeightsKind) -> Provenance:
         outcome = replace(self._losses.outcome, tokens=self._all_tokens())
-        return provenance_of(outcome, self.learner.digest(), self._losses.curve)
+        return provenance_of(outcome, self.learner.digest(), self._losses.recorder.curve)
 
     def _all_tokens(self) -> int:
         others = sum(member.heartbeat.tokens for member in self._contact.members.members(trio.current_time()))
         return max(self._losses.outcome.tokens, self.learner.tokens + others)
-
-    async def initial_loss(self) -> float | None:
-        try:
-            return await self._losses.initial_loss()
-        except GossamerError as error:
-            log.warning("cannot measure the initial held-out loss", reason=error.what)
-            return None
 
     async def initial_weights(self) -> dict[str, Tensor]:
         return await self.keeper.on_training_worker(
@@ -209,20 +307,37 @@ class AdapterMode(OneByteMode):
             await self._losses.record(replace(measured, tokens=self._all_tokens()))
 
     def status(self, common: NodeStatus, members: Sequence[Member]) -> NodeStatus:
-        status, subspace = super().status(common, members), self.learner.subspace
-        probes = 1 if self.learner.forward_only else self.learner.limits.probes
+        status = self._progress.annotate(super().status(common, members))
+        subspace = self.learner.subspace
+        probes = 1 if self.trainer.forward_only else self.learner.limits.probes
         return replace(
             status,
             parameters_trained=len(subspace.layers) * subspace.rank**2,
-            curve=self._losses.curve.summary(),
+            curve=self._losses.recorder.curve.summary(),
+            pause=self._node.pause.status(),
+            hours=str(self._node.options.hours or ""),
+            is_keeper=not self._node.options.trains,
             loss_at_start=self._losses.outcome.loss_before,
             records=status.records
             and replace(
-                status.records, ceiling=None, per_step=probes, forward_only=self.learner.forward_only
+                status.records, ceiling=None, per_step=probes, forward_only=self.trainer.forward_only
             ),
         )
+
+    def _peer_status(self, vector: bytes, member: Member, common: PeerStatus) -> PeerStatus:
+        if member.state == "alive" and is_paused(member.heartbeat):
+            common = replace(common, phase="paused", is_keeper=is_keeper(member.heartbeat))
+        return super()._peer_status(vector, member, common)
 
     def problems(self) -> list[str]:
         outcome = self._losses.outcome
         worse = merged_problem(self._node.spec, outcome.loss_after, outcome.loss_before)
-        return [*super().problems(), worse, self._losses.curve.problem("step_size")]
+        recorder = self._losses.recorder
+        return [
+            self.trainer_problem,
+            self._node.pause.problem,
+            *super().problems(),
+            worse,
+            recorder.curve.problem("step_size"),
+            recorder.problem,
+        ]

@@ -18,6 +18,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
+from gossamer.gossip.membership.states import is_paused
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
@@ -125,8 +126,8 @@ class OneByteMode:
 
     def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
         raise GossamerError(
-            "a run in one-byte mode cannot be ended for all members",
-            why="each member takes its own steps, and there is no final merge",
+            "this run cannot be ended for all members",
+            why="in one-byte mode, that needs adapters and recipe = 5 or later",
             fix="stop each node, which loses nothing: gossamer stop",
         )
 
@@ -207,7 +208,7 @@ class OneByteMode:
 
     def _peer_status(self, vector: bytes, member: Member, common: PeerStatus) -> PeerStatus:
         beat, state = member.heartbeat, self.keeper.state_hash
-        is_comparable = beat.vector == vector and bool(beat.state) and state is not None
+        is_comparable = beat.vector == vector and bool(_state_hash(beat)) and state is not None
         return replace(
             common,
             phase="finished" if member.state == "alive" and beat.step >= beat.steps_total else common.phase,
@@ -256,7 +257,7 @@ class OneByteMode:
         if now_s - self._last_change_s > max(FINISH_S, 3 * self._one_byte.batch_s_max):
             return True
         beats = [beat for _, beat, _ in self._contact.members.latest_heartbeats(now_s)]
-        return all(beat.step >= beat.steps_total and beat.vector == self.logs.digest() for beat in beats)
+        return all(not has_steps_left(beat) and beat.vector == self.logs.digest() for beat in beats)
 
     @property
     def diverged(self) -> PeerId | None:
@@ -316,7 +317,7 @@ class OneByteMode:
         if beat.vector:
             self.broadcast.heard_digest(author, beat.vector)
         ours = self.keeper.state_at(beat.vector)
-        if beat.state and ours is not None and beat.state != ours:
+        if _state_hash(beat) and ours is not None and beat.state != ours:
             members = self._contact.members.peers()
             self._contradicted = {peer: last for peer, last in self._contradicted.items() if peer in members}
             self._contradicted[author] = beat
@@ -432,14 +433,18 @@ class OneByteMode:
         await self._node.wait_for_release()
         while True:
             await self._work()
-            if not self._node.is_stopping:
-                self._node.phase = "finished"
             self._idle.set()
-            self._node.changed.notify()
-            await self._node.changed.wait()
-            while not await self._has_work():
-                await self._node.changed.wait()
+            await self._rest()
             self._idle = trio.Event()
+
+    async def _rest(self) -> None:
+        """Return when there is work again."""
+        if not self._node.is_stopping:
+            self._node.phase = "finished"
+        self._node.changed.notify()
+        await self._node.changed.wait()
+        while not await self._has_work():
+            await self._node.changed.wait()
 
     async def _work(self) -> None:
         """Probe until there is nothing to do, pausing whenever this node's share of the probes is used up."""
@@ -523,6 +528,15 @@ class OneByteMode:
         if self._node.phase == "finished":
             self._node.publish_heartbeat()
         self._node.changed.notify()
+
+
+def has_steps_left(beat: Heartbeat) -> bool:
+    """Return whether a member is about to train further. Nobody waits for one that is paused."""
+    return beat.step < beat.steps_total and not is_paused(beat)
+
+
+def _state_hash(beat: Heartbeat) -> bytes:
+    return b"" if is_paused(beat) else beat.state
 
 
 def _nothing_to_merge() -> GossamerError:

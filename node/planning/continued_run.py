@@ -57,8 +57,10 @@ def check_continuable(home: Home, past: PastRun | None, request: RunRequest, nam
             why=f"{'the last run' if named is None else f'the run {named[:16]}'} in this home has no checkpoint",
             fix=["train first: gossamer run", "or name the home of a node that has trained: --home PATH"],
         )
-    if past.spec.one_byte and (request.share_data or request.length.patience):
-        raise UsageError("one-byte mode supports neither --share-data nor --patience")
+    if past.spec.one_byte and request.length.patience:
+        raise UsageError("one-byte mode does not support --patience")
+    if past.spec.probes_weights and request.share_data:
+        raise UsageError("one-byte mode without adapters does not support --share-data")
     if home.lock_holder() is not None:
         raise AlreadyRunning(
             "the node in this home is running",
@@ -208,15 +210,15 @@ def _shared_data(home: Home, past: PastRun) -> DataLocation:
 
 def _with_new_data(earlier: RunSpec, request: RunRequest, config: NodeConfig) -> tuple[RunSpec, DataLocation]:
     """Return the spec of a new run that suits the data, and where that is. Only --data is ever shared."""
-    earlier = with_shared_data(earlier, None)
+    spec = defaults.for_new_run(with_shared_data(earlier, None))
     to_share = DataToShare.of(request.data) if request.share_data else None
+    if to_share:
+        spec = defaults.for_shared_data(spec)
     path = to_share.path if to_share else request.data
     if path is not None:
-        resolve_data_path(defaults.for_new_run(earlier), path, {})
-    location = locate_data(
-        path or config.data_path, config, may_shard=may_shard(defaults.for_new_run(earlier))
-    )
-    spec = _with_source_of(location, defaults.for_new_run(earlier))
+        resolve_data_path(spec, path, {})
+    location = locate_data(path or config.data_path, config, may_shard=may_shard(spec))
+    spec = _with_source_of(location, spec)
     if to_share:
         spec = to_share.pinned_in(spec, location, inspect_location(location))
     return spec, location

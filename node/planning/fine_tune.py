@@ -211,6 +211,8 @@ def _spec(
         gpu_tokens=gpu_tokens,
         one_byte=request.one_byte,
     )
+    if request.share_data:
+        spec = defaults.for_shared_data(spec)
     if spec.lora or spec.is_from_scratch or not trained_context(model.pretrained):
         return spec
     optimizer = msgspec.structs.replace(spec.optimizer, learning_rate=tuning_rate(model.config_info.width))

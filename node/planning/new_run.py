@@ -52,7 +52,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     path = to_share.path if to_share else request.data
     if path is not None and request.model is None and is_labelled_file(path):
         return _plan_classifier(request, path, config, doing)
-    location = locate_data(path, config, may_shard=not request.one_byte)
+    location = locate_data(path, config, may_shard=request.share_data or not request.one_byte)
     data = None if path is None else inspect_location(location, request.data if location.remote else path)
 
     if request.model is None:

@@ -102,8 +102,6 @@ class RunRequest:
             raise UsageError(
                 "--one-byte is only for members whom you trust, because nobody can check a probe: leave out --public"
             )
-        if self.one_byte and self.share_data:
-            raise UsageError("with --one-byte, each member brings its own data: leave out --share-data")
         if self.one_byte and self.length.patience:
             raise UsageError("--one-byte does not support early stopping: leave out --patience")
 

@@ -45,7 +45,7 @@ def inspecting_trainer(
 
     This process then neither imports the model's libraries nor occupies GPU memory by asking how much is free.
     """
-    if isinstance(spec.one_byte, OneByteSpec) or not needs_base_model(spec, explicit=False):
+    if spec.probes_weights or not needs_base_model(spec, explicit=False):
         yield None
         return
     with large_imports():
@@ -92,16 +92,16 @@ async def pin_base_model(
     spec: RunSpec, config: NodeConfig, home: Home | None, trainer: TrainerProcess | None
 ) -> RunSpec:
     """Do the work of ``resolve_base_model``, without answering on the home's control socket meanwhile."""
-    from gossamer.node.base.resolving import resolve_spec
     from gossamer.node.daemon.monitoring.activity import ACTIVITY
-    from gossamer.node.one_byte.building import with_subspace
+    from gossamer.node.shared_data.origins import origin_of
+    from gossamer.node.trainer.calibrating import pin_spec
     from gossamer.node.trainer.protocol import Resolve
 
     folder = None if home is None else home.data_folder
+    origins = [home and origin_of(home, source) for source in spec.mixed_sources]
     if trainer is None:
-        based = await resolve_spec(spec, config, folder)
-        return based if home is None else await with_subspace(based, config, home, ACTIVITY.set)
-    return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder), bytes))
+        return await pin_spec(spec, config, folder, origins, ACTIVITY.set)
+    return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder, origins), bytes))
 
 
 def base_of(model: str, spec: RunSpec) -> Path | None:

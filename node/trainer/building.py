@@ -47,6 +47,7 @@ from gossamer.training.inner.tasks import (
 from gossamer.training.inner.trainer import Trainer, unused_gpu
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, run_id, spec_from_bytes
 from gossamer.training.spec.sections import StdlibDataSpec
@@ -78,7 +79,10 @@ class TrainerBuilder:
         self._on_rank_failure = on_rank_failure
         self._pretrained: Pretrained | None = None
         self._plan: MemoryPlan | None = None
-        self._team = DeviceTeam(setup.config.device, self.spec.train)
+        device = setup.config.device
+        if self.spec.one_byte:  # Only steps of the optimizer can be divided among several devices.
+            device = str(resolve_device(device))
+        self._team = DeviceTeam(device, self.spec.train)
 
     @property
     def ranks(self) -> int:
@@ -109,7 +113,8 @@ class TrainerBuilder:
         log.info("loading the model and the data", activity=True)
         setup, others = self._setup, self._team.others
         if not others:
-            return build_trainer(Trainer, setup, self._pretrained, self._plan, folder, self._set_activity)
+            kind = SubspaceTrainer if self.spec.one_byte else Trainer
+            return build_trainer(kind, setup, self._pretrained, self._plan, folder, self._set_activity)
         if resolve_device(self._config.device).type == "cpu":
             threads = max(1, (self._config.threads or torch.get_num_threads()) // self.ranks)
             setup = replace(setup, config=replace(self._config, threads=threads))
@@ -152,11 +157,19 @@ def build_trainer(
     remedy = smaller_weights_remedy(resolve_device(config.device).type, plan)
     inherit_data_notes(spec, Home.at(setup.data_folder))
     with explain_out_of_memory("loading the model", remedy=remedy):
-        task = load_task(spec, config, setup.data_folder, peer, pretrained, plan, folder)
+        task = load_task(
+            spec, config, data_location(setup.data_folder, config, spec), peer, pretrained, plan, folder
+        )
         set_activity("loading the model")
         trainer = kind(spec, task, plan, run=run_id(spec), peer=peer)
     work = workload_of(spec, pretrained.config if pretrained else None)
-    if plan and work and wants_compilation(config, work, plan, trainer.device, spec.train.steps):
+    may_compile = not spec.one_byte  # The self-test of compiled code needs the gradient of all adapters.
+    if (
+        may_compile
+        and plan
+        and work
+        and wants_compilation(config, work, plan, trainer.device, spec.train.steps)
+    ):
         keep_compiled_code(setup.run_folder)
         compile_model(trainer, config)
     if trainer.reader:
@@ -167,7 +180,7 @@ def build_trainer(
 def load_task(
     spec: RunSpec,
     config: NodeConfig,
-    data_folder: Path,
+    location: DataLocation,
     peer: str,
     pretrained: Pretrained | None,
     plan: MemoryPlan | None,
@@ -175,7 +188,7 @@ def load_task(
 ) -> Task:
     task = member_task(
         spec,
-        load_data(spec, data_location(data_folder, config, spec)),
+        load_data(spec, location),
         part=None if spec.shared_data else config.part,  # Members divide shared data by themselves.
         device=config.device,
         run=run_id(spec),

@@ -13,11 +13,11 @@ import trio
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.common.errors import GossamerError
 from gossamer.node.base.random_base import redraw_base
-from gossamer.node.base.resolving import resolve_spec
 from gossamer.node.heap import keep_freed_memory
 from gossamer.node.model.service import ModelService
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.building import TrainerBuilder
+from gossamer.node.trainer.calibrating import pin_spec
 from gossamer.node.trainer.channel import Channel
 from gossamer.node.trainer.commands import LearnerCommands
 from gossamer.node.trainer.endpoint import REPORT_S, Endpoint, Job
@@ -27,6 +27,7 @@ from gossamer.training.inner.data_parallel import RankError
 from gossamer.training.inner.learner import NO_STEPS, SliceReport
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
+from gossamer.training.one_byte.subspace_trainer import DataNotReady, SubspaceTrainer
 from gossamer.training.spec.run_spec import canonical_bytes, spec_from_bytes
 
 UNATTENDED_S = 5.0
@@ -161,8 +162,7 @@ class TrainerServer:
         if isinstance(command := job.command, protocol.Train):
             self._schedule = command.stage, command.swarm_gain
             if self.trainer.reader and command.division:
-                self.trainer.reader.follow(command.division.reading)
-                self.trainer.reader.divide(command.division.sequences_per_s, command.division.others)
+                command.division.apply_to(self.trainer.reader)
         elif self._needs_training_thread(command):
             self._endpoint.enqueue(job)
         else:
@@ -199,6 +199,8 @@ class TrainerServer:
         try:
             result = self._execute(job.command, job.payload)
         except Exception as error:
+            if isinstance(job.command, protocol.Measure) and not isinstance(error, DataNotReady):
+                self._crash(explained(error))  # As after any failed step, the node starts another trainer.
             self._endpoint.fail(job, explained(error))
         else:
             if isinstance(result, memoryview):
@@ -210,13 +212,13 @@ class TrainerServer:
         """Return the result of ``command``. A memoryview becomes the reply's payload."""
         endpoint = self._endpoint
         match command:
-            case protocol.Resolve(spec=spec, config=config, data_folder=folder):
-                return canonical_bytes(trio.run(resolve_spec, spec_from_bytes(spec), config, folder))
+            case protocol.Resolve(spec=spec, config=config, data_folder=folder, origins=origins):
+                return canonical_bytes(
+                    trio.run(pin_spec, spec_from_bytes(spec), config, folder, origins, self._show)
+                )
             case protocol.Prepare():
                 use_scratch_folder(command.run_folder)
-                self._builder = TrainerBuilder(
-                    command, lambda text: endpoint.send(protocol.Doing(text)), self._crash
-                )
+                self._builder = TrainerBuilder(command, self._show, self._crash)
                 self._builder.check()
             case protocol.Plan():
                 self._builder.plan(Pretrained.from_bytes(bytes(payload)) if len(payload) else None)
@@ -241,6 +243,9 @@ class TrainerServer:
                 return self._commands.execute(command, payload)
         return None
 
+    def _show(self, activity: str) -> None:
+        self._endpoint.send(protocol.Doing(activity))
+
     def _start(self, trainer: Trainer) -> protocol.Built:
         self.trainer = trainer
         self._service = ModelService(self._builder.spec, trainer.scorer, self._builder.peer)
@@ -255,7 +260,8 @@ class TrainerServer:
         model = self._service.facts
         if self._builder.ranks > 1:
             model = msgspec.structs.replace(model, device=f"{self._builder.ranks} x {trainer.device.type}")
-        return protocol.Built(trainer.layout, model, facts, self._builder.base_precision)
+        forward_only = isinstance(trainer, SubspaceTrainer) and trainer.forward_only
+        return protocol.Built(trainer.layout, model, facts, self._builder.base_precision, forward_only)
 
     def _moved(self) -> protocol.Progress:
         with self._endpoint.changed:

@@ -30,7 +30,7 @@ from gossamer.node.trainer.protocol import (
     SequenceFacts,
     Skip,
 )
-from gossamer.training.data.sharing import Holder, SharedReader
+from gossamer.training.data.sharing import Holder, ReadingState, SharedReader
 from gossamer.training.inner.learner import SliceReport, Snapshot, UpdateReport
 from gossamer.training.inner.trainer import bad_checkpoint, read_checkpoint
 from gossamer.training.spec.run_spec import run_id
@@ -81,6 +81,8 @@ class BuiltinHandle(TrainerHandle):
     vocabulary: int | None = None
     """That of a Hugging Face model from scratch, once the trainer has built it."""
     last_update: UpdateReport | None = None
+    forward_only = False
+    """True if the latest trainer of a one-byte run does not backpropagate."""
 
     def link(self) -> Link:
         """Return the link to a trainer that has the live weights. Raises TrainerGone or TrainerPaused."""
@@ -160,17 +162,20 @@ class BuiltinHandle(TrainerHandle):
             lambda: self._note_progress(self.link().send(Skip(self.step + steps, self.tokens)))
         )
 
-    def _division(self) -> DataDivision | None:
+    def division(self) -> DataDivision | None:
         return self.reader.division if isinstance(self.reader, MirroredReader) else None
 
     def _note_progress(self, call: Call) -> Progress:
         progress = super()._note_progress(call)
         self.last_update = progress.last_update
-        if self.reader and progress.reading:
-            self.reader.restore(progress.reading)
-        if isinstance(self.reader, MirroredReader):
-            self.reader.note_left_out(progress.left_out)
+        self.note_reading(progress.reading, progress.left_out)
         return progress
+
+    def note_reading(self, reading: ReadingState | None, left_out: str) -> None:
+        if self.reader and reading:
+            self.reader.restore(reading)
+        if isinstance(self.reader, MirroredReader):
+            self.reader.note_left_out(left_out)
 
     # --- checkpoints --------------------------------------------------------------------------------------------------
 

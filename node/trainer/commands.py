@@ -5,12 +5,15 @@ from __future__ import annotations
 from collections.abc import Callable, Iterator
 from functools import cached_property
 
+import torch
 from torch import Tensor
 
 from gossamer.common.buffers import Data, release_unused
 from gossamer.node.trainer import protocol
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.inner.learner import HeldOutSample, Learner
+from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 
 
 class LearnerCommands:
@@ -55,6 +58,13 @@ class LearnerCommands:
                 return learner.step
             case protocol.NextPart():
                 return memoryview(next(self._parts, b""))
+            case protocol.UseSubspace():
+                assert isinstance(learner, SubspaceTrainer)
+                assert learner.spec.lora
+                learner.use_subspace(Subspace(payload, learner.layers, learner.spec.lora))
+            case protocol.Measure():
+                assert isinstance(learner, SubspaceTrainer)
+                return _measure(learner, command, payload)
         return None
 
     def _values(self, uses_buffer: bool) -> Tensor | None:
@@ -63,3 +73,17 @@ class LearnerCommands:
     @cached_property
     def _sample(self) -> HeldOutSample:
         return self._learner.held_out_sample()
+
+
+def _measure(trainer: SubspaceTrainer, command: protocol.Measure, payload: Data) -> protocol.MeasuredBatch:
+    if trainer.reader and command.division:
+        command.division.apply_to(trainer.reader)
+    points = torch.frombuffer(bytearray(payload), dtype=torch.float32).view(command.shape)
+    measured = trainer.measure(points, command.step, command.reading)
+    return protocol.MeasuredBatch(
+        losses=measured.losses,
+        gradient=b"" if measured.gradient is None else bytes(memory_of(measured.gradient.flatten())),
+        tokens=measured.tokens,
+        reading=measured.reading,
+        left_out=trainer.reader.left_out() if trainer.reader else "",
+    )

@@ -259,11 +259,11 @@ class TrainerHandle(abc.ABC):
         with self._lock if self.is_paused else contextlib.nullcontext():
             link = self._link
             self._limit = limit
-            train = Train(limit, self.stage, self.swarm_gain, self._division())
+            train = Train(limit, self.stage, self.swarm_gain, self.division())
             call = None if link is None else link.send(train)
         return NO_STEPS if call is None else self._report(call)
 
-    def _division(self) -> DataDivision | None:
+    def division(self) -> DataDivision | None:
         return None
 
     def _report(self, call: Call) -> SliceReport:

@@ -17,7 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.model.requests import ModelFacts, ModelRequest
 from gossamer.node.status import NodeStatus
-from gossamer.training.data.sharing import Holder, ReadingState
+from gossamer.training.data.sharing import Holder, ReadingState, SharedReader
 from gossamer.training.inner.learner import UpdateReport
 from gossamer.training.layout import ParameterLayout
 
@@ -79,6 +79,10 @@ class DataDivision(msgspec.Struct, frozen=True):
     sequences_per_s: float
     others: list[Holder]
 
+    def apply_to(self, reader: SharedReader) -> None:
+        reader.follow(self.reading)
+        reader.divide(self.sequences_per_s, self.others)
+
 
 class Train(Message, frozen=True):
     """-> Progress: allow steps up to the step ``limit``. The reply follows a slice, and training goes on."""
@@ -128,11 +132,12 @@ class Prepare(BetweenSteps, frozen=True):
 
 
 class Resolve(BetweenSteps, frozen=True):
-    """-> bytes: the result of ``resolve_spec``. Both specs are in canonical form."""
+    """-> bytes: the result of ``pin_spec``. Both specs are in canonical form."""
 
     spec: bytes
     config: NodeConfig
     data_folder: Path | None
+    origins: list[Path | None] = []
 
 
 class Plan(BetweenSteps, frozen=True):
@@ -168,6 +173,7 @@ class Built(msgspec.Struct, frozen=True):
     sequences: SequenceFacts | None
     """None unless the run divides data among its members."""
     base_precision: str = ""
+    forward_only: bool = False
 
 
 class Peek(Message, frozen=True):
@@ -226,6 +232,28 @@ class UseModel(Message, frozen=True):
     """Pass ``request`` to the ``ModelService``. The payload holds flat weights if the request needs any."""
 
     request: ModelRequest
+
+
+class UseSubspace(BetweenSteps, frozen=True):
+    """Prepare for ``Measure``. The payload is the packed subspace of a one-byte run."""
+
+
+class Measure(BetweenSteps, frozen=True):
+    """-> MeasuredBatch: call ``SubspaceTrainer.measure``. The payload holds the points, which have this ``shape``."""
+
+    shape: list[int]
+    step: int
+    reading: ReadingState | None
+    division: DataDivision | None
+
+
+class MeasuredBatch(msgspec.Struct, frozen=True):
+    losses: list[float]
+    gradient: bytes
+    """Empty if the trainer runs only forward passes."""
+    tokens: int
+    reading: ReadingState | None
+    left_out: str
 
 
 # --- commands for a user's program ------------------------------------------------------------------------------------
@@ -292,7 +320,7 @@ class Goodbye(Message, frozen=True):
 Command = (
     MapBuffer | Read | Write | Add | Withdraw | Train | Pause
     | Resolve | Prepare | Plan | Estimate | Redraw | Build | Peek | Skip | Evaluate | ChooseSample | EvaluatePieces
-    | BeginCheckpoint | NextPart | Restore | UseModel
+    | BeginCheckpoint | NextPart | Restore | UseModel | UseSubspace | Measure
     | News | Resume | Goodbye
 )  # fmt: skip
 

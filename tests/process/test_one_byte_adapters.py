@@ -1,5 +1,6 @@
-"""A one-byte fine-tune with real processes, from ``train new`` to an export that peft loads."""
+"""A one-byte fine-tune with real processes, from ``run --one-byte`` to an export that peft loads."""
 
+import contextlib
 import json
 
 import peft
@@ -17,7 +18,8 @@ from tests.training.tiny_models import CHATML, save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
-STEPS = 60
+STEPS = 100_000
+"""The run ends on request, long before this step."""
 HELD_OUT = ["file 1 line 2 file 3", "file 30 line 7 file 11 line 5"]
 
 
@@ -37,8 +39,8 @@ def loss_of(model, folder):
 
 
 @pytest.mark.timeout(900)
-async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
-    base, data, spec = tmp_path / "base", tmp_path / "data", tmp_path / "run.toml"
+async def test_run_join_pause_kill_resume_finish_export_and_continue(tmp_path):
+    base, data = tmp_path / "base", tmp_path / "data"
     save_model(base, "llama", chat=CHATML)
     data.mkdir()
     write_texts(data / "train.jsonl")
@@ -47,36 +49,34 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
     for node in (founder, joiner):
         node.home.config_file.write_text("lan = false\nupnp = false\n")
     at_founder, at_joiner = ("--home", founder.home.data_folder), ("--home", joiner.home.data_folder)
-    await command(
-        "train", "new", spec, "--one-byte", "--model", base, "--data", data, "--steps", STEPS, *at_founder
-    )
     listen, other_listen = (("--listen", f"/ip4/127.0.0.1/tcp/{port}") for port in free_ports(2))
-    start = ("--run", str(spec), "--base", str(base), "--data", str(data), "--private", *listen)
-    joining = ("--data", str(write_texts(tmp_path / "other.jsonl", "line")), *other_listen)
+    mixture = ("--data", data, "--data", write_texts(tmp_path / "other.jsonl", "line"), "--mix", "80,20")
+    job = ("--model", base, "--one-byte", *mixture, "--share-data", "--steps", STEPS, "--private")
 
-    with founder.running(*start, "--wait-for", "2"):
-        (first,) = await until([founder], lambda statuses: statuses[0].records is not None)
+    with founder.running(*map(str, job), *listen, "--wait-for", "2"), contextlib.ExitStack() as stack:
+        await until([founder], lambda statuses: statuses[0].records is not None)
         invite = (await command("invite", *at_founder))["invite"]
-        with joiner.running(invite, *joining, "--forward-only", verb="join"):
-            await until([founder, joiner], lambda statuses: all(each.checkpoint_step for each in statuses))
-    # Both were killed. The spec file finds its run again, and the joiner remembers its options.
-    with founder.running(*start), joiner.running():
+        with joiner.running(invite, *other_listen, "--forward-only", verb="join"):
+            await until([founder, joiner], lambda statuses: all(each.step > 20 for each in statuses))
+            paused = await command("pause", *at_joiner)
+            await until([founder], lambda statuses: statuses[0].peers[0].phase == "paused")
+            await command("pause", *at_founder)  # That leaves the cores to the restart.
+        # The joiner was killed. It remembers its options and its pause.
+        stack.enter_context(joiner.running())
+        (again,) = await until([joiner], lambda statuses: statuses[0].phase == "paused")
+        assert again.step == paused["step"]
+        for at in (at_joiner, at_founder):
+            await command("resume", *at)
+        await until([joiner], lambda statuses: statuses[0].step > paused["step"])
+        await command("finish", *at_joiner)
         both = await until(
             [founder, joiner],
-            lambda statuses: (
-                all(each.phase == "finished" and each.step == STEPS for each in statuses)
-                and states_agree(statuses)
-            ),
+            lambda statuses: all(each.result for each in statuses) and states_agree(statuses),
         )
-        assert [(each.run_id, each.records.forward_only) for each in both] == [
-            (first.run_id, False),
-            (first.run_id, True),
-        ]
-        assert both[0].peers[0].records > STEPS / 2
-        await until(
-            [founder],
-            lambda statuses: statuses[0].result and statuses[0].curve.points[-1].step == STEPS,
-        )
+        assert [each.records.forward_only for each in both] == [False, True]
+        assert [(each.run_step, each.reading.members) for each in both] == [(STEPS, 2)] * 2
+        assert both[0].peers[0].records == both[1].step
+        assert both[0].curve.points[-1].step == both[0].step
         reported = (await command("eval", "--which", "anchor", *at_founder))["loss"]
         assert reported < founder.status.loss_at_start - 0.01
         result = founder.status.result
@@ -110,7 +110,7 @@ async def test_run_join_kill_resume_stop_export_and_continue(tmp_path):
     refused = gossamer("train", "continue", tmp_path / "more.toml", "--learning-rate", "1e-4", *at_founder)
     assert "step_size" in refused.stderr
     await command("train", "continue", tmp_path / "more.toml", "--steps", "20", *at_founder)
-    with founder.running("--run", str(tmp_path / "more.toml"), "--data", str(data), *listen):
+    with founder.running("--run", str(tmp_path / "more.toml"), *listen):
         (more,) = await until(
             [founder], lambda statuses: statuses[0].steps_total == 20 and statuses[0].loss_at_start
         )

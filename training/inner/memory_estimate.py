@@ -24,6 +24,8 @@ TRAINED_BYTES = 16
 
 FORWARD_ONLY_BYTES = 8
 """The same without gradients: the adapters, and the subspace that they are computed from."""
+PROBING_BYTES = 12
+"""What such a member's node holds: the subspace, and adapters to evaluate, both there and in the shared buffer."""
 
 SWARM_BYTES, SMALL_SWARM_BYTES, SMALL_SWARM_MAX = 12, 24, 1 << 30
 """Host bytes per trainable parameter for global weights and merges. Small models get more, up to 1 GiB in all."""
@@ -72,7 +74,7 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
     """Return the system memory for the swarm's state, frozen lookup tables, and layers streamed from there."""
-    swarm = 0 if plan.forward_only else swarm_bytes(workload.trained)
+    swarm = PROBING_BYTES * workload.trained if plan.forward_only else swarm_bytes(workload.trained)
     return (
         swarm
         + _table_bytes(workload, plan)

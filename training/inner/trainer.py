@@ -141,12 +141,8 @@ class Trainer:
         self._model = self.task.model
         self.layout = ParameterLayout.of(self._model, spec.exchange.fragments)
         self._live = torch.zeros(self.layout.total, device=self.device)
-        self._gradient = torch.zeros_like(self._live)
         self._bind()
-        factors = _rate_factors(spec, self.task, self.layout)
-        self._optimizer = build_optimizer(
-            spec.optimizer, self.layout, self._live, self._gradient, factors, _head_names(spec, task)
-        )
+        self._prepare_updates(plan)
         self._pending_copies = PendingCopies()
         self._accumulate = 1 if spec.train.accumulate is UNSET else spec.train.accumulate
         self._remedy = out_of_memory_remedy(self.device.type, plan)
@@ -207,13 +203,21 @@ class Trainer:
                 probe_packing(self._model)  # The first probe may have overflowed too.
 
     def _bind(self) -> None:
-        """Make the trainable parameters and their gradients views of the flat vectors."""
-        live, gradient = self.layout.views(self._live), self.layout.views(self._gradient)
-        for name, parameter in self._model.named_parameters():
-            if parameter.requires_grad:
-                live[name].copy_(parameter.detach())
-                parameter.data = live[name]
-                parameter.grad = gradient[name]
+        """Make the trainable parameters views of the flat weights."""
+        for name, live in self.layout.views(self._live).items():
+            parameter = self._model.get_parameter(name)
+            parameter.data = live.copy_(parameter.detach())
+
+    def _prepare_updates(self, plan: MemoryPlan | None) -> None:
+        """Allocate the flat gradient and the optimizer's state."""
+        self._gradient = torch.zeros_like(self._live)
+        for name, gradient in self.layout.views(self._gradient).items():
+            self._model.get_parameter(name).grad = gradient
+        factors = _rate_factors(self.spec, self.task, self.layout)
+        heads = _head_names(self.spec, self.task)
+        self._optimizer = build_optimizer(
+            self.spec.optimizer, self.layout, self._live, self._gradient, factors, heads
+        )
 
     @property
     def unit(self) -> str:

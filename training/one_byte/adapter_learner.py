@@ -1,4 +1,4 @@
-"""The learner of a one-byte run with adapters. It implements ``ProbeLearner``.
+"""The learner of a one-byte run with adapters. It implements ``ProbeLearner``, and needs no model to apply probes.
 
 A member that can backpropagate takes Adam steps on the coordinates. They enter a *residual*, which wide probes move
 into the shared state at whatever rate the links allow. What a probe rounds off stays in the residual (error feedback),
@@ -13,8 +13,9 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 from functools import lru_cache, partial
+from typing import Protocol
 
 import msgspec
 import torch
@@ -23,19 +24,15 @@ from safetensors.torch import save
 from torch import Tensor
 
 from gossamer.common.buffers import Data
-from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
-from gossamer.training.devices.allocator import trim_cache
-from gossamer.training.inner.document_losses import HeldOutScorer
-from gossamer.training.inner.evaluation import held_out_loss, held_out_sample
-from gossamer.training.inner.learner import HeldOutSample
+from gossamer.training.data.sharing import ReadingState
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.inner.trainer import Counter, bad_checkpoint
-from gossamer.training.one_byte.adapter_model import AdapterModel
 from gossamer.training.one_byte.coordinates import UNIT, Directions, moves_of, state_bytes, values_of
 from gossamer.training.one_byte.directions import SIGNS_PER_WORD
 from gossamer.training.one_byte.learner import ProbeResult, ProbeRun
 from gossamer.training.one_byte.separations import Meeting, Separations
 from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace_trainer import Measured
 from gossamer.training.outer.swarm_scaling import CONTRIBUTORS_MAX
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.run_spec import RunSpec
@@ -50,6 +47,17 @@ SLOPES_AVERAGED = 20
 """A slope is divided by the root mean square of about this many recent ones."""
 LOGS_CACHED = 256
 _VECTORS = ("residual", "progress", "mean", "square")
+
+
+class GradientSource(Protocol):
+    @property
+    def forward_only(self) -> bool: ...
+
+    def measure(self, points: Tensor, step: int, reading: ReadingState | None) -> Measured:
+        """Evaluate the cores of each point on one batch: the one after ``reading``, or else that of ``step``.
+
+        The gradient is that at the last point. Raises DataNotReady.
+        """
 
 
 @dataclass(frozen=True, slots=True)
@@ -75,6 +83,8 @@ class _Counters(msgspec.Struct, kw_only=True):
     sent: dict[str, Counter] = {}
     """For each of this member's logs, in hex, how many probes have been subtracted from the residual."""
     meetings: dict[str, Meeting] = {}
+    skipped: Counter = 0
+    reading: ReadingState | None = None
 
 
 class _Header(msgspec.Struct, frozen=True, kw_only=True):
@@ -88,35 +98,46 @@ class AdapterLearner:
     def __init__(
         self,
         spec: RunSpec,
-        model: AdapterModel,
+        gradients: GradientSource,
         subspace: Subspace,
         *,
         run: bytes,
         start: Tensor | None = None,
-        forward_only: bool = False,
     ) -> None:
         """``start`` has the initial coordinates of a continued run."""
         assert isinstance(spec.one_byte, OneByteSpec)
-        self.spec, self.task, self.subspace = spec, model.task, subspace
-        self.forward_only = forward_only
+        self.spec = spec
+        self.gradients = gradients
+        self.subspace = subspace
         self.limits = StepLimits(spec.one_byte.probes)
         self.step = self.tokens = 0
         self.state = initial_state(subspace, start)
         self.initial = values_of(self.state)
         self.base_hash = blake3(state_bytes(self.state)).digest()
         self._one_byte: OneByteSpec = spec.one_byte
-        self._run, self._model = run, model
-        self.scorer = HeldOutScorer(model.task, model.runner)
+        self._run = run
         self._counters, self._separations = _Counters(), Separations()
         self._residual, self._progress, self._mean, self._square = torch.zeros(len(_VECTORS), subspace.size)
         self._directions = lru_cache(LOGS_CACHED)(
             partial(Directions, run, layers=len(subspace.layers), rank=subspace.rank)
         )
         self._step_shape = _step_shape(subspace)
-        self._outputs = [each.to(model.device) for each in subspace.outputs]
-        for parameter, inputs in zip(model.a, subspace.inputs, strict=True):
-            parameter.data = inputs.to(model.device)
-        model.differentiate(() if forward_only else model.b)
+
+    @property
+    def skipped(self) -> int:
+        return self._counters.skipped
+
+    @property
+    def position(self) -> int:
+        """The place in the schedule, which includes the skipped steps."""
+        return self.step + self.skipped
+
+    def skip_to(self, position: int) -> None:
+        self._counters.skipped = max(self.skipped, min(position, self.spec.train.steps) - self.step)
+
+    @property
+    def reading(self) -> ReadingState | None:
+        return self._counters.reading
 
     # --- making probes ------------------------------------------------------------------------------------------------
 
@@ -125,18 +146,16 @@ class AdapterLearner:
         return self._counters.pending_probes
 
     def probe(self, log: bytes, first: int) -> ProbeResult:
+        """If the source of the gradients raises an error, the step can be repeated."""
         directions, limits = self._directions(log), self.limits
         self._counters.sent.setdefault(log.hex(), first)
         loss, probes = math.nan, b""
         if limits.trains:
-            batch = self.task.batch(self.step)
-            if self.forward_only:
-                loss, probes = self._probe_slope(batch, directions, first)
+            if self.gradients.forward_only:
+                loss, probes = self._probe_slope(directions, first)
             else:
-                loss = self._take_adam_step(batch)
+                loss = self._take_adam_step()
             self.step += 1
-            trim_cache(self._model.device, self.step)
-            self.tokens += int((batch[1] != IGNORE_INDEX).sum())
         wide = directions.wide_probes(
             first + len(probes), min(limits.probes - len(probes), self.pending_probes), self._residual
         )
@@ -150,28 +169,37 @@ class AdapterLearner:
         schedule = AdamWSpec(
             learning_rate=self._one_byte.step_size, warmup_steps=warmup, min_rate_fraction=FINAL_RATE_SHARE
         )
-        return learning_rate(schedule, steps, self.step) * math.sqrt(min(members, CONTRIBUTORS_MAX)) / members
+        return (
+            learning_rate(schedule, steps, self.position)
+            * math.sqrt(min(members, CONTRIBUTORS_MAX))
+            / members
+        )
 
-    def _take_adam_step(self, batch: Batch) -> float:
-        self._move_model_to(self._expected())
-        loss = self._model.backward(batch)
+    def _measure(self, *points: Tensor) -> Measured:
+        cores = torch.stack([self.subspace.cores(point) for point in points])
+        measured = self.gradients.measure(cores, self.step, self.reading)
+        self.tokens += measured.tokens
+        self._counters.reading = measured.reading
+        return measured
+
+    def _take_adam_step(self) -> float:
+        measured = self._measure(self._expected())
+        assert measured.gradient is not None
         gradient = torch.zeros(self.subspace.size)
-        cores = [outputs @ b.grad for outputs, b in zip(self._outputs, self._model.b, strict=True)]  # type: ignore[operator]
-        self.subspace.cores(gradient).copy_(torch.stack(cores))
+        self.subspace.cores(gradient).copy_(measured.gradient)
         if not gradient.square().isfinite().all():
             return math.nan
         steps = self._counters.gradients = self._counters.gradients + 1
         mean = self._mean.lerp_(gradient, 1 - BETA1) / (1 - BETA1**steps)
         square = self._square.lerp_(gradient.square(), 1 - BETA2) / (1 - BETA2**steps)
         self._contribute(mean / (square.sqrt() + EPSILON) * self._step_shape * -self._step_length())
-        return loss
+        return measured.losses[0]
 
-    def _probe_slope(self, batch: Batch, directions: Directions, number: int) -> tuple[float, bytes]:
-        counters, center, direction = self._counters, self._expected(), directions.narrow_direction(number)
-        losses = []
-        for distance in (self._one_byte.epsilon, -self._one_byte.epsilon):
-            self._move_model_to(center + distance * direction)
-            losses.append(self._model.forward(batch))
+    def _probe_slope(self, directions: Directions, number: int) -> tuple[float, bytes]:
+        counters = self._counters
+        center = self._expected()
+        offset = self._one_byte.epsilon * directions.narrow_direction(number)
+        losses = self._measure(center + offset, center - offset).losses
         if not math.isfinite(slope := losses[0] - losses[1]):
             return math.nan, b""
         counters.slopes += 1
@@ -180,13 +208,7 @@ class AdapterLearner:
         return sum(losses) / 2, directions.narrow_probe(-self._step_length() * normalized)
 
     def _expected(self) -> Tensor:
-        return values_of(self.state).add(self._residual, alpha=self.limits.members)
-
-    @torch.no_grad()
-    def _move_model_to(self, coordinates: Tensor) -> None:
-        cores = self.subspace.cores(coordinates).to(self._model.device)
-        for b, outputs, core in zip(self._model.b, self._outputs, cores, strict=True):
-            b.copy_(outputs.T @ core)
+        return self.coordinates().add(self._residual, alpha=self.limits.members)
 
     def _contribute(self, change: Tensor) -> None:
         self._residual += change
@@ -258,24 +280,11 @@ class AdapterLearner:
 
     # --- using the shared weights -------------------------------------------------------------------------------------
 
+    def coordinates(self) -> Tensor:
+        return values_of(self.state)
+
     def weights(self) -> dict[str, Tensor]:
-        return self.subspace.adapters(values_of(self.state))
-
-    def evaluate(self, coordinates: Tensor | None = None, *, bytes_max: int | None = None) -> float:
-        model = self._model
-        return model.evaluating(
-            held_out_loss, self.task, self._as_weights(coordinates), bytes_max, model.runner.evaluate
-        )
-
-    def held_out_sample(self) -> HeldOutSample:
-        """Return the sample. Its pieces take coordinates, or None for the shared ones."""
-        sample = held_out_sample(self.task, self.spec.train, self._as_weights, self._model.runner.evaluate)
-        return replace(sample, pieces=[partial(self._model.evaluating, piece) for piece in sample.pieces])
-
-    def _as_weights(self, coordinates: Tensor | None) -> dict[str, Tensor]:
-        """Put ``coordinates`` into the model itself, which spares a copy of the adapters. Every step resets them."""
-        self._move_model_to(values_of(self.state) if coordinates is None else coordinates)
-        return {}
+        return self.subspace.adapters(self.coordinates())
 
     # --- checkpoints --------------------------------------------------------------------------------------------------
 

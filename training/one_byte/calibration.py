@@ -23,9 +23,8 @@ import torch
 from torch import Tensor, nn
 
 from gossamer.common.errors import GossamerError
-from gossamer.training.data.batches.windows import IGNORE_INDEX
-from gossamer.training.one_byte.adapter_model import AdapterModel
 from gossamer.training.one_byte.subspace import BASIS_CODEC, Basis, pack_subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 
 Side = Literal["inputs", "outputs"]
 
@@ -35,7 +34,7 @@ DAMPING, DAMPING_OF_MEAN = 1e-3, 1e-4
 """Added to each variance, as shares of itself and of the mean, so that no direction is stretched without bound."""
 
 
-def calibrate(model: AdapterModel, seed: int, progress: Callable[[int, int], None]) -> bytes:
+def calibrate(model: SubspaceTrainer, seed: int, progress: Callable[[int, int], None]) -> bytes:
     """Return the packed subspace. ``progress`` gets the batches done and their total. Raises GossamerError."""
     generator, rank = torch.Generator().manual_seed(seed), len(model.a[0])
     counts = [-(-tokens // model.task.batch_tokens) for _, tokens in ROUNDS]
@@ -62,7 +61,7 @@ class _Round:
     """Multiplies the gradient with the ``known`` bases, and measures the covariance along those."""
 
     @torch.no_grad()
-    def __init__(self, model: AdapterModel, side: Side, packed: Sequence[bytes]) -> None:
+    def __init__(self, model: SubspaceTrainer, side: Side, packed: Sequence[bytes]) -> None:
         self.known: Side = "outputs" if side == "inputs" else "inputs"
         self._model = model
         a, b = [each.data for each in model.a], [each.data.T for each in model.b]
@@ -78,13 +77,14 @@ class _Round:
         self._batches, self._scale = 0, 1.0
 
     def add(self, number: int) -> None:
-        model, batch = self._model, self._model.task.batch(number)
+        model = self._model
+        step = model.open_step(number)
         with ExitStack() as hooks:
             for index, layer in enumerate(model.layers):
                 module = model.task.model.get_submodule(layer.path)
                 hooks.enter_context(module.register_forward_hook(partial(self._watch, index)))
-            model.backward(batch, self._begin)
-        count = model.task.batch_tokens if self.known == "inputs" else int((batch[1] != IGNORE_INDEX).sum())
+            model.backward(step, self._begin)
+        count = model.task.batch_tokens if self.known == "inputs" else int(step.target_counts.sum())
         if not self._squares.isfinite().all():
             raise GossamerError(
                 "cannot calibrate one-byte mode: the model's gradients are not finite",

@@ -115,9 +115,6 @@ class ProbeLearner(Protocol):
     def weights(self) -> dict[str, Tensor]:
         """Return read-only views of the current weights, by name."""
 
-    def evaluate(self, *, bytes_max: int | None = None) -> float:
-        """Return the held-out loss."""
-
     def save(self, applied: str) -> bytes:
         """Return a checkpoint. ``applied`` is stored with it and describes which probes the state contains."""
 

@@ -58,10 +58,14 @@ class Basis:
 
 
 def adapted_layers(layout: ParameterLayout) -> list[AdaptedLayer]:
-    """Return the layers that have adapters, sorted by path."""
-    shapes = {span.name: span.shape for span in layout.spans}
+    """Return the layers that have adapters, sorted by path. A keeper's layout comes from a peer."""
+    shapes = {span.name: span.shape for span in layout.spans if len(span.shape) == 2}
     paths = sorted(name.removesuffix(_A) for name in shapes if name.endswith(_A))
-    return [AdaptedLayer(path, shapes[path + _A][1], shapes[path + _B][0]) for path in paths]
+    return [
+        AdaptedLayer(path, shapes[path + _A][1], shapes[path + _B][0])
+        for path in paths
+        if path + _B in shapes
+    ]
 
 
 def pack_subspace(inputs: Sequence[Basis], outputs: Sequence[Basis]) -> bytes:
@@ -82,6 +86,7 @@ class Subspace:
         self.layers, self.rank = layers, lora.rank
         self.size = padded_size(len(layers), lora.rank)
         """The length of a vector of coordinates."""
+        self.packed = data
         self._rest = memoryview(data)
         try:
             if len(data) != subspace_bytes(layers, lora.rank):
@@ -120,6 +125,10 @@ class Subspace:
             weights[layer.a_name] = inputs
             weights[layer.b_name] = _exact_product(outputs.T, core)
         return weights
+
+    def flat_adapters(self, coordinates: Tensor, layout: ParameterLayout) -> Tensor:
+        adapters = self.adapters(coordinates)
+        return torch.cat([adapters[span.name].flatten() for span in layout.spans])
 
 
 def _exact_product(left: Tensor, right: Tensor) -> Tensor:

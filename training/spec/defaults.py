@@ -91,6 +91,11 @@ def for_strangers(spec: RunSpec) -> RunSpec:
     return replace(spec, outer=outer, merge=replace(spec.merge, robust=True, replicas=2, newcomers="earned"))
 
 
+def for_shared_data(spec: RunSpec) -> RunSpec:
+    """Make the members divide their data. One-byte mode does not by default, because it enlarges the heartbeats."""
+    return replace(spec, train=replace(spec.train, sampling="disjoint"))
+
+
 def is_for_strangers(spec: RunSpec) -> bool:
     return spec.merge.newcomers == "earned" and spec.merge.replicas > 1
 

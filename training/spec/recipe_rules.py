@@ -94,6 +94,10 @@ class RecipeRules:
     has_deadlines: bool = True
     """A request to finish may name a time."""
 
+    # One-byte mode
+    coordinates_probes: bool = True
+    """With adapters, members may share data, announce their pauses and finish on request."""
+
     # Users' programs
     shares_program_state: bool = True
     """Members exchange the tensors that are not merged, their length and the fingerprints of their batches."""
@@ -117,6 +121,7 @@ _FOURTH = replace(
     decides_forks_by_heads=False,
     credits_all_steps=False,
     has_model_shards=False,
+    coordinates_probes=False,
 )
 _THIRD = replace(
     _FOURTH,

@@ -192,7 +192,7 @@ class RunSpec(Section, frozen=True):
             raise ValueError(
                 "train.slowdown_max needs recipe = 2 or later, the adaptive schedule and train.sampling: remove it"
             )
-        if self.shared_data and not has_shares:
+        if self.shared_data and not (has_shares or self.one_byte):
             raise ValueError(
                 "data.shared needs recipe = 2 or later, the adaptive schedule and train.sampling, which divide the data"
             )
@@ -249,7 +249,12 @@ class RunSpec(Section, frozen=True):
 
     @property
     def has_deadlines(self) -> bool:
-        return self.rules.has_deadlines and self.schedule.preset == "adaptive"
+        return self.coordinates_probes or (self.rules.has_deadlines and self.schedule.preset == "adaptive")
+
+    @property
+    def coordinates_probes(self) -> bool:
+        """True for a one-byte run whose members can share data and agree on its end."""
+        return bool(self.one_byte and self.lora and self.rules.coordinates_probes)
 
     @property
     def adapts_momentum(self) -> bool:
@@ -399,8 +404,14 @@ class RunSpec(Section, frozen=True):
             raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
         if self.train.patience is not UNSET:
             raise ValueError("one-byte mode does not support early stopping: remove train.patience")
-        if self.train.sampling is not UNSET:
-            raise ValueError("one-byte mode does not divide data among members: remove train.sampling")
+        if self.shared_data and not (self.coordinates_probes and self.train.sampling):
+            raise ValueError(
+                "in one-byte mode, data.shared needs adapters, train.sampling and recipe = 5 or later"
+            )
+        if self.train.sampling is not UNSET and not self.coordinates_probes:
+            raise ValueError(
+                "one-byte mode divides data only with adapters and recipe = 5 or later: remove train.sampling"
+            )
         if self.lora is not None:
             self._check_one_byte_adapters(spec, self.lora)
         elif isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):

@@ -28,9 +28,9 @@ from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
-from gossamer.training.one_byte.adapter_model import AdapterModel
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -95,11 +95,11 @@ class Job:
 
     def learner(self, kind: str, run: bytes, *, forward_only: bool = False) -> AdapterLearner:
         spec = self.spec(one_byte=True)
-        model = AdapterModel(
-            self.task(spec, kind), self.plan(spec, forward_only=forward_only), batch=spec.train.batch
-        )
-        subspace = Subspace(self.calibration()[0], model.layers, spec.lora)
-        return AdapterLearner(spec, model, subspace, run=run, forward_only=forward_only)
+        plan = self.plan(spec, forward_only=forward_only)
+        trainer = SubspaceTrainer(spec, self.task(spec, kind), plan, run=run, peer="")
+        subspace = Subspace(self.calibration()[0], trainer.layers, spec.lora)
+        trainer.use_subspace(subspace)
+        return AdapterLearner(spec, trainer, subspace, run=run)
 
     def calibration(self) -> tuple[bytes, float]:
         """Return the subspace for the first kind of data, and the CPU seconds that it took."""
@@ -128,8 +128,9 @@ def _calibration(job: Job) -> tuple[bytes, float]:
     spec = job.spec(one_byte=True)
     # A founder calibrates on other batches than the first ones that it trains on.
     task = replace(job, seed=job.seed + 1000).task(spec, KINDS[0])
-    model, began_s = AdapterModel(task, job.plan(spec), batch=spec.train.batch), time.process_time()
-    return calibrate(model, spec.seed, lambda done, total: None), time.process_time() - began_s
+    trainer = SubspaceTrainer(spec, task, replace(job.plan(spec), fast_paths=False), run=b"", peer="")
+    began_s = time.process_time()
+    return calibrate(trainer, spec.seed, lambda done, total: None), time.process_time() - began_s
 
 
 @cache

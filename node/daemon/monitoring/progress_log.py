@@ -40,6 +40,8 @@ def progress_text(status: NodeStatus) -> str:
         return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
     steps = steps_text(status.step, status.steps_total)
     match status.phase:
+        case phase if status.is_keeper and status.records and phase != "stopping":
+            return f"keeping {pluralize(status.records.applied, 'probe')}"
         case phase if status.is_keeper and phase != "stopping":
             return (
                 f"keeping merge {status.last_merge.height:,}"
@@ -155,6 +157,8 @@ class RunSummary:
             state = "is complete"
         elif status.is_keeper:
             state = f"is at merge {status.last_merge.height:,}" if status.last_merge else "has no merge yet"
+            if status.records:
+                state = f"has {pluralize(status.records.applied, 'probe')}"
             commands["resume"] = self._adapt_commands("gossamer run")
         elif status.is_custom:
             state = f"is at {steps_text(status.step, status.steps_total)}"

@@ -19,7 +19,7 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import quorum
 from gossamer.node.curve.recorder import CurveRecorder
-from gossamer.node.finish_requests import FinishRequests
+from gossamer.node.finish_requests import FINISH_REASON, FinishRequests, already_finished
 from gossamer.node.heartbeat_fields import Signals
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
@@ -56,7 +56,7 @@ class EarlyStopping:
     @property
     def reason(self) -> str:
         if self._is_requested or self._recorder.curve.stopped_on_request:
-            return "at least half of the members asked to finish it"
+            return FINISH_REASON
         if self._patience is UNSET or not (self._has_majority or self._recorder.curve.stopped_early):
             return ""
         return (
@@ -78,7 +78,7 @@ class EarlyStopping:
                 fix="merge now, and then export that merge: gossamer merge now",
             )
         if isinstance(self._schedule.plan(), Finished):
-            raise GossamerError("this run is already finished", fix="export it: gossamer export --out PATH")
+            raise already_finished()
         self.requests.ask(math.inf if cancel else in_s)
         return self.requests.count(merger.chain.current_round.members)
 

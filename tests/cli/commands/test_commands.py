@@ -128,7 +128,7 @@ def test_now_and_hand_over_are_mutually_exclusive(gossamer: Gossamer, node: Fake
 
 
 def test_finish_says_whether_more_members_must_ask(gossamer, node):
-    assert "ends with the next merge" in gossamer("finish").out
+    assert "ends as soon as" in gossamer("finish").out
     assert "1 more member" in gossamer("finish", "--cancel").out
     assert "ends within 6h" in gossamer("finish", "--in", "6h").out
     assert gossamer("finish", "--in", "6h", "--cancel").code == ExitCode.USAGE

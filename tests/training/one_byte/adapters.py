@@ -19,9 +19,9 @@ from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
-from gossamer.training.one_byte.adapter_model import AdapterModel
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.tiny_models import save_model
@@ -62,7 +62,9 @@ class TinyRun:
         train = replace(spec.train, steps=steps or spec.train.steps)
         return replace(spec, train=train, one_byte=replace(spec.one_byte, base="ab" * 32, **one_byte))
 
-    def model(self, plan: MemoryPlan | None = None, seed: bytes = b"", device: str = "cpu") -> AdapterModel:
+    def model(
+        self, plan: MemoryPlan | None = None, seed: bytes = b"", device: str = "cpu"
+    ) -> SubspaceTrainer:
         base = self.folder / "base"
         task = build_task(
             self.spec,
@@ -76,7 +78,7 @@ class TinyRun:
             base_dtype=plan.base_dtype if plan else "fp32",
             streaming=streaming_of(plan),
         )
-        return AdapterModel(task, plan, batch=self.spec.train.batch)
+        return SubspaceTrainer(self.spec, task, plan, run=b"", peer=seed.decode())
 
     @cached_property
     def packed(self) -> bytes:
@@ -86,10 +88,12 @@ class TinyRun:
         self,
         spec: RunSpec | None = None,
         *,
-        model: AdapterModel | None = None,
+        model: SubspaceTrainer | None = None,
         packed: bytes = b"",
-        **options,
+        forward_only: bool = False,
     ) -> AdapterLearner:
         spec, model = spec or self.spec, model or self.model()
         subspace = Subspace(packed or self.packed, model.layers, spec.lora)
-        return AdapterLearner(spec, model, subspace, run=run_id(spec), **options)
+        model.forward_only = forward_only
+        model.use_subspace(subspace)
+        return AdapterLearner(spec, model, subspace, run=run_id(spec))

@@ -35,8 +35,13 @@ def train(learner, steps, *, probes=960, first=0, log=LOG, flush=True):
     return runs
 
 
+def loss_at(learner, coordinates):
+    trainer = learner.gradients
+    return trainer.evaluate(learner.subspace.flat_adapters(coordinates, trainer.layout))
+
+
 def gain_of(learner):
-    return learner.evaluate(learner.initial) - learner.evaluate()
+    return loss_at(learner, learner.initial) - loss_at(learner, learner.coordinates())
 
 
 @pytest.fixture(scope="module")
@@ -53,7 +58,7 @@ def test_probes_lower_the_loss_and_give_the_same_adapters_in_any_order(tiny, tra
     assert other.digest() == author.digest()
     assert all(torch.equal(tensor, other.weights()[name]) for name, tensor in author.weights().items())
     assert held_out_loss(tiny.model().task, other.weights(), None) == pytest.approx(
-        author.evaluate(), rel=1e-4
+        loss_at(author, author.coordinates()), rel=1e-4
     )
     other.apply([], removed=runs)
     assert not other.state.any()
@@ -68,7 +73,9 @@ def test_a_link_that_carries_almost_nothing_loses_no_progress(tiny, trained):
 
 def test_forward_passes_alone_learn_with_one_byte_per_step(tiny):
     learner = tiny.learner(forward_only=True)
-    assert not any(each.requires_grad or each.grad is not None for each in learner.task.model.parameters())
+    assert not any(
+        each.requires_grad or each.grad is not None for each in learner.gradients.task.model.parameters()
+    )
     assert [len(run.probes) for run in train(learner, 30)] == [1] * 30
     assert gain_of(learner) > 0.02
 
@@ -108,7 +115,7 @@ def test_probes_that_never_count_are_sent_again(tiny):
 def test_a_loss_that_is_not_finite_changes_nothing(tiny):
     for forward_only in (False, True):
         learner = tiny.learner(forward_only=forward_only)
-        learner.task.model.get_input_embeddings().weight.data.fill_(math.nan)
+        learner.gradients.task.model.get_input_embeddings().weight.data.fill_(math.nan)
         result = learner.probe(LOG, 0)
         assert (result.probes, math.isnan(result.loss), learner.step) == (b"", True, 1)
 
