@@ -164,7 +164,7 @@ class MemberContribution(msgspec.Struct, frozen=True, kw_only=True):
     merges: int
     """The counted merges that it contributed to."""
     share: float
-    """Its share, from 0 to 1, of the averaging weight in the counted merges, after capping."""
+    """Its share, from 0 to 1, of the tokens in the counted merges, after capping."""
     epochs: float | None = None
     """How much of its data has been read, by all members that hold it; None if unknown."""
 

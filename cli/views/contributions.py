@@ -17,7 +17,7 @@ def shares_text(status: NodeStatus, contributions: Contributions) -> str:
     shares = [f"{_label(member, status)} {member.share:.0%}" for member in members]
     more = contributions.member_count - len(members)
     others = f" (and {more:,} more)" if more else ""
-    return f"{', '.join(shares)} of the weight{others} in {contributions.scope}"
+    return f"{', '.join(shares)} of the training{others} in {contributions.scope}"
 
 
 def contributions_table(status: NodeStatus, contributions: Contributions) -> Table:

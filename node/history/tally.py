@@ -1,4 +1,4 @@
-"""Counts each member's merges and averaging weight along the chain of committed merge records. No I/O.
+"""Counts each member's merges and tokens along the chain of committed merge records. No I/O.
 
 The chain retains only recent records and may switch to another branch. The counter therefore keeps older tallies
 to fall back on, and recounts from the newest one that is not known to be on an abandoned branch. Merges whose

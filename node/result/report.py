@@ -139,4 +139,4 @@ def _members_text(members: list[MemberPart], history: RunHistory, unit: str, own
     )
     more = f" (and {len(members) - MEMBERS_NAMED_MAX:,} more)" if len(members) > MEMBERS_NAMED_MAX else ""
     merges = history.contributions()
-    return f"{named}{more} of the {f'weight in {merges.scope}' if merges else f'{unit}s trained'}"
+    return f"{named}{more} of the {f'training in {merges.scope}' if merges else f'{unit}s trained'}"

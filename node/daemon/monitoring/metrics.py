@@ -157,7 +157,7 @@ PROBE_COUNTERS: tuple[tuple[str, str, Read], ...] = (
 CONTRIBUTION_GAUGES: tuple[tuple[str, str, Callable[[MemberContribution], float | None]], ...] = (
     ("gossamer_member_tokens", "Tokens, bytes or examples that a member has trained on.", lambda m: m.tokens),
     ("gossamer_member_merges", "Merges that a member has contributed to.", lambda m: m.merges),
-    ("gossamer_member_share_ratio", "A member's share of the averaging weight.", lambda m: m.share),
+    ("gossamer_member_share_ratio", "A member's share of the merged tokens.", lambda m: m.share),
 )
 
 

@@ -13,7 +13,7 @@ from tests.node.daemon.dashboard.canned import CONTRIBUTIONS
 
 def test_status_shows_this_nodes_share_first():
     text = status_text(status_of(0, contributions=CONTRIBUTIONS))
-    assert "this node 30%, Bo (BBBBBBBB) 60%, CCCCCCCC 10% of the weight in 12 merges" in text
+    assert "this node 30%, Bo (BBBBBBBB) 60%, CCCCCCCC 10% of the training in 12 merges" in text
 
 
 def test_late_joiner_says_how_many_merges_it_counted():

@@ -75,7 +75,7 @@ def test_time_alone_counts_merged_tokens_and_members_that_left():
     history.members["ada"].tokens += 500
     history.counter.current.tokens = {"ada": 1000, "bo": 3000}
     result = run_result(SPEC, Comparison(), history)
-    assert result.members_text == "this machine 25.0%, bo 75.0% of the weight in 2 merges"
+    assert result.members_text == "this machine 25.0%, bo 75.0% of the training in 2 merges"
     assert (
         "about 4h of training for the same number of bytes; its own part took about 1h" in result.alone_text
     )
