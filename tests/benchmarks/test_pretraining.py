@@ -1,6 +1,7 @@
 """The benchmark of pretraining computes transformers' model, and its swarms get the written defaults."""
 
 import importlib.metadata
+import re
 
 import pytest
 import torch
@@ -78,3 +79,20 @@ def test_four_members_that_learn_as_much_as_in_a_longer_run_are_worth_its_length
     report.add_data_parallel("four", ROWS["four"])
     assert "| 2.500 | 3.00 |" in report.tables()
     assert "| 3.000 | 4.00 |" in report.tables()
+
+
+def test_the_plot_follows_one_machine_until_it_reaches_the_swarms_loss(monkeypatch, tmp_path):
+    def ending_at(loss):
+        return Outcome(loss=loss, time_s=10 * 3600, curve=((0.5, loss + 1), (1.0, loss)))
+
+    monkeypatch.setattr(Baseline, "outcome", lambda baseline, *_: ending_at(4 - baseline.length))
+    monkeypatch.setattr(Row, "outcome", lambda _row, _name, seed, _file: ending_at(2 + seed / 2.5))
+    report = Report(tmp_path / "kept.jsonl", [1, 2])
+    file = tmp_path / "plot.svg"
+    report.plot({"four": ROWS["four"]}, file)
+    hours = re.findall(r">(\d+) hours<", file.read_text("utf-8"))
+    assert list(map(int, hours)) == [round(ALONE_S / 3600), round(1.5 * ALONE_S / 3600), 10]
+
+    monkeypatch.setattr(Row, "outcome", lambda *_: Outcome(loss=2.5))
+    with pytest.raises(SystemExit, match="4 members"):
+        report.plot({"four": ROWS["four"]}, file)

@@ -33,19 +33,24 @@ def main(argv: Sequence[str] | None = None) -> None:
     parser.add_argument(
         "--data-parallel", action="store_true", help="compare with an infinitely fast network"
     )
+    parser.add_argument("--plot", type=Path, metavar="FILE", help="draw the rows' loss curves as an SVG")
     parser.add_argument("--kept", type=Path, default=KEPT)
     arguments = parser.parse_args(argv)
     set_up_trials()
     report = Report(arguments.kept, arguments.seeds)
+    rows = {}
     for name in arguments.rows:
         row = ROWS[name]
         row = replace(
             row, swarm=replace(row.swarm, has_recipe_4=arguments.recipe_4), changes=tuple(arguments.set)
         )
+        rows[name] = row
         report.add_swarm(name, row)
         if arguments.data_parallel:
             report.add_data_parallel(name, row)
     print(report.tables())
+    if arguments.plot:
+        report.plot(rows, arguments.plot)
 
 
 if __name__ == "__main__":

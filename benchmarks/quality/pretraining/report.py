@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import replace
 from pathlib import Path
 from statistics import fmean
 
 from benchmarks.quality.pretraining.baselines import Baseline
+from benchmarks.quality.pretraining.plot import Curve, draw
 from benchmarks.quality.pretraining.rows import Row
 from benchmarks.quality.worth.store import Outcome, Trials
 from benchmarks.sim.experiments import as_markdown
@@ -64,9 +65,7 @@ class Report:
 
     def _curve(self, row: Row, losses: Sequence[float]) -> dict[float, float]:
         """Return one machine's loss by its time, on both sides of ``losses``. It is tuned at the default length."""
-        tuned = Baseline(row.model, row.is_continued, batch=FIRST_BATCH).with_best_rate_and_batch(
-            self._trials
-        )
+        tuned = self._tuned(row)
         curve: dict[float, float] = {}
 
         def loss_at(length: float) -> float:
@@ -81,6 +80,27 @@ class Report:
             if loss_at(length) <= min(losses):
                 break
         return curve
+
+    def _tuned(self, row: Row) -> Baseline:
+        first = Baseline(row.model, row.is_continued, batch=FIRST_BATCH)
+        return first.with_best_rate_and_batch(self._trials)
+
+    def plot(self, rows: Mapping[str, Row], file: Path) -> None:
+        """Draw swarms of one job, beside one machine's runs from the default length until one beats them all."""
+        swarms = []
+        for name, row in rows.items():
+            outcomes = [row.outcome(name, seed, self._file) for seed in self._seeds]
+            time_s = fmean(each.time_s for each in outcomes)
+            swarms.append(Curve.mean_of(f"{len(row.swarm.members)} members", outcomes, time_s))
+        job = next(iter(rows.values()))
+        alone = []
+        for length in LONGER:
+            baseline = replace(self._tuned(job), length=length)
+            outcomes = [baseline.outcome(self._trials, seed) for seed in self._seeds]
+            alone.append(Curve.mean_of("One machine", outcomes, length * job.swarm.alone_s))
+            if all(alone[-1].losses[-1] <= each.losses[-1] for each in swarms):
+                break
+        draw(alone, swarms, file)
 
     def tables(self) -> str:
         header = [
