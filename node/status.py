@@ -587,6 +587,11 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
         """True if the members' own programs train the run."""
         return self.unit == "step"
 
+    @property
+    def progress(self) -> int:
+        """The step that displays show: the run's, or this member's if the node reports no other."""
+        return self.step if self.run_step is None else self.run_step
+
 
 EMPTY_STATUS = NodeStatus(
     peer="",
@@ -663,7 +668,7 @@ def steps_text(step: int, total: int, *, finished: bool = False) -> str:
         return f"step {step:,}"
     text = f"step {min(step, total):,} of {total:,}"
     if finished and step < total:
-        return f"{text} (the final merge came first)"
+        return f"{text} (the run ended first)"
     return text if step <= total else f"{text} (+{step - total:,} while waiting for others)"
 
 

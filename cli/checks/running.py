@@ -39,7 +39,7 @@ def _judge_status(status: NodeStatus) -> Finding:
     refused = ", ".join(f"{reason} {count}" for reason, count in sorted(status.refusals.items())) or "nothing"
     connected = sum(peer.connected for peer in status.peers)
     found = (
-        f"{status.phase}, {steps_text(status.step, status.steps_total)}, {connected} of {len(status.peers)} members"
+        f"{status.phase}, {steps_text(status.progress, status.steps_total)}, {connected} of {len(status.peers)} members"
         f" connected, refused: {refused}"
     )
     if status.reach != "unknown":

@@ -47,7 +47,7 @@ def pause(
     text = "the pause has already ended"
     if status.pause is not None and status.pause.stage == "paused":
         text = (
-            f"paused   at {steps_text(status.step, status.steps_total)}; {pause_text(status.pause)}\n"
+            f"paused   at {steps_text(status.progress, status.steps_total)}; {pause_text(status.pause)}\n"
             + common.target.adapt("next     continue: gossamer resume")
         )
     common.print({"step": status.step, "pause": status.pause}, text)
@@ -69,7 +69,7 @@ def resume(common: CommandContext) -> None:
             why=status.pause.failure or "it was paused again in the meantime",
             fix=["try again when the device is free: gossamer resume", "or test the device: gossamer doctor"],
         )
-    text = f"resumed  at {steps_text(status.step, status.steps_total)}"
+    text = f"resumed  at {steps_text(status.progress, status.steps_total)}"
     if status.phase == "finished":
         text = "resumed  the model is loaded, and the run is finished"
     common.print(

@@ -80,7 +80,10 @@ class ScenarioRequest:
     small: bool
 
     def apply_to(self, scenario: Scenario) -> Scenario:
-        """Return ``scenario`` with ``--small`` applied first, and then the other overrides."""
+        """Return ``scenario`` with ``--small`` applied first, and then the other overrides.
+
+        Its expectations hold for its own size, so a reduced scenario has none, unless ``--set`` changes them.
+        """
         from gossamer.netsim.plan.registry import parse_changes, small_form, with_changes
 
         if self.small:
@@ -90,7 +93,11 @@ class ScenarioRequest:
         changes = {"nodes": self.nodes} if self.nodes is not None else {}
         if self.duration is not None:
             changes["duration_s"] = parse_duration_s(self.duration)
-        return with_changes(scenario, changes | parse_changes(self.settings))
+        changed = with_changes(scenario, changes | parse_changes(self.settings))
+        is_reduced = changed.nodes < scenario.nodes or changed.duration_s < scenario.duration_s
+        if is_reduced and changed.expect == scenario.expect:
+            return msgspec.structs.replace(changed, expect=())
+        return changed
 
     def replay_command(self, result: SeedResult) -> str:
         words = ["gossamer", "sim", "replay", str(result.seed), self.scenario]
@@ -153,6 +160,10 @@ def run(
     changed = request.apply_to(base)
     chosen = _seeds(seed, seeds, changed)
     check_scenario(changed)
+    if base.expect and not changed.expect:
+        common.hint(
+            f"note     only the invariants are checked: the expectations of {base.name} are for its own size"
+        )
     jobs = _jobs(changed, chosen, trace)
     processes = _processes(jobs, processes)
     header = header_for(scenario_as_toml(changed))

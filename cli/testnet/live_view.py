@@ -192,8 +192,8 @@ def _cells(row: NodeRow, names: Mapping[str, str]) -> list[Text | ProgressBar | 
     return [
         name,
         phase,
-        ProgressBar(total=max(status.steps_total, 1), completed=status.step, width=BAR_CELLS),
-        f"{min(status.step, status.steps_total)}/{status.steps_total}",
+        ProgressBar(total=max(status.steps_total, 1), completed=status.progress, width=BAR_CELLS),
+        f"{min(status.progress, status.steps_total)}/{status.steps_total}",
         loss(status.loss),
         f"{status.tokens_per_s:,.0f}" if status.phase == "training" else "",
         str(connected_count(status)),

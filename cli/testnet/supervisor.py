@@ -198,9 +198,9 @@ class Supervisor:
             await trio.sleep(WATCH_EVERY_S)
 
     def _kill_demo(self) -> Generator[None]:
-        """Kill the last node at 40% of its steps and restart it ten seconds later. Advance this once per poll."""
+        """Kill the last node at 40% of the run and restart it ten seconds later. Advance this once per poll."""
         victim = self._swarm[-1]
-        while victim.status is None or victim.status.step < KILL_AT * victim.status.steps_total:
+        while victim.status is None or victim.status.progress < KILL_AT * victim.status.steps_total:
             yield
         victim.kill()
         self._view.print_line(

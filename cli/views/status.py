@@ -114,7 +114,7 @@ def parameters_text(parameters: int, trained: int | None = None) -> str:
 def progress_text(status: NodeStatus) -> str:
     total = status.steps_total
     return (
-        f"step {f'{min(status.step, total)}/{total}' if total else status.step}  loss {loss(status.loss)}"
+        f"step {f'{min(status.progress, total)}/{total}' if total else status.step}  loss {loss(status.loss)}"
         f"  {speed_text(status)}  {pluralize(connected_count(status), 'peer')}"
         f"  up {format_bytes(status.bytes_sent)}  down {format_bytes(status.bytes_received)}"
         f"  {remaining_text(status)}"
@@ -269,8 +269,17 @@ def _listed(labels: Sequence[str]) -> str:
     return escape(f": {', '.join(labels[:NAMES_SHOWN])}{more}") if labels else ""
 
 
+def _steps_text(status: NodeStatus) -> str:
+    if status.phase == "finished":
+        return steps_text(status.step, status.steps_total, finished=True)
+    text = steps_text(status.progress, status.steps_total)
+    return (
+        text if status.is_keeper or status.progress == status.step else f"{text} ({status.step:,} taken here)"
+    )
+
+
 def _member_lines(status: NodeStatus) -> list[tuple[str, str]]:
-    steps = steps_text(status.step, status.steps_total, finished=status.phase == "finished")
+    steps = _steps_text(status)
     stored = format_bytes(status.disk_bytes)
     return [
         (
@@ -311,7 +320,7 @@ def _standby_lines(status: NodeStatus) -> list[tuple[str, str]]:
 def _training_text(status: NodeStatus) -> str:
     size = parameters_text(status.parameters, status.parameters_trained)
     if status.is_keeper:
-        return f"never (--no-train); the node keeps and serves the merges  {size}"
+        return f"never (--no-train); the node keeps and serves the {'probes' if status.records else 'merges'}  {size}"
     if status.phase == "idle":
         return f"no program is training here; the node holds the weights and follows the merges  {size}"
     measured = f"loss {loss(status.loss)} on training data"

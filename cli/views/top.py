@@ -157,7 +157,7 @@ def _head(status: NodeStatus, remark: str) -> Table:
     head.add_column(no_wrap=True)
     head.add_column(ratio=1)
     note = Text(remark, "bold red") if remark else Text("q to quit", "dim")
-    bar = ProgressBar(total=status.steps_total, completed=status.step) if status.steps_total else ""
+    bar = ProgressBar(total=status.steps_total, completed=status.progress) if status.steps_total else ""
     head.add_row(Text.assemble(("gossamer top", "bold"), "  ", note), bar)
     return head
 

@@ -338,6 +338,8 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
         elif node.loss is not None:
             facts["tokens_per_s"] = round(node.tokens_per_s)
         status = commands.snapshot()
+        if status.progress != status.step:
+            facts["run_step"] = status.progress
         if status.remaining_s:
             facts["remaining_s"] = round(status.remaining_s)
         counters = {"mixes": status.mixes, "records": status.records.applied if status.records else 0}

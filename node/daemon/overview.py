@@ -90,10 +90,8 @@ class OverviewServer:
     def _overview(self, config: str, model_bytes: int) -> Overview:
         node, status = self._node, self._snapshot()
         steps = [status.step, *(peer.step for peer in status.peers if peer.state == "alive")]
-        merge_bytes, step = None, sorted(steps)[len(steps) // 2]
+        merge_bytes, step = None, status.run_step or sorted(steps)[len(steps) // 2]
         if isinstance(node.mode, WeightsMode):
-            # Members skip steps, for example if many share the data.
-            step = max(step, node.mode.schedule.merged_step)
             merge_bytes = sum(MergeTraffic.of(node.mode.shape, members=len(steps) + 1))
         step_s = node.spec.exchange.every_steps / node.steps_per_s if node.steps_per_s else None
         return Overview(

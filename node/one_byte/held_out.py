@@ -93,7 +93,7 @@ class HeldOutLosses:
 
     async def record_tokens(self, tokens: int) -> None:
         """Also discard a loss that belongs to earlier weights."""
-        outcome = replace(self.outcome, tokens=tokens)
+        outcome = replace(self.outcome, tokens=tokens, skipped=self._learner.skipped)
         is_current = outcome.state == self._learner.digest().hex()
         await self.record(outcome if is_current else replace(outcome, state="", loss_after=None))
 

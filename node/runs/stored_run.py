@@ -74,6 +74,8 @@ class StoredRun(PastRun):
         total = self.spec.train.steps
         if self.is_finished:
             return total
+        if self.outcome:
+            return min(self.own_step + self.outcome.skipped, total)
         own, merged = min(self.own_step, total), round(self._merged_fraction * total)
         is_shared = self.spec.schedule.preset == "adaptive" and any(
             len(each.record.contributors) > 1 for each in self.chain.records()

@@ -98,7 +98,7 @@ async def pin_base_model(
     from gossamer.node.trainer.protocol import Resolve
 
     folder = None if home is None else home.data_folder
-    origins = [home and origin_of(home, source) for source in spec.mixed_sources]
+    origins = [origin_of(home, source) for source in spec.mixed_sources] if home else []
     if trainer is None:
         return await pin_spec(spec, config, folder, origins, ACTIVITY.set)
     return spec_from_bytes(await trainer.ask(Resolve(canonical_bytes(spec), config, folder, origins), bytes))

@@ -24,7 +24,7 @@ from gossamer.node.weights.pacing.pace import IDLE_WAIT_S
 from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import AwaitFinalMerge, Finished, Train
 from gossamer.node.weights.programs.sessions import ProgramSessions
-from gossamer.node.weights.status import build_status, list_problems, remaining_s
+from gossamer.node.weights.status import build_status, list_problems, remaining_s, run_step
 
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
@@ -183,7 +183,9 @@ class BuiltinDriver:
         if update := self._trainer.last_update:
             status = replace(status, learning_rate=update.learning_rate, gradient_norm=update.gradient_norm)
         left_s = remaining_s(self._mode, status.held_out_bytes)
-        return replace(status, remaining_s=left_s, pause=self._node.pause.status())
+        return replace(
+            status, run_step=run_step(self._mode), remaining_s=left_s, pause=self._node.pause.status()
+        )
 
     def _phase_of(self, beat: Heartbeat) -> str | None:
         if self._node.phase == "finished" and beat.head == self._mode.merger.head:

@@ -61,6 +61,7 @@ from gossamer.node.weights.merging.closing import LEAVING_S_MAX, ClosingMerges
 from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.overshoot import OvershootWarning
 from gossamer.node.weights.merging.slow_link import SlowLink
+from gossamer.node.weights.merging.slow_merges import SlowMerges
 from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
@@ -239,6 +240,7 @@ class WeightsMode:
             pusher=BlobPusher(self.node.blob_server, self.node.fetcher) if self.recipe.adaptive else None,
         )
         self.slow_link = SlowLink(self._contact.swarm, self.merger, host, self.pace)
+        self.slow_merges = SlowMerges(node, self.merger, self.pace, values.shape)
         self.defense = build_defense(self.node, self.merger, self.merge_host.backstop)
         self.merges = MergeTracker(
             self.trainer,
@@ -564,6 +566,7 @@ class WeightsMode:
     def on_heartbeat(self, author: PeerId, beat: Heartbeat) -> None:
         if self.sharing:
             self.sharing.on_heartbeat(author, beat)
+        self.slow_merges.sample()
         self.branches.on_heartbeat(author, beat.head)
         self.defense.on_heartbeat(author, beat)
         self.standby.on_heartbeat(author, beat)

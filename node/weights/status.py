@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import math
+import statistics
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -82,6 +83,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
         *mode.defense.problems(),
         learning_problem,
         mode.node.stall_problem(),
+        mode.slow_merges.problem,
         mode.slow_link.problem,
         _left_out_problem(mode.merge_host.progress.merges_missed, left_out_advice),
         mode.merger.member.problem or mode.merges.waiting or mode.merger.warning,
@@ -111,6 +113,19 @@ def _left_out_problem(count: int, advice: str) -> str:
         return ""
     what = f"the last {count} merges did not include this node's training"
     return f"{what}: it was too late, or was rejected as an outlier" + (advice and f". {advice}")
+
+
+def run_step(mode: WeightsMode) -> int:
+    """Return how far the run is. This member's own steps are fewer if it is slow, joined late or was away."""
+    node = mode.node
+    if mode.has_final_merge():
+        return node.spec.train.steps
+    if isinstance(mode.pace, AdaptivePace):
+        step = int(mode.pace.swarm().progress.step)
+    else:
+        others = node.contact.members.latest_heartbeats(trio.current_time())
+        step = statistics.median_high([node.step, *(beat.step for _, beat, _ in others)])
+    return min(max(step, mode.schedule.merged_step), node.spec.train.steps)
 
 
 def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:

@@ -115,6 +115,8 @@ class Scene(msgspec.Struct, frozen=True, kw_only=True):
     export: str = ""
     is_stored: bool = False
     private: bool = False
+    step: int = 0
+    """How far the run is."""
     steps_total: int = 0
     unit: str = "byte"
     model: str = ""
@@ -150,6 +152,7 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         return scene
     first = next((status for _, status in _running(nodes)), statuses[0])
     swarm = [node.status for node in nodes if node.status is not None and not node.alone]
+    step = max(status.progress for status in swarm or statuses)
     slowest = max((status for _, status in _running(nodes)), key=lambda s: s.remaining_s or 0.0, default=None)
     return replace(
         _with_contributions(scene, swarm),
@@ -163,9 +166,8 @@ def scene_of(nodes: Sequence[MonitoredNode]) -> Scene:
         export=nodes[0].export,
         is_stored=nodes[0].is_stored,
         logged=first.logged,
-        progress=steps_text(step, first.steps_total)
-        if (step := max(status.step for status in statuses))
-        else "",
+        step=step,
+        progress=steps_text(step, first.steps_total) if step else "",
         waiting=next((node.advice for node in nodes if node.advice), ""),
         private=first.private,
         steps_total=first.steps_total,

@@ -76,6 +76,7 @@ async def read_stored_node(home: Home, run: PastRun) -> MonitoredNode:
         model=describe_model(spec.model),
         private=home.swarm_key_file(run.id).exists(),
         step=run.own_step,
+        run_step=None if spec.is_custom else stored.step,
         steps_total=0 if spec.is_custom else spec.train.steps,
         unit=UNITS[type(spec.model)],
         curve=(await read_curve(stored.disk)).summary(),

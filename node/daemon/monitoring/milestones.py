@@ -41,12 +41,12 @@ class Milestones:
         if merge is None or merge.height == self._height or status.phase == "finished":
             return []
         self._height = merge.height
-        if (tenth := percent(status.step, status.steps_total) // 10) <= self._tenth:
+        if (tenth := percent(status.progress, status.steps_total) // 10) <= self._tenth:
             return []
         self._tenth = tenth
         facts = [pluralize(len(merge.contributors), "member")]
         if not status.is_keeper:
-            facts.append(steps_text(status.step, status.steps_total))
+            facts.append(steps_text(status.progress, status.steps_total))
         if status.loss is not None:
             facts.append(f"loss {number_text(status.loss)}")
         return [(f"merge {merge.height}", ", ".join(facts))]

@@ -38,7 +38,7 @@ def progress_text(status: NodeStatus) -> str:
     if status.phase == "waiting" and status.waiting is not None:
         joining = f", {len(status.newcomers)} on the way" if status.newcomers else ""
         return f"waiting for members: {len(status.waiting.ready)} of {status.waiting.wanted} ready{joining}"
-    steps = steps_text(status.step, status.steps_total)
+    steps = steps_text(status.progress, status.steps_total)
     match status.phase:
         case phase if status.is_keeper and status.records and phase != "stopping":
             return f"keeping {pluralize(status.records.applied, 'probe')}"
@@ -65,7 +65,7 @@ def progress_text(status: NodeStatus) -> str:
         case "merging" if status.measuring:
             return phase_text(status)
         case "merging":
-            awaited = "the merged weights" if status.step < status.steps_total else "the final merge"
+            awaited = "the merged weights" if status.progress < status.steps_total else "the final merge"
             return f"merging: {status.problem or f'waiting for {awaited}'}"
         case "stopping":
             return "stopping: saying goodbye and writing a checkpoint"
@@ -77,7 +77,7 @@ def progress_percent(status: NodeStatus) -> int | None:
     if status.arrival is not None:
         return percent(status.arrival.received, status.arrival.total)
     if status.phase == "training" and status.steps_total and status.pause is None:
-        return percent(status.step, status.steps_total)
+        return percent(status.progress, status.steps_total)
     return None
 
 
@@ -161,13 +161,13 @@ class RunSummary:
                 state = f"has {pluralize(status.records.applied, 'probe')}"
             commands["resume"] = self._adapt_commands("gossamer run")
         elif status.is_custom:
-            state = f"is at {steps_text(status.step, status.steps_total)}"
+            state = f"is at {steps_text(status.progress, status.steps_total)}"
             commands["resume"] = "start your program again"
         else:
             lost = 0 if self._spec.probes_weights else status.step - status.checkpoint_step
             kept = "every step is saved here" if unshared else "nothing is lost"
             outcome = f"the last {pluralize(lost, 'step')} will be repeated" if lost > 0 else kept
-            state = f"is at {steps_text(status.step, status.steps_total)}; {outcome}"
+            state = f"is at {steps_text(status.progress, status.steps_total)}; {outcome}"
             commands["resume"] = self._adapt_commands("gossamer run")
         # In one-byte mode without adapters, only a running node can export.
         if (

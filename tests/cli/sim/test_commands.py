@@ -13,7 +13,7 @@ from gossamer.cli.sim import commands as sim_commands
 from gossamer.cli.sim.views import machines_text
 from gossamer.netsim import experiments
 from gossamer.netsim.experiments import ExperimentVerdict
-from gossamer.netsim.plan.registry import builtin_names, parse_scenario
+from gossamer.netsim.plan.registry import builtin_names, load_scenario, parse_scenario
 from gossamer.netsim.results import SeedResult, read_header, read_lines
 
 pytestmark = pytest.mark.usefixtures("home")
@@ -311,3 +311,18 @@ def test_cli_does_not_import_the_simulator() -> None:
     ).stdout.split()
     assert "gossamer.cli.sim.commands" in loaded
     assert not [name for name in loaded if name.startswith(("gossamer.netsim", "torch", "matplotlib"))]
+
+
+@pytest.mark.parametrize(
+    ("nodes", "duration", "settings", "expectations"),
+    [
+        (3, None, [], 0),
+        (None, "90s", [], 0),
+        (None, None, ["duration_s=90"], 0),
+        (3, "90s", ["expect.2.at_most=7"], 3),
+        (9, "1h", [], 3),
+    ],
+)
+def test_a_reduced_scenario_need_not_reach_the_figures_of_the_whole(nodes, duration, settings, expectations):
+    request = sim_commands.ScenarioRequest("ideal", nodes, duration, settings, small=False)
+    assert len(request.apply_to(load_scenario("ideal")).expect) == expectations

@@ -21,14 +21,13 @@ function update(parent, wanted) {
 }
 
 export function showHead(scene) {
-  const { dots, steps_total: total } = scene;
-  const step = Math.max(0, ...dots.filter((dot) => dot.watched).map((dot) => dot.step));
+  const { step, steps_total: total } = scene;
   find("#run").textContent = scene.run || "Gossamer";
   find("#phase").textContent = scene.doing ? `${scene.phase}: ${scene.doing}` : scene.phase;
   const facts = [scene.phase !== "finished" && scene.progress, scene.remaining, scene.stop_reason, scene.model, scene.private && "private"];
   facts.push(scene.is_stored ? "the node is stopped" : `up ${duration(scene.uptime_s)}`);
   find("#facts").textContent = facts.filter(Boolean).join(" · ");
-  // A run can finish before this node has taken all of its steps.
+  // A run can finish before its last step.
   const done = scene.phase === "finished" ? 1 : total ? Math.min(1, step / total) : 0;
   find("#progress").hidden = scene.unit === "step"; // A user's own loop has no known length.
   find("#progress div").style.transform = `scaleX(${done})`;
