@@ -56,13 +56,13 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
         file, _ = plan_spec(common, home, request, config)
     if similar:
         common.warn(
-            f"new run  the options differ from those of {similar}, so this run starts at step 0\n"
-            f"         to return to that one, stop, and: gossamer run --run {shell.quote(similar)}"
+            f"new run   the options differ from those of {similar}, so this run starts at step 0\n"
+            f"          to return to that one, stop and run: gossamer run --run {shell.quote(similar)}"
         )
     elif earlier := saved_specs.run_without_data(home, request):
         common.warn(
-            f"new run  this data is not recognized as that of {earlier}, so this run starts at step 0\n"
-            f"         to go on with that one, stop, and: gossamer run --run {shell.quote(earlier)}"
+            f"new run   this data is not recognized as that of {earlier}, so this run starts at step 0\n"
+            f"          to go on with that one, stop and run: gossamer run --run {shell.quote(earlier)}"
             f" --data {shell.quote(str(request.data))}"
         )
     return file
