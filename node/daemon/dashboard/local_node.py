@@ -41,7 +41,8 @@ def actions_offered(status: NodeStatus) -> list[str]:
         return ["invite"]
     if status.pause is not None and status.pause.stage != "resuming":
         return ["resume", "invite"]
-    has_trainer = not (status.doing or status.is_custom or status.records)
+    lacks_adapters = status.records is not None and status.records.per_step is None
+    has_trainer = not (status.doing or status.is_custom or lacks_adapters)
     can_pause = has_trainer and status.phase not in ("rendezvous", "stopping", "finished")
     return ["pause", "pause-for-an-hour", "invite"] if can_pause else ["invite"]
 

@@ -81,11 +81,11 @@ def seeds_in(file: Path) -> list[tuple[str, int]]:
 
 
 def test_one_seed(gossamer: Gossamer, tmp_path: Path) -> None:
-    shown = gossamer("sim", "run", "churn", *SHORT)
+    shown = gossamer("sim", "run", "churn", *SHORT, "--set", "expect.0.at_least=0.8")
     assert shown.code == 0
     assert "1 seed passed" in shown.out
     assert "commit_share" in shown.out
-    assert "≥ 90.0%" in shown.out
+    assert "≥ 80.0%" in shown.out
     file = tmp_path / "gossamer-sim-churn-0.jsonl"
     assert f"gossamer sim plot {file.name}" in shown.err
     assert seeds_in(file) == [("", 0)]

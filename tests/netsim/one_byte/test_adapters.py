@@ -15,6 +15,7 @@ from gossamer.netsim.world.trainer import SimLauncher, SimLink
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.daemon.dashboard.local_node import actions_offered
 from gossamer.node.hours import Hours
 from gossamer.node.model.service import facts_of
 from gossamer.training.one_byte.coordinates import values_of
@@ -157,6 +158,7 @@ async def test_nobody_waits_for_a_paused_member_which_stays_up_to_date(tiny, aut
         first, second = await sim.start_all()
         async with supervised(tiny, second):
             await trio.sleep(12)
+            assert "pause" in actions_offered(status_of(second))
             second.pause.request(None)
             with trio.fail_after(60):
                 await first.mode.wait_finished()
