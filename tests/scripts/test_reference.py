@@ -28,6 +28,7 @@ from tests.compatibility import offered
 
 HIDDEN = {
     "gossamer merge foretell",
+    "gossamer testnet up --prepared",
     "gossamer run --parent",
     "gossamer run --for-program",
     "gossamer join --for-program",
