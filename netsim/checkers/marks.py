@@ -11,7 +11,7 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import restored_height
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
 from gossamer.netsim.checkers.lost_work import has_bad_disk
-from gossamer.netsim.world.marks import MarkRegistry, Steps
+from gossamer.netsim.world.marks import MarkRegistry, Places, Steps
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
@@ -37,6 +37,8 @@ class Marks(BaseChecker):
         """The steps that have been in any global weights."""
         self._saved = registry.taken_by()
         self._in_record: defaultdict[bytes, Steps] = defaultdict(registry.taken_by)
+        self._visible: dict[bytes, Places] = {}
+        """The marks in each record. A branch that is dropped may hold a step in only some shards."""
         self._adopted: defaultdict[int, Steps] = defaultdict(registry.taken_by)
         """The steps in each machine's latest global weights."""
         self._erased: defaultdict[int, Steps] = defaultdict(registry.taken_by)
@@ -100,13 +102,17 @@ class Marks(BaseChecker):
         if not self._adopted[machine.number].any() and record.height > 1:
             self._excused["dropped"] |= self._unmerged(machine) & self._missing(machine, node)
         self._adopted[machine.number] = self._in_record[adoption.record_hash] = steps
+        visible = self._registry.visible_in(adoption.global_weights)
+        self._visible[adoption.record_hash] = visible
         if restored_height(record):
             self._excused["rejected"] |= self._unmerged(machine) | (self._in_record[record.parent] & ~steps)
         for author in self._rejected_in(record):
             self._excused["rejected"] |= self._unmerged(author)
         if record.combines and record.combines.kept != "both":
             dropped = record.parent if record.combines.kept == "other" else record.combines.branch.record
-            self._excused["dropped"] |= self._in_record[dropped] & ~steps
+            self._excused["dropped"] |= self._registry.steps_at(
+                self._visible.get(dropped, visible) & ~visible
+            )
         if node.mode.schedule.is_final(record.point):
             self._excused["late"] |= self._unmerged(machine)
         self._erased[machine.number] = self._missing(machine, node)

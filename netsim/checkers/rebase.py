@@ -236,11 +236,11 @@ class Rebase(BaseChecker):
     def _note_base(self, machine: MachineView, node: WeightsNode) -> None:
         host = node.mode.merge_host
         bases = self._bases[machine.number]
-        committed = node.mode.merger.chain.get(host.head)
+        record = host.held.record  # The chain may already have left its branch.
         pending = host.progress.pending.get(host.head)
         is_noted = any(base.record == host.head and pending in (None, base.pending) for base in bases)
-        if host.state is not None and committed is not None and not is_noted:
-            bases.append(_Base(host.head, host.state, claimed_tokens(committed.record)[host.local], pending))
+        if host.state is not None and record is not None and not is_noted:
+            bases.append(_Base(host.head, host.state, claimed_tokens(record)[host.local], pending))
 
     def _skipped_contribution(
         self, node: WeightsNode, record: MergeRecord, offered: Contribution

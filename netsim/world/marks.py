@@ -26,6 +26,8 @@ MARKED_SHARE = 2 / 3
 
 Steps = NDArray[np.bool_]
 """A set of steps, as a mask over the marks."""
+Places = NDArray[np.bool_]
+"""A mask over the positions of all marks."""
 
 
 class MarkRegistry:
@@ -64,10 +66,16 @@ class MarkRegistry:
         """Return the steps whose marks are in all of their places."""
         if weights is None:
             return self.taken_by()
-        is_visible = weights.numpy()[self.positions] > VISIBLE_SHARE * MARK
-        found = np.ones(len(self.authors), bool)
-        found[self.marks[~is_visible]] = False
-        return found
+        return ~self.steps_at(~self.visible_in(weights))
+
+    def visible_in(self, weights: Tensor) -> Places:
+        visible: Places = weights.numpy()[self.positions] > VISIBLE_SHARE * MARK
+        return visible
+
+    def steps_at(self, places: Places) -> Steps:
+        steps = np.zeros(len(self.authors), bool)
+        steps[self.marks[places]] = True
+        return steps
 
 
 def _positions_in(partitions: Partitions, shard: Sequence[int], count: int) -> NDArray[np.int64]:
