@@ -67,8 +67,9 @@ def differ_only_in_description(one: Pretrained, other: Pretrained) -> bool:
     if not (trained_context(one) or trained_context(other)):
         return False
     ignored = dict.fromkeys(_DERIVED_KEYS)
-    have_one_shape = json.loads(one.config) | ignored == json.loads(other.config) | ignored
-    return have_one_shape and one.open_tokenizer().get_vocab() == other.open_tokenizer().get_vocab()
+    if json.loads(one.config) | ignored != json.loads(other.config) | ignored:
+        return False
+    return bool(one.open_tokenizer().get_vocab() == other.open_tokenizer().get_vocab())
 
 
 def _special_ids(model: Pretrained) -> dict[str, int | None]:
