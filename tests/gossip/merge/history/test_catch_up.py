@@ -256,8 +256,8 @@ async def test_a_member_that_merged_alone_for_longer_returns_to_the_final_merge(
             2,
             2 if favors_final_merge else 12,
         ]
-        # No acceptor misses the contribution of a stranded member.
-        assert (peer_named(3) in world[0].merger._sitting_out()) is not favors_final_merge
+        # A lapse keeps acceptors from missing the contribution of a stranded member.
+        assert (peer_named(3) in world[0].merger.non_voters.lapses) is not favors_final_merge
 
 
 def forged_record(by: Member, height: int, participants: int = 10**6) -> CommittedRecord:
