@@ -7,7 +7,7 @@ import math
 import trio
 
 from gossamer.gossip.membership.members import SUSPECT_S_MAX, heartbeat_interval_s
-from gossamer.gossip.merge.messages import CommittedRecord
+from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import quorum, record_hash
 from gossamer.netsim.checkers.base import (
     BaseChecker,
@@ -216,7 +216,8 @@ class FinalAgreement(BaseChecker):
     """L1: in the liveness phase, the core converges to one head and one set of global weights, and stays converged.
 
     Members adopt a merge at different times, so brief disagreement is normal. It must end within 3 merges,
-    not counting combinations. At the end of the phase, the core must have agreed within the last ``TAKEN_OVER_S``.
+    not counting combinations, or merges from before the phase. At its end, the core must have agreed within the last
+    ``TAKEN_OVER_S``.
     """
 
     name = "agreement-at-the-end"
@@ -229,21 +230,29 @@ class FinalAgreement(BaseChecker):
         self._greatest = 0
         """The greatest height that a member of the core has had."""
         self._combinations: set[bytes] = set()
+        self._earlier: set[bytes] = set()
+        """The records that were committed before the phase."""
 
     def attach(self, machine: MachineView, node: WeightsNode) -> None:
         def added(_: None, committed: CommittedRecord) -> None:
-            if (
-                committed.record.combines
-                and machine.number in self.world.core
-                and (name := record_hash(committed.record)) not in self._combinations
-            ):
-                self._combinations.add(name)
-                # A combination continues the height of the longer branch, which the core may not have been on.
-                if self._height is not None:
-                    self._height += max(1, committed.record.height - self._greatest)
-                self._greatest = max(self._greatest, committed.record.height)
+            if not self.world.core:
+                self._earlier.add(record_hash(committed.record))
+            elif machine.number in self.world.core:
+                self._follow(committed.record)
 
         self.hook(node.mode.merger.chain.add).after(added)
+
+    def _follow(self, record: MergeRecord) -> None:
+        """Skip the heights that a member of the core gains without a new merge."""
+        name = record_hash(record)
+        if record.combines and name not in self._combinations:
+            self._combinations.add(name)
+            # A combination continues the height of the longer branch, which the core may not have been on.
+            if self._height is not None:
+                self._height += max(1, record.height - self._greatest)
+            self._greatest = max(self._greatest, record.height)
+        elif name in self._earlier and self._height is not None:
+            self._height = max(self._height, record.height)
 
     def check(self, now_s: float) -> None:
         core = self._core()

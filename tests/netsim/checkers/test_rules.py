@@ -200,6 +200,36 @@ def test_core_must_stay_converged_until_the_end(
     assert what is None or what in failures[0][1]
 
 
+class StubChain:
+    def add(self, committed: CommittedRecord) -> None:
+        pass
+
+
+@pytest.mark.parametrize("is_earlier", [True, False])
+def test_the_core_may_catch_up_with_merges_from_before_the_phase(
+    is_earlier: bool, failures: list[FAILURE]
+) -> None:
+    world: Any = world_of(3)
+    world.spec = SPEC
+    world.core = ()
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
+    modes = [StubMode() for _ in world.machines]
+    for machine, mode in zip(world.machines, modes, strict=True):
+        mode.merger.chain = StubChain()
+        machine.weights_node = SimpleNamespace(mode=mode)
+        checker.attach(machine, machine.weights_node)
+    committed = record_of(voters=range(3), parent=bytes(32), height=9)
+    if is_earlier:
+        modes[2].merger.chain.add(committed)
+    world.core = (0, 1)
+    checker.sample(0)
+    modes[0].merger.chain.add(committed)
+    modes[0].merger.head = b"ahead"
+    modes[0].merger.head_height = 9
+    checker.sample(1)
+    assert bool(failures) is not is_earlier
+
+
 # --- agreement ----------------------------------------------------------------------------------------------------
 
 
