@@ -16,7 +16,7 @@ from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailur
 from gossamer.netsim.checkers.contributions import ContributionLog, ObservedContribution, partitions_of
 from gossamer.netsim.checkers.record_graph import claimed_tokens
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.weights.merging.adoption import AdoptionPlan
+from gossamer.node.weights.merging.adoption import AdoptionPlan, adds_older_branch
 from gossamer.node.weights.merging.values import PendingContribution
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.codecs.closing import codec_for
@@ -121,6 +121,8 @@ class Rebase(BaseChecker):
             own_tokens = claimed_tokens(record)[machine.identity.peer]
             unseen = None
             skips_merges = record.parent != host.head or bool(record.combines)
+            if host.held.record and adds_older_branch(host.held.record, record):
+                skips_merges = False
             if skips_merges and pending is None and own_tokens > tokens_before and host.head in offered:
                 skipped = max(offered[host.head], key=lambda each: each.weight == own_tokens - tokens_before)
                 unseen = self._skipped_contribution(node, record, skipped)

@@ -14,7 +14,7 @@ from dataclasses import dataclass
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
-from gossamer.gossip.merge.rules.record import restored_height
+from gossamer.gossip.merge.rules.record import record_hash, restored_height
 from gossamer.gossip.merge.rules.work import keeps, lead, work_of
 from gossamer.node.status import DiscardReason
 from gossamer.node.trainer.buffer_state import Change
@@ -77,7 +77,19 @@ def carry_over(state: ModelOuterState, before: ModelOuterState, moved: Sequence[
 
 
 def merged_tokens(before: MergeRecord, after: MergeRecord, local: str) -> int:
+    """Return the tokens that this node has contributed between ``before`` and ``after``."""
+    if adds_older_branch(before, after):
+        return 0  # It may bring back this node's steps from a branch that strangers had refused.
     return work_of(after.work or (), local).tokens - work_of(before.work or (), local).tokens
+
+
+def adds_older_branch(before: MergeRecord, after: MergeRecord) -> bool:
+    """Return whether ``after`` combines ``before`` itself with a branch that forked earlier."""
+    if not after.combines:
+        return False
+    head = record_hash(before)
+    branch = after.combines.branch
+    return branch.record == head or (after.parent == head and lead(before.work or (), branch.work) > 0)
 
 
 @dataclass(frozen=True, slots=True)

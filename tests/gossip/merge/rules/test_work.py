@@ -145,3 +145,17 @@ def test_dropping_a_members_branch_is_not_a_merge_of_its_contribution():
     before = combination(branch(BO, 30), branch(CY, 1))
     dropping = combination(branch(ADA, 100), MergeRound.after(before), "own")
     assert not has_contributed(before, dropping, BO)
+
+
+@pytest.mark.parametrize("is_proposer", [True, False])
+def test_the_return_of_a_refused_branch_is_not_a_merge_of_a_contribution(is_proposer):
+    before = combination(branch(ADA, 100), branch(CY, 1))
+    sides = [MergeRound.after(before), branch(BO, 30)]
+    reviving = combination(*(sides if is_proposer else reversed(sides)))
+    assert not has_contributed(before, reviving, BO)
+
+
+def test_a_branch_that_continues_the_head_may_have_a_contribution():
+    before = combination(branch(ADA, 100), branch(CY, 1))
+    later = replace(branch(BO, 0), work=tuple(with_tokens(before.work, {BO: 30})))
+    assert has_contributed(before, combination(MergeRound.after(before), later), BO)
