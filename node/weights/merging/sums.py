@@ -21,6 +21,7 @@ from gossamer.node.weights.merging.values import (
 )
 from gossamer.p2p.transport import PeerId
 from gossamer.training.outer.mixing import WARMING_UP_TOKENS_SHARE
+from gossamer.training.spec.models import GptSpec
 
 
 class PartitionSums:
@@ -56,7 +57,7 @@ class PartitionSums:
         own = self._reference_weights(parent, partition)
         warming_up = self._is_warming_up()
         # Any tensor of a user's model may be near zero here and not elsewhere, such as a gate or a single bias.
-        is_no_reference = self._may_lag_anyone() or self._trainer.spec.is_custom
+        is_no_reference = self._may_lag_anyone() or self._trainer.spec.is_custom or self._grows_quickly()
         far_ahead = frozenset(
             peer for peer, _, _ in inputs if is_no_reference or (warming_up and self._is_far_ahead(peer))
         )
@@ -127,6 +128,16 @@ class PartitionSums:
         recipe = self._values.recipe
         point = self._global.record.point if self._global.record else 0
         return recipe.adaptive and point < WARMING_UP_TOKENS_SHARE * recipe.points
+
+    def _grows_quickly(self) -> bool:
+        """Return whether random weights are in their warm-up, when a few more steps multiply a tensor's variance.
+
+        Only a robust run can rely on its comparison of the updates instead.
+        """
+        spec = self._values.recipe.spec
+        is_new_model = spec.is_from_scratch or isinstance(spec.model, GptSpec)
+        is_rising = self._trainer.step < spec.optimizer.warmup_steps
+        return is_new_model and is_rising and self._values.shape.rules.robust
 
     def _may_lag_anyone(self) -> bool:
         """Return whether any member's weights may be far ahead of this node's, whatever their step counts say.

@@ -7,7 +7,7 @@ import errno
 import weakref
 from collections.abc import Callable
 from types import SimpleNamespace
-from unittest.mock import Mock
+from unittest.mock import AsyncMock, Mock
 
 import msgspec
 import pytest
@@ -216,6 +216,23 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
     for partition in range(2):
         await node.host.sums.check_result(GENESIS, partition, None)
     assert references == [[*range(100)], [*range(100, VALUES)]]
+
+
+@pytest.mark.parametrize(
+    ("is_robust", "warmup_steps", "is_spared"), [(True, 60, True), (True, 40, False), (False, 60, False)]
+)
+async def test_a_new_models_weights_are_no_reference_during_its_warm_up(is_robust, warmup_steps, is_spared):
+    node = Node(1.0)
+    spec = node.values.recipe.spec
+    spec = replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
+    node.values.recipe = dataclasses.replace(node.values.recipe, spec=spec)
+    rules = dataclasses.replace(node.values.shape.rules, robust=is_robust)
+    node.values.shape = dataclasses.replace(node.values.shape, rules=rules)
+    blob = await node.store.put(FP32.encode(filled(20.0)))
+    node.values.sum = AsyncMock(return_value=SimpleNamespace(blob=blob, update=blob))
+    await node.host.sums.sum_partition(GENESIS, 0, [(OTHER, blob, 100)])
+    inputs = node.values.sum.call_args.args[1]
+    assert (OTHER in inputs.far_ahead) is is_spared
 
 
 async def test_late_contribution_leaves_nothing_pinned(autojump_clock):
