@@ -127,6 +127,7 @@ class SimTrainer(BuiltinHandle):
         self.learner, self.reader, self.costs = learner, learner.reader, costs
         self.step, self.idle_steps, self.tokens = learner.step, learner.idle_steps, learner.tokens
         self.runs_ahead = runs_ahead
+        self._is_suspended = False
         self.process = SimLink(learner, lambda: self.is_paused)
         if paused:
             self.is_released, self.reader = True, None
@@ -146,10 +147,13 @@ class SimTrainer(BuiltinHandle):
         if self.runs_ahead:
             self._limit = self.step + steps_max
         process = self.process
+        self._is_suspended = False
         batches = self.spec.train.accumulate or 1
         cost_s = steps * self.costs.step_s / batches
         for _ in range(batches - 1):  # Like a real trainer, it serves commands between the batches of a step.
             await self._compute.run(process.end_step, worker="train", cost_s=cost_s)
+            if self._is_suspended:
+                return NO_STEPS
         return await self._compute.run(
             partial(self._take_slice, process, steps), worker="train", cost_s=cost_s
         )
@@ -165,7 +169,9 @@ class SimTrainer(BuiltinHandle):
         return report
 
     async def pause(self) -> None:
+        """A step of several batches stops after the running one."""
         self._limit = 0
+        self._is_suspended = True
         self.process.end_step()
 
     async def wait_up_to_date(self, timeout_s: float) -> None:
