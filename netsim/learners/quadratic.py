@@ -366,7 +366,7 @@ def _bad_checkpoint(reason: str) -> CheckpointError:
 def quadratic_marks(count: int, spec: RunSpec, dimension: int, scale: Scale = UNSCALED) -> MarkRegistry:
     """Place ``count`` marks in the partitions of a quadratic. Raises GossamerError if they do not fit."""
     layout = quadratic_layout(dimension, spec.exchange.fragments)
-    return MarkRegistry(count, merge_partitions(layout, spec, scale))
+    return MarkRegistry(count, merge_partitions(layout, spec, scale), sends_signs=spec.sends_signs)
 
 
 class MarkingQuadratic(Quadratic):

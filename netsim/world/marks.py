@@ -33,8 +33,9 @@ Places = NDArray[np.bool_]
 class MarkRegistry:
     """Assigns the marks of one world. Machines share no block of a codec, so compression preserves their marks."""
 
-    def __init__(self, count: int, partitions: Partitions) -> None:
+    def __init__(self, count: int, partitions: Partitions, *, sends_signs: bool) -> None:
         """Raises GossamerError if a shard has no room for ``count`` marks."""
+        self._sends_signs = sends_signs
         count = -(-count // BLOCK) * BLOCK
         by_shard = [_positions_in(partitions, shard, count) for shard in partitions.shards]
         self.positions = np.concatenate(by_shard)
@@ -69,7 +70,9 @@ class MarkRegistry:
         return ~self.steps_at(~self.visible_in(weights))
 
     def visible_in(self, weights: Tensor) -> Places:
-        visible: Places = weights.numpy()[self.positions] > VISIBLE_SHARE * MARK
+        """Signs give all values of a block one magnitude, so correcting a small error can turn a mark negative."""
+        marks = weights.numpy()[self.positions]
+        visible: Places = (np.abs(marks) if self._sends_signs else marks) > VISIBLE_SHARE * MARK
         return visible
 
     def steps_at(self, places: Places) -> Steps:
