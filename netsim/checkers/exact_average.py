@@ -76,6 +76,8 @@ class ExactAverage(BaseChecker):
         last_read, sent = np.zeros((2, trainer.layout.total), np.float32)
         unread: set[int] = set()
         """Without a snapshot, each partition is read when it is first offered."""
+        spent: set[int] = set()
+        """The partitions whose inputs that were set aside have been merged. Each round reads them anew."""
 
         def read(*_: object, **__: object) -> None:
             weights = trainer.observe()
@@ -102,12 +104,14 @@ class ExactAverage(BaseChecker):
             if inputs is not None:
                 sent[:] = last_read
                 unread.clear()
+                spent.clear()
 
         self.hook(host.contributions.set_aside).after(set_aside)
 
         def adopted(_: None, adoption: Adoption) -> None:
-            if adoption.contributed:  # What was set aside for these partitions is spent.
-                unread.update(adoption.record.moved)
+            if adoption.contributed:
+                spent.update(adoption.record.moved)
+                unread.update(spent)
 
         self.hook(host.adopted).after(adopted)
         self.hook(trainer.use_weights).after(read)
