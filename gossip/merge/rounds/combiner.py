@@ -18,6 +18,7 @@ from gossamer.gossip.merge.host import BranchHost, ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept, MergeRecord
 from gossamer.gossip.merge.rules.combination import Combined, branch_weights, keeps_finished_model
 from gossamer.gossip.merge.rules.credibility import known_members
+from gossamer.gossip.merge.rules.fork_choice import supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, require
 from gossamer.gossip.merge.transfer.branch_download import download_branch
 from gossamer.gossip.messages import BlobRef
@@ -36,7 +37,7 @@ PAUSE_DOUBLINGS_MAX = 7
 
 
 class Combiner:
-    """``changed`` is notified when a combination is ready to be proposed."""
+    """``changed`` is notified when a combination is ready to be proposed, or a merge has to precede it."""
 
     def __init__(self, context: MergeContext, host: BranchHost, changed: ChangeNotifier) -> None:
         self._swarm = context.swarm
@@ -71,6 +72,18 @@ class Combiner:
         )
 
     @property
+    def is_outrun(self) -> bool:
+        """True if strangers went on merging while this side took over their branch.
+
+        They see no fork, and so never hold back, until this side has merged work of its own.
+        """
+        head = self._chain.head_record
+        if not (self._rules.distrusts_branches and head and head.record.combines):
+            return False
+        own = self._chain.current_round.head
+        return any(supersedes(branch, own, self._rules) for branch, _ in self._rivals.to_combine())
+
+    @property
     def needs_rival_weights(self) -> bool:
         """A branch that has been downloaded is combined even if its members have left meanwhile."""
         return bool(self._rivals.members()) or self._examining.locked() or self.is_ready
@@ -87,6 +100,10 @@ class Combiner:
             while not self._rivals.to_combine():
                 self.problem = ""
                 await self._rivals.found.wait()
+            while self.is_outrun:
+                self._verdicts.clear()  # They compared a model that the merge is about to change.
+                self._changed.notify()
+                await trio.sleep(POLL_S)
             await trio.sleep(SETTLE_S)
             for branch, followers in self._rivals.to_combine():
                 if self._is_due(followers) and await self._offer(branch, followers):

@@ -129,6 +129,8 @@ class ProposerTurns:
             if self._combiner.is_ready:
                 self._rotation.model_bytes = sum(self._shape.weights)
                 self._rotation.want(now_s)
+            elif self._combiner.is_outrun:
+                self._rotation.want(now_s)
             if self._failed_with is not None and self._failed_with != self._attendance.for_proposal(
                 self._interrupted_voters
             ):

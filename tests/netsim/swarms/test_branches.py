@@ -406,12 +406,16 @@ def test_strangers_refuse_a_branch_that_does_slight_harm():
     run(script, [2] * 3, STRANGERS, loss=lambda own, other: 1 - own / 1e3)
 
 
-async def cut_off_the_voters(friends):
-    """Three volunteers without a vote join the two founders, whose router then fails."""
+async def add_volunteers(friends):
     for _ in range(3):
         machine = friends.world.add_machine(costs=Costs(step_s=2))
         await friends.world.switch_on(machine.number, bootstrap=[ADA, BO]).wait()
     await trio.sleep(40)
+
+
+async def cut_off_the_voters(friends):
+    """Three volunteers without a vote join the two founders, whose router then fails."""
+    await add_volunteers(friends)
     await friends.cut(2, 80)
 
 
@@ -422,6 +426,21 @@ def test_voters_combine_the_branch_of_volunteers_that_have_elected_themselves():
         assert min(map(friends.kept, range(5))) > 0.1
         assert len(friends.modes[ADA].merger.chain.current_round.members) == 2
         assert not any(mode.merger.warning for mode in friends.modes)
+
+    run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
+
+
+@pytest.mark.system
+def test_voters_without_merges_of_their_own_catch_volunteers_that_keep_merging(slow_comparisons, monkeypatch):
+    async def script(friends):
+        await add_volunteers(friends)
+        for mode in friends.modes[:2]:
+            monkeypatch.setattr(mode.merger._rotation, "due", lambda *_, **__: False)
+            monkeypatch.setattr(mode.branches, "believes", lambda *_: True)
+        await friends.cut(2, 80)
+        assert friends.modes[CY].merger.head != friends.modes[ADA].merger.head
+        await until(lambda: len({mode.merger.head for mode in friends.modes}) == 1, 900)
+        assert slow_comparisons
 
     run(script, [2, 2], STRANGERS, DEFAULT_LIMITS, loss=lambda own, other: 1.0)
 
