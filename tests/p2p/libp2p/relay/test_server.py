@@ -174,7 +174,8 @@ async def test_circuit_data_and_duration_are_limited() -> None:
         with pytest.raises((trio.BrokenResourceError, PeerUnreachable, ExceptionGroup)):
             await ask_echo(hosts.dialler, hosts.hidden.local.peer, bytes(100_000))
         assert hosts.relay.relay is not None
-        assert hosts.relay.relay.bytes_relayed == 200_000
+        # The handshake of another circuit may already have begun.
+        assert 200_000 <= hosts.relay.relay.bytes_relayed < 210_000
         with trio.fail_after(2):
             while hosts.hidden.local.peer in hosts.dialler.peers():
                 await trio.sleep(0.01)
