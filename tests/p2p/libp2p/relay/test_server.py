@@ -22,6 +22,7 @@ from gossamer.p2p.libp2p.relay.messages import (
     StopMessage,
     receive,
 )
+from gossamer.p2p.libp2p.relay.server import RelayService
 from gossamer.p2p.libp2p.security.foreign_keys import id_bytes
 from gossamer.p2p.transport import ProtocolName
 from tests.p2p.libp2p.relay.relayed_hosts import (
@@ -167,15 +168,23 @@ async def test_reservations_are_renewed_before_they_expire() -> None:
         assert len(hosts.relay.idle_peers()) == 0, "a reservation must not look idle"
 
 
-async def test_circuit_data_and_duration_are_limited() -> None:
+async def test_circuit_data_and_duration_are_limited(monkeypatch) -> None:
+    splice = RelayService._splice
+    totals = []  # Taken as each circuit ends, because the next one may begin at once.
+
+    async def counted(service, *streams):
+        try:
+            await splice(service, *streams)
+        finally:
+            totals.append(service.bytes_relayed)
+
+    monkeypatch.setattr(RelayService, "_splice", counted)
     async with open_relayed_pair(limits=replace(LIMITS, relay_circuit_bytes_max=200_000)) as hosts:
         await hosts.dialler.connect(hosts.circuit)
         assert await ask_echo(hosts.dialler, hosts.hidden.local.peer, bytes(50_000)) == bytes(50_000)
         with pytest.raises((trio.BrokenResourceError, PeerUnreachable, ExceptionGroup)):
             await ask_echo(hosts.dialler, hosts.hidden.local.peer, bytes(100_000))
-        assert hosts.relay.relay is not None
-        # The handshake of another circuit may already have begun.
-        assert 200_000 <= hosts.relay.relay.bytes_relayed < 210_000
+        assert totals[0] == 200_000
         with trio.fail_after(2):
             while hosts.hidden.local.peer in hosts.dialler.peers():
                 await trio.sleep(0.01)
