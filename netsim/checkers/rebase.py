@@ -121,9 +121,9 @@ class Rebase(BaseChecker):
             own_tokens = claimed_tokens(record)[machine.identity.peer]
             unseen = None
             skips_merges = record.parent != host.head or bool(record.combines)
-            if host.held.record and adds_older_branch(host.held.record, record):
-                skips_merges = False
-            if skips_merges and pending is None and own_tokens > tokens_before and host.head in offered:
+            has_only_older_work = host.held.record and adds_older_branch(host.held.record, record)
+            has_new_work = own_tokens > tokens_before and not has_only_older_work
+            if skips_merges and pending is None and has_new_work and host.head in offered:
                 skipped = max(offered[host.head], key=lambda each: each.weight == own_tokens - tokens_before)
                 unseen = self._skipped_contribution(node, record, skipped)
             if rebase:
