@@ -74,6 +74,8 @@ class RecipeRules:
     favors_final_merge: bool = False
     agrees_on_scale: bool = True
     """In a robust run, members judge the scale of a result against its parent, not against their own weights."""
+    tolerates_early_growth: bool = True
+    """In a robust run, owners do not compare a new model's inputs with their own weights during the warm-up."""
     counts_steps_equally: bool = True
     """Slow members neither lose weight nor shorten a fast member's progress."""
     credits_all_steps: bool = True
@@ -119,6 +121,7 @@ _FOURTH = replace(
     reads_published_corpora=False,
     ends_by_merged_work=False,
     decides_forks_by_heads=False,
+    tolerates_early_growth=False,
     credits_all_steps=False,
     has_model_shards=False,
     coordinates_probes=False,

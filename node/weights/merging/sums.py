@@ -135,9 +135,10 @@ class PartitionSums:
         Only a robust run can rely on its comparison of the updates instead.
         """
         spec = self._values.recipe.spec
+        if not (spec.rules.tolerates_early_growth and self._values.shape.rules.robust):
+            return False
         is_new_model = spec.is_from_scratch or isinstance(spec.model, GptSpec)
-        is_rising = self._trainer.step < spec.optimizer.warmup_steps
-        return is_new_model and is_rising and self._values.shape.rules.robust
+        return is_new_model and self._trainer.step < spec.optimizer.warmup_steps
 
     def _may_lag_anyone(self) -> bool:
         """Return whether any member's weights may be far ahead of this node's, whatever their step counts say.

@@ -219,12 +219,15 @@ async def test_non_contributor_checks_results_against_its_live_weights(autojump_
 
 
 @pytest.mark.parametrize(
-    ("is_robust", "warmup_steps", "is_spared"), [(True, 60, True), (True, 40, False), (False, 60, False)]
+    ("recipe", "is_robust", "warmup_steps", "is_spared"),
+    [(5, True, 60, True), (5, True, 40, False), (5, False, 60, False), (4, True, 60, False)],
 )
-async def test_a_new_models_weights_are_no_reference_during_its_warm_up(is_robust, warmup_steps, is_spared):
+async def test_a_new_models_weights_are_no_reference_during_its_warm_up(
+    recipe, is_robust, warmup_steps, is_spared
+):
     node = Node(1.0)
     spec = node.values.recipe.spec
-    spec = replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
+    spec = replace(spec, recipe=recipe, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
     node.values.recipe = dataclasses.replace(node.values.recipe, spec=spec)
     rules = dataclasses.replace(node.values.shape.rules, robust=is_robust)
     node.values.shape = dataclasses.replace(node.values.shape, rules=rules)
