@@ -111,7 +111,7 @@ class ExactAverage(BaseChecker):
         def adopted(_: None, adoption: Adoption) -> None:
             if adoption.contributed:
                 spent.update(adoption.record.moved)
-                unread.update(spent)
+            unread.update(spent)
 
         self.hook(host.adopted).after(adopted)
         self.hook(trainer.use_weights).after(read)

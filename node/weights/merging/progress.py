@@ -242,8 +242,11 @@ class UnmergedProgress:
     def rebased(self, merge: bytes, included: Included | None = None, *, is_rejected: bool = False) -> None:
         """Note that the live weights are based on ``merge``, which has averaged or rejected ``included``."""
         self.based_on = merge
-        if included is None:
-            return
+        if included is not None:
+            self._settle(included, is_rejected=is_rejected)
+        self._spend_set_aside(included.moved if included else ())
+
+    def _settle(self, included: Included, *, is_rejected: bool) -> None:
         pending = included.pending
         for shard in self._shards_in(included.moved):
             tokens = pending.tokens[shard.number]
@@ -254,7 +257,6 @@ class UnmergedProgress:
                 shard.discard("rejected", end - tokens.start)
             shard.settled = max(shard.settled, end)
             shard.is_closed = pending.precision != Precision.USUAL
-        self._spend_set_aside(included.moved)
 
     def _spend_set_aside(self, moved: Collection[int]) -> None:
         if self._set_aside is None:

@@ -172,3 +172,17 @@ def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_
     progress.offer_set_aside(b"2")
     progress.rebased(b"3", Included(progress.pending[b"2"], (1,)))
     assert progress.is_set_aside_spent
+
+
+def test_a_merged_shard_of_a_handover_is_encoded_again_after_a_combination():
+    progress = UnmergedProgress(lambda: 8, based_on=b"0", shards=[(0,), (1,)], settled=[0, 0])
+    pending = progress.contribution()
+    pending.sent.update({0: "first", 1: "second"})
+    progress.set_aside(pending, [])
+    progress.rebased(b"1", Included(pending, (0,)))
+    progress.offer_set_aside(b"1")
+    progress.pending[b"1"].sent[0] = "again"
+    progress.rebased(b"combination")
+    progress.rounds_ended()
+    progress.offer_set_aside(b"combination")
+    assert progress.pending[b"combination"].sent == {1: "second"}
