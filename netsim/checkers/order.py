@@ -77,6 +77,8 @@ class Monotonic(BaseChecker):
         table.on_change(on_change)
         self.hook(table.publish).before(publish)
         self.hook(node.mode.merger.load).after(lambda _: self._check_chain(machine, node))
+        # A run may end and resume between two samples.
+        self.hook(node.mode.schedule.merge_committed).after(lambda *_: self._check_counters(machine, node))
         chain = node.mode.merger.chain
         # The old branch's files are deleted before the head moves, and the power may fail in between.
         self.hook(chain.replace_branch).before(lambda branch: self._note_yield(number, branch))
