@@ -41,6 +41,8 @@ COMMIT_S = 120.0
 TRANSFERS_PER_MERGE = 8
 """At real size, a member uploads up to two updates' bytes for a merge, and may get only a quarter of its link."""
 MERGES_TO_AGREE = 3
+FIRST_AGREEMENT_S = 3 * HEALED_S
+"""Frequent merges can outpace the redialing. The latest recipe has this long to connect, evaluate and combine."""
 LAG_MERGES_MAX = 16
 TAKEN_OVER_S = 30.0
 """Once one member holds a merge, all must hold it within this time."""
@@ -225,6 +227,7 @@ class FinalAgreement(BaseChecker):
     def __init__(self, world: WorldView, report: ReportFailure) -> None:
         super().__init__(world, report)
         self._agreed_s = -math.inf
+        self._began_s = math.inf
         self._height: int | None = None
         """The height at which the core last agreed. Initially, the greatest height at the start of the phase."""
         self._greatest = 0
@@ -261,7 +264,7 @@ class FinalAgreement(BaseChecker):
         height = max(node.mode.merger.head_height for _, node in core)
         self._greatest = max(self._greatest, height)
         if self._height is None:
-            self._height = height
+            self._began_s, self._height = now_s, height
         complete = all(
             self.world.machines[number].weights_node is not None
             for number in self.world.core
@@ -271,8 +274,14 @@ class FinalAgreement(BaseChecker):
         weights = {head_and_weights(node) for _, node in core if not _adopts_between_long_steps(node)}
         if complete and len(heads) == 1 and len(weights) <= 1:
             self._agreed_s, self._height = now_s, height
-        elif height > self._height + MERGES_TO_AGREE:
+        elif height > self._height + MERGES_TO_AGREE and not self._is_reuniting(now_s):
             self.fail(f"the core does not agree after {MERGES_TO_AGREE} merges: {self._views(core)}")
+
+    def _is_reuniting(self, now_s: float) -> bool:
+        has_agreed = self._agreed_s >= self._began_s
+        return (
+            self.world.spec.rules.is_latest and not has_agreed and now_s < self._began_s + FIRST_AGREEMENT_S
+        )
 
     def finished(self, now_s: float) -> None:
         self.check(now_s)

@@ -10,6 +10,7 @@ import torch
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
+from msgspec.structs import replace
 
 from gossamer.common.limits import Limits
 from gossamer.common.size_policy import UNSCALED
@@ -26,6 +27,7 @@ from gossamer.netsim.checkers.order import Agreement
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.training.outer.averaging import weighted_average
+from gossamer.training.spec.recipe_rules import LATEST
 from tests.gossip.merge.world import CheapSigner, peer_named
 from tests.netsim.checked_world import SPEC
 
@@ -198,6 +200,22 @@ def test_core_must_stay_converged_until_the_end(
     checker.finished(100)
     assert bool(failures) == bool(what)
     assert what is None or what in failures[0][1]
+
+
+@pytest.mark.parametrize(("recipe", "fails_at_s"), [(4, 20), (LATEST, 90)])
+def test_frequent_merges_leave_time_to_repair_a_fork_from_before_the_phase(recipe, fails_at_s, failures):
+    world = world_of(2)
+    world.spec = replace(SPEC, recipe=recipe)
+    world.core = (0, 1)
+    for machine in world.machines:
+        machine.weights_node = SimpleNamespace(mode=StubMode())
+    checker = FinalAgreement(world, lambda *failure: failures.append(failure))
+    merger = world.machines[0].weights_node.mode.merger
+    for now_s in range(fails_at_s + 1):
+        assert not failures
+        merger.head, merger.head_height = b"apart", now_s // 5
+        checker.sample(now_s)
+    assert failures
 
 
 class StubChain:
