@@ -241,8 +241,10 @@ class Rebase(BaseChecker):
         record = host.held.record  # The chain may already have left its branch.
         pending = host.progress.pending.get(host.head)
         is_noted = any(base.record == host.head and pending in (None, base.pending) for base in bases)
-        if host.state is not None and record is not None and not is_noted:
-            bases.append(_Base(host.head, host.state, claimed_tokens(record)[host.local], pending))
+        is_loaded = record is not None or host.progress.based_on == host.genesis
+        if host.state is not None and is_loaded and not is_noted:
+            tokens = claimed_tokens(record)[host.local] if record else 0
+            bases.append(_Base(host.head, host.state, tokens, pending))
 
     def _skipped_contribution(
         self, node: WeightsNode, record: MergeRecord, offered: Contribution

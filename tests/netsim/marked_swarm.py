@@ -44,9 +44,17 @@ def as_large_model(trained, scale):
 
 
 def simulate_marked(
-    script, keys="", *, recipe=LATEST, step_s=(1.0, 1.0, 1.0), every_steps=8, dimension=16384, is_large=False
+    script,
+    keys="",
+    *,
+    recipe=LATEST,
+    step_s=(1.0, 1.0, 1.0),
+    every_steps=8,
+    dimension=16384,
+    is_large=False,
+    prepare=lambda world: None,
 ):
-    """Run ``script(swarm)`` after the first merge. ``keys`` are further lines of the spec."""
+    """Run ``script(swarm)`` after the first merge, and ``prepare(world)`` before it. ``keys`` extend the spec."""
     spec = parse_run_spec(
         f'name = "unmerged"\nrecipe = {recipe}\nexchange.every_steps = {every_steps}\nouter.momentum = 0.0\n{keys}'
     )
@@ -71,6 +79,7 @@ def simulate_marked(
                     machine.runs_ahead = True
                     machine.size_policy = as_large_model
             await world.start_all()
+            prepare(world)
             await world.machines[0].node.mode.merges.wait_reported(1)
             with trio.fail_after(600):
                 await script(MarkedSwarm(world, registry))
@@ -78,4 +87,4 @@ def simulate_marked(
 
     with deterministic_run(0):
         trio.run(main, clock=SimClock())
-    assert failures == []
+    assert not failures, failures

@@ -34,7 +34,7 @@ from gossamer.gossip.merge.rounds.attendance import Attendance
 from gossamer.gossip.merge.rounds.combiner import Combiner
 from gossamer.gossip.merge.rounds.member import MergeMember
 from gossamer.gossip.merge.rounds.outer_step import OuterStep
-from gossamer.gossip.merge.rules.record import input_bytes
+from gossamer.gossip.merge.rules.record import MergeRound, input_bytes, may_begin_fork
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.p2p.transport import PeerDown, PeerId
 
@@ -221,13 +221,10 @@ class ProposerTurns:
         self._rotation.reconsider(round_, lambda point: self._merger.is_near(point, self._local))
         ballot = self._rotation.next_ballot(self._member.promised)
         alive, absent = self._attendance.for_proposal(self._interrupted_voters)
-        point = self._rotation.point(round_)
-        if combined or (self._shape.rules.is_last_point(point) and not self._step.can_close()):
-            point = round_.point  # The next round then takes new snapshots.
         proposal = Proposal(
             round_=round_,
             ballot=ballot,
-            point=point,
+            point=round_.point if combined else self._point_to_propose(round_, absent),
             liveness=Liveness(
                 alive,
                 absent,
@@ -257,6 +254,16 @@ class ProposerTurns:
             ):  # A commit may arrive as the attempt ends.
                 self._failed_with = alive, absent
                 self._note_failure(proposal, ballot, outcome)
+
+    def _point_to_propose(self, round_: MergeRound, absent: frozenset[PeerId]) -> int:
+        """A merge that stays at the parent's point covers the whole model."""
+        point = self._rotation.point(round_)
+        if self._shape.rules.is_last_point(point):
+            return point if self._step.can_close() else round_.point  # The next round takes new snapshots.
+        # The absent voters may have merged all shards of this side's contributions. If this branch began with only one
+        # shard, it would count fewer tokens for a while, and so be mistaken for a part of theirs.
+        is_fork = self._shape.rules.agreed_rotation > 1 and may_begin_fork(round_, absent)
+        return round_.point if is_fork else point
 
     def _note_failure(self, proposal: Proposal, ballot: Ballot, outcome: AttemptFailed) -> None:
         self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())

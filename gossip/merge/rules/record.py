@@ -238,6 +238,12 @@ def next_roster(
     ]
 
 
+def may_begin_fork(round_: MergeRound, absent: Collection[str]) -> bool:
+    """Return whether the ``absent`` voters may decide ``round_`` elsewhere, and no earlier record has left them out."""
+    is_minority = len(round_.voters(absent)) < quorum(round_.members)
+    return is_minority and not set(absent).issubset(round_.left_out)
+
+
 def next_left_out(record: MergeRecord, round_: MergeRound, rules: MergeRules) -> list[str] | UnsetType:
     """Return the ``left_out`` of ``record``: the members that may be on a branch with a better claim to the run.
 

@@ -105,6 +105,9 @@ class LiveWeights:
         if self.progress.has_detached_contribution and not self._planner().is_next(record):
             return None  # The merged contribution may be this process's.
         self.progress.drop_set_aside()  # It repeats the steps of the earlier contribution.
+        held = self._global
+        if held.state is not None and record.parent == held.genesis == held.head == self.progress.based_on:
+            return self.resumption.plan_first(held.state, record, state)
         return self.resumption.plan(record, state)
 
     def _planner(self) -> AdoptionPlanner:

@@ -113,6 +113,17 @@ class Resumption:
             return None
         if (own := self._own_merges(origin, record)) is None:
             return None
+        return self._plan_from(origin.state, own, record, state)
+
+    def plan_first(
+        self, initial: ModelOuterState, record: MergeRecord, state: ModelOuterState
+    ) -> AdoptionPlan | None:
+        """Like ``plan``, for the run's first merge and a checkpoint that is based on the ``initial`` weights."""
+        return self._plan_from(initial, self._own_merges_in(record), record, state) if record.work else None
+
+    def _plan_from(
+        self, before: ModelOuterState, own: Sequence[OwnMerge], record: MergeRecord, state: ModelOuterState
+    ) -> AdoptionPlan | None:
         merged = {partition for moved, _ in own for partition in moved}
         sent = self._settle_inherited(own)
         unknown = merged.difference(sent)
@@ -124,7 +135,7 @@ class Resumption:
         if len(unknown) == len(record.results):
             return None
         pending = PendingContribution(weights, (), is_final=False, precision=Precision.USUAL, sent=sent)
-        base = self._values.included_part(Included(pending, sorted(merged)), record, origin.state)
+        base = self._values.included_part(Included(pending, sorted(merged)), record, before)
         return AdoptionPlan(state, range(len(record.results)), base, unknown=unknown)
 
     def _settle_inherited(self, own: Sequence[OwnMerge]) -> dict[int, EncodedValues]:
@@ -143,13 +154,16 @@ class Resumption:
         own: list[OwnMerge] = []
         record = last
         while not record.combines:
-            own += [(each.moved, each.weight) for each in record.contributors if each.peer == self._local]
+            own += self._own_merges_in(record)
             if record.parent == record_hash(origin.record):
                 return own[::-1]
             if (parent := origin.find(record.parent)) is None:
                 break
             record = parent.record
         return self._merges_of(merged_tokens(origin.record, last, self._local))
+
+    def _own_merges_in(self, record: MergeRecord) -> list[OwnMerge]:
+        return [(each.moved, each.weight) for each in record.contributors if each.peer == self._local]
 
     def _merges_of(self, tokens: int) -> list[OwnMerge] | None:
         """Infer the contributions from their total weight, where their records are gone."""

@@ -166,6 +166,55 @@ def test_steps_survive_a_restart_during_the_download_of_a_combination():
     simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")
 
 
+def test_steps_survive_a_fork_in_the_round_in_which_the_others_merged_all_shards():
+    async def script(swarm):
+        world = swarm.world
+        apart = swarm.node(2).mode
+        world.fault_free_since_s = None
+
+        async def miss_the_record(prepare, round_, request, objections):
+            if request.ballot.proposer == world.machines[2].peer:
+                return await prepare(round_, request, objections)
+            world.network.split(lambda peer: peer == world.machines[2].peer)
+            raise OSError("cut off")
+
+        override(apart.merger.step.prepare, miss_the_record)
+        await trio.sleep(5)
+        await swarm.node(0).mode.merge_now(60)
+        record = swarm.node(0).mode.merger.head_record.record
+        assert len(record.contributors) == 3
+        assert len(record.moved) == len(record.results)
+        await apart.merges.wait_reported(2)
+        override(apart.merger.due, lambda *_, **__: None)
+        await trio.sleep(4)
+        world.network.heal()
+        await until(lambda: apart.merge_host.head == swarm.node(0).mode.merger.head, 120)
+        assert not apart.merge_host.progress.discarded
+
+    simulate_marked(script, f"{FOUR_SHARDS}\nmerge = {{ period_s = 5, wait_s_max = 5 }}")
+
+
+def test_steps_after_a_restart_survive_the_first_merge_of_the_run():
+    async def script(swarm):
+        world = swarm.world
+        mode = swarm.node(1).mode
+        assert mode.merger.head_record is None
+        await mode.checkpointer.take()
+        world.kill(1)
+        with world.asleep(0):
+            mode = (await world.start(1)).mode
+            await trio.sleep(6)
+        await mode.merges.wait_reported(1)
+        assert not mode.merge_host.progress.discarded
+        running_at_kill = 1
+        assert swarm.steps_in(trainer_of(swarm.node(1)).observe(), 1) >= swarm.taken(1) - running_at_kill
+
+    def miss_commits(world):
+        override(world.machines[1].node.mode.merger.chain.add_branch, lambda *_: trio.sleep_forever())
+
+    simulate_marked(script, step_s=(1.0, 1.0), prepare=miss_commits)
+
+
 def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribution(simulate):
     async def script(world, missing):
         mode = world.machines[0].node.mode
