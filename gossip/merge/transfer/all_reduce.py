@@ -81,6 +81,8 @@ class AllReduce:
         self._prefetch_scope = trio.CancelScope()
         self._result_locks: WeakValueDictionary[BlobRef, trio.Lock] = WeakValueDictionary()
         """One lock per result being fetched, so that it is not fetched twice."""
+        self._record_locks: WeakValueDictionary[tuple[BlobRef, ...], trio.Lock] = WeakValueDictionary()
+        """A vote and an adoption may need the same results. The later one waits without a task per partition."""
 
     def clear_sums(self) -> None:
         self._sums.clear()
@@ -143,7 +145,9 @@ class AllReduce:
             sources = [*owners_of.get(partition, []), *holders]
             await self._obtain(record, partition, sources, timeout_s, may_lack_updates=may_lack_updates)
 
-        for error in (await run_transfers(self._partitions_to_obtain(record), obtain_one)).values():
+        async with self._record_locks.setdefault(tuple(record.results), trio.Lock()):
+            errors = await run_transfers(self._partitions_to_obtain(record), obtain_one)
+        for error in errors.values():
             raise error
 
     def blobs_to_fetch(self, record: MergeRecord) -> list[BlobRef]:
