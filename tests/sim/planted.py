@@ -249,8 +249,12 @@ def quorum_of_half() -> Iterator[None]:
 def promise_ignored() -> contextlib.AbstractContextManager[object]:
     """An acceptor promises every ballot, even one below its current promise."""
 
-    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
-        return AcceptorState(parent=state.parent, promised=ballot, accepted=state.accepted), state.accepted
+    def promise(
+        state: AcceptorState, ballot: Ballot, point: int
+    ) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
+        return AcceptorState(
+            parent=state.parent, promised=ballot, accepted=state.accepted, point=point
+        ), state.accepted
 
     return patch.object(merge_member, "promise", promise)
 
@@ -258,10 +262,12 @@ def promise_ignored() -> contextlib.AbstractContextManager[object]:
 def acceptance_forgotten() -> contextlib.AbstractContextManager[object]:
     """An acceptor that promises a new ballot forgets the merge record that it accepted earlier."""
 
-    def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
+    def promise(
+        state: AcceptorState, ballot: Ballot, point: int
+    ) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
         if state.promised is not None and ballot < state.promised:
             return state, Nack(ballot=state.promised)
-        return AcceptorState(parent=state.parent, promised=ballot), None
+        return AcceptorState(parent=state.parent, promised=ballot, point=point), None
 
     return patch.object(merge_member, "promise", promise)
 

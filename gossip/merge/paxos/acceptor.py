@@ -9,6 +9,9 @@ Each function returns a new state and a reply. The state must be on disk *before
 
 from __future__ import annotations
 
+from msgspec import UNSET, UnsetType
+from msgspec.structs import replace
+
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge.messages import AcceptedRecord, Ballot, Nack
 from gossamer.gossip.messages import GossipMessage, Hash
@@ -17,15 +20,28 @@ ATTEMPT_JUMP_MAX = 1 << 20
 """How far a ballot may be ahead of the last promised one. This stops a peer from exhausting the attempt numbers."""
 
 
-class AcceptorState(GossipMessage, frozen=True):
+class AcceptorState(GossipMessage, frozen=True, kw_only=True):
     """The acceptor's durable state for the round after ``parent``. Every round starts with no promise."""
 
     parent: Hash
     promised: Ballot | None = None
     accepted: AcceptedRecord | None = None
+    point: int | UnsetType = UNSET
+    """The furthest merge point of the promised calls. Versions before 0.5 did not store it."""
+
+    @property
+    def agreed_point(self) -> int:
+        """The furthest point for which this acceptor has promised or accepted.
+
+        The run's progress falls when fast members leave. A record for such a point may be binding by then, so refusing
+        it would block the round until the others get that far.
+        """
+        return max(self.point or 0, self.accepted.record.point if self.accepted else 0)
 
 
-def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
+def promise(
+    state: AcceptorState, ballot: Ballot, point: int = 0
+) -> tuple[AcceptorState, AcceptedRecord | Nack | None]:
     """Promise ``ballot`` and reply with the record accepted so far, or nack it if a higher ballot is promised.
 
     The same ballot may be promised again, because a proposer repeats its call. Raises CallRefused.
@@ -33,7 +49,7 @@ def promise(state: AcceptorState, ballot: Ballot) -> tuple[AcceptorState, Accept
     if state.promised is not None and ballot < state.promised:
         return state, Nack(ballot=state.promised)
     check_attempt(state, ballot)
-    return AcceptorState(parent=state.parent, promised=ballot, accepted=state.accepted), state.accepted
+    return replace(state, promised=ballot, point=max(point, state.agreed_point)), state.accepted
 
 
 def check_attempt(state: AcceptorState, ballot: Ballot) -> None:
@@ -53,4 +69,4 @@ def accept(state: AcceptorState, proposal: AcceptedRecord) -> tuple[AcceptorStat
     accepted = state.accepted
     if accepted is not None and accepted.ballot == proposal.ballot and accepted.record != proposal.record:
         raise CallRefused("equivocation", "a second record under one ballot")
-    return AcceptorState(parent=state.parent, promised=proposal.ballot, accepted=proposal), None
+    return replace(state, promised=proposal.ballot, accepted=proposal), None

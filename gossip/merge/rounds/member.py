@@ -117,8 +117,6 @@ class MergeMember:
         """
         self._called_after = b""
         """The parent of the last round in which this node has contributed, or has declined to."""
-        self._agreed = b"", 0
-        """The parent of the last round in which this node has promised, and the furthest point of those calls."""
         self.problem = ""
         """User-facing reason why this node cannot vote or contribute. Cleared when the chain is extended."""
 
@@ -239,13 +237,12 @@ class MergeMember:
         self._check_point(round_, request.point, peer)
         self._check_absent(request.absent)
         async with self._acceptor_lock:
-            state, reply = promise(self._acceptor(round_), request.ballot)
+            state, reply = promise(self._acceptor(round_), request.ballot, request.point)
             await self.write(round_, state)
         self._merger.heard(request.ballot)
         if isinstance(reply, Nack):
             return reply
         self._called_after = round_.parent
-        self._agreed = round_.parent, max(request.point, self._agreed_point(round_))
         self._timeouts.is_final = self._shape.rules.is_last_point(request.point)
         try:
             return MergeOffer(contribution=await self._step.contribute(round_, request.point), accepted=reply)
@@ -329,7 +326,7 @@ class MergeMember:
             return Nack(ballot=promised)
         check_attempt(self._acceptor(round_), request.ballot)
         self._check_turn(request.ballot)
-        if record.point > self._agreed_point(round_) and not record.combines:
+        if record.point > self._acceptor(round_).agreed_point and not record.combines:
             self._check_point(round_, record.point, peer)
         self._check_keeping_up()
         self._check_record(record, round_)
@@ -407,16 +404,6 @@ class MergeMember:
         """Raise CallRefused if only the proposer is near ``point``. It could otherwise use up the schedule alone."""
         if point > round_.point and proposer != self._local and not self._merger.is_near(point, proposer):
             raise CallRefused("early", f"no other member is near merge point {point}")
-
-    def _agreed_point(self, round_: MergeRound) -> int:
-        """Return the furthest point for which this node has promised or accepted in ``round_``.
-
-        The run's progress falls when fast members leave. A record for such a point may be binding by then, so refusing
-        it would block the round until the others get that far.
-        """
-        parent, called = self._agreed
-        accepted = self._acceptor(round_).accepted
-        return max(called if parent == round_.parent else 0, accepted.record.point if accepted else 0)
 
     def _check_keeping_up(self) -> None:
         """Raise CallRefused if this node would need the full results, and they would take too long."""

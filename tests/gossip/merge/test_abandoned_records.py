@@ -2,12 +2,15 @@
 
 from __future__ import annotations
 
+import cbor2
 import pytest
 import trio
 from msgspec.structs import replace
 
+from gossamer.common import cbor
 from gossamer.common.errors import CallRefused
 from gossamer.gossip.merge.messages import Ballot, MergeAccept, MergeCall, MergeRecord
+from gossamer.gossip.merge.paxos.acceptor import AcceptorState
 from gossamer.gossip.merge.rules.record import record_hash
 from gossamer.p2p.transport import PeerId
 from tests.gossip.merge.world import LIMITS, PERIOD_S, World, open_world, peer_named, proposer_of
@@ -235,6 +238,29 @@ async def test_a_record_is_accepted_although_the_run_has_fallen_behind_its_point
         world.due(5)
         await world.committed(1, within_s=MERGE_S)
         assert world[0].merger.head_record.record.point == 5
+
+
+async def test_the_point_of_a_promise_outlasts_a_restart(autojump_clock):
+    async with open_world(2) as world:
+        proposer = proposer_of(world)
+        other = 1 - proposer
+        world[other].merger.member._on_accept = lambda *_: trio.sleep_forever()
+        world[proposer].merger.due(5, this_round_only=True)
+        await trio.sleep(1)
+        assert accepted_by(world, proposer)
+        world.crash(other)
+        await trio.sleep(0.1)
+        await world.start(other)
+        for member in world.up:
+            member.merger.is_near = lambda point, proposer: False
+        await world.committed(1, within_s=MERGE_S)
+        assert len(world[other].merger.head_record.acknowledgements) == 2
+
+
+def test_a_promise_that_an_earlier_version_stored_has_no_point():
+    stored = {"t": "AcceptorState", "parent": bytes(32), "promised": None, "accepted": None}
+    state = cbor.decode(cbor2.dumps(stored, canonical=True), AcceptorState, bytes_max=100)
+    assert state.agreed_point == 0
 
 
 async def test_a_record_that_needs_a_stranded_voter_is_abandoned(autojump_clock):
