@@ -24,7 +24,7 @@ from gossamer.node.node import Node
 from gossamer.node.persistent_state import NodeStateStore
 from gossamer.node.status import KeptBranch
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.weights.branches.lineage import Lineage
+from gossamer.node.weights.branches.lineage import Lineage, tokens_trained
 from gossamer.node.weights.branches.means import BranchMeans
 from gossamer.node.weights.branches.verdicts import VerdictsAmongStrangers, choose
 from gossamer.node.weights.merging.host import NodeMergeHost
@@ -237,7 +237,8 @@ class NodeBranchHost:
     ) -> int:
         if own.work:
             before, after = work_of(own.work, self._local), work_of(branch[-1].record.work or (), self._local)
-            return max(0, after.dropped - before.dropped, before.tokens - after.tokens)
+            counted = max(0, after.dropped - before.dropped, before.tokens - after.tokens)
+            return tokens_trained(counted, self._chain, self._local)
         if branch[0].record.parent == self._chain.head:
             return 0
         return self._lineage.tokens_lost(self._chain.records(), branch, followers, self._local)

@@ -10,9 +10,11 @@ from collections.abc import Collection, Sequence
 
 import msgspec
 
+from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import CommittedRecord
 from gossamer.gossip.merge.rules.record import MergeRound, record_hash, tokens_of
 from gossamer.gossip.merge.rules.validation import has_majority
+from gossamer.gossip.merge.rules.work import work_of
 from gossamer.training.data.sharing import ReadingState
 
 MEMBERS_MAX = 64
@@ -105,6 +107,19 @@ class Lineage(msgspec.Struct):
         }
         self.head = msgspec.structs.replace(self.head, tokens=kept)
         return fork
+
+
+def tokens_trained(counted: int, chain: MergeChain, local: str) -> int:
+    """Return the tokens behind the last ``counted`` of this node's work, which caps a long contribution."""
+    trained = counted
+    for committed in reversed(chain.records()):
+        round_ = chain.round_after(committed.record.parent)
+        if counted <= 0 or round_ is None or committed.record.combines:
+            break
+        added = work_of(committed.record.work or (), local).tokens - work_of(round_.work, local).tokens
+        trained += max(0, tokens_of(local, [committed]) - added)
+        counted -= added
+    return trained
 
 
 def signers(committed: CommittedRecord) -> set[str]:

@@ -2,6 +2,7 @@
 
 import dataclasses
 import random
+from types import SimpleNamespace
 
 import pytest
 import trio
@@ -11,6 +12,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.merge.history.rivals import HOLD_S
+from gossamer.gossip.merge.rules.work import with_tokens
 from gossamer.netsim.checkers.swarm import FinalAgreement
 from gossamer.netsim.learners.quadratic import Quadratic, QuadraticProblem
 from gossamer.netsim.world.determinism import SimClock
@@ -19,6 +21,7 @@ from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.kept_branches import branch_weights
+from gossamer.node.weights.branches.lineage import tokens_trained
 from gossamer.node.weights.branches.means import BranchMeans
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.learner import SliceReport
@@ -404,6 +407,22 @@ def test_strangers_refuse_a_branch_that_does_slight_harm():
         assert not any(entry.dropped for entry in friends.modes[BO].merger.chain.current_round.work)
 
     run(script, [2] * 3, STRANGERS, loss=lambda own, other: 1 - own / 1e3)
+
+
+def test_a_dropped_branch_counts_the_tokens_that_its_records_have_capped():
+    def merge(round_, weight):
+        contributors = [SimpleNamespace(peer="ada", weight=weight)]
+        work = with_tokens(round_.work, {"ada": min(weight, 16)})
+        record = SimpleNamespace(
+            parent=round_, work=work, contributors=contributors, combines=None, review=None
+        )
+        return SimpleNamespace(record=record)
+
+    records = [merge(SimpleNamespace(work=()), 40)]
+    for weight in (23, 8):
+        records.append(merge(records[-1].record, weight))
+    chain = SimpleNamespace(records=lambda: records, round_after=lambda parent: parent)
+    assert [tokens_trained(counted, chain, "ada") for counted in (0, 8, 24, 40)] == [0, 8, 31, 71]
 
 
 async def add_volunteers(friends):
