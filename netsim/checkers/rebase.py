@@ -55,7 +55,8 @@ class Rebase(BaseChecker):
     The contribution must be the one that the node sent. With a lossy codec, it is what peers decode from
     those bytes. A node that is left out of the average keeps its progress since the previous global weights
     if it was based on them, and otherwise restarts from the new global weights. So does a node whose trainer died
-    after it had contributed. After a restart, the base may be what an earlier process held or sent.
+    after it had contributed, unless the next began from the global weights. After a restart, the base may be what an
+    earlier process held or sent.
     """
 
     name = "rebase"
@@ -81,6 +82,8 @@ class Rebase(BaseChecker):
         saved_inputs: list[list[BlobRef]] = []
         offered: dict[bytes, list[Contribution]] = {}
         """The contributions to the latest round."""
+        erased: list[Contribution] = []
+        """Those that preceded the last reset of the live weights."""
         taken: MergeRecord | None = None
         unseen: torch.Tensor | None = None
         """Its contribution to a merge that the current ``take`` skips."""
@@ -162,7 +165,9 @@ class Rebase(BaseChecker):
             if (before := trainer.observe()) is None:
                 before = global_weights
                 plan = AdoptionPlan(plan.state, ())
-            if is_orphaned and plan.base is not None:
+            if taken and any(_is_merged(each, taken) for each in erased):
+                own_values.clear()
+            elif is_orphaned and plan.base is not None:
                 self.fail("subtracted the contribution of a trainer that has died", machine.number)
             if was_restarted and plan.base is None:
                 own_values.clear()
@@ -197,6 +202,7 @@ class Rebase(BaseChecker):
             def done(_: None) -> None:
                 moved.append(global_weights)
                 inherited.clear()
+                erased[:] = offered.get(host.head, ()) if plan.base is None else ()
                 # Adding a difference rounds differently from rebasing the weights themselves.
                 is_added = trainer.runs_ahead or len(plan.moved) < len(partitions) or plan.unknown
                 error = ROUNDING * float(before.abs().max() + expected.abs().max()) if is_added else 0.0
@@ -279,6 +285,11 @@ class Rebase(BaseChecker):
                     data, partitions.size(partition)
                 )
         return values
+
+
+def _is_merged(contribution: Contribution, record: MergeRecord) -> bool:
+    merged = ((each.peer, each.inputs) for each in record.contributors)
+    return (contribution.peer, contribution.inputs) in merged
 
 
 def _has_inherited_base(

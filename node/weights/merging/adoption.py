@@ -105,6 +105,8 @@ class AdoptionPlanner:
     """The merge that the live weights are based on."""
     offers: Sequence[tuple[Included, int]]
     """What the live weights have contributed to the round after ``head``, with the weight of each form."""
+    sent_before_reset: Collection[tuple[int, ...]]
+    """The forms of that contribution that the live weights hold nothing of, because they were reset to ``head``."""
     keeps_progress: bool
     """Whether the progress since ``head`` is worth keeping if the next merge leaves it out."""
 
@@ -115,7 +117,8 @@ class AdoptionPlanner:
         included = self._included_part(record, pending)
         if self.head_state is None or not self.keeps_progress or restored_height(record):
             return AdoptionPlan(state, range(len(record.results)), included)
-        if any(contribution.peer == self.local for contribution in record.contributors):
+        is_contributor = any(contribution.peer == self.local for contribution in record.contributors)
+        if is_contributor and tuple(record.moved) not in self.sent_before_reset:
             # If an earlier process contributed, how much of the progress it covered is unknown, so it is dropped.
             return AdoptionPlan(state, record.moved, included)
         return carry_over(state, self.head_state, record.moved)

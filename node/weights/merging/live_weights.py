@@ -119,6 +119,7 @@ class LiveWeights:
             head_state=self._global.state,
             based_on=self.progress.based_on,
             offers=self.progress.live_offers(self._global.head),
+            sent_before_reset=self.progress.sent_before_reset,
             # During recovery, the checkpoint may already be based on the very merge that is adopted.
             keeps_progress=self._global.has_begun_adopting and not self.is_refused,
         )
@@ -164,7 +165,7 @@ class LiveWeights:
         if self._global.state is not None:
             plan = AdoptionPlan(self._global.state, range(len(self._values.partitions)))
             await self._trainer.between_steps(partial(self.rebase, plan, None))
-            self.progress.rebased(self._global.head)
+            self.progress.reset(self._global.head)
 
     async def replace_lost_weights(
         self, based_on: bytes | None, step: int, use_own: Callable[[], Awaitable[None]]

@@ -237,6 +237,31 @@ def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribut
     simulate(script)
 
 
+def test_trainer_that_begins_from_the_global_weights_keeps_its_steps_during_a_long_merge(simulate):
+    async def script(world, missing):
+        mode = world.machines[0].node.mode
+        may_adopt = trio.Event()
+
+        async def adopt_later(original, *args, **kwargs):
+            await may_adopt.wait()
+            await original(*args, **kwargs)
+
+        override(mode.checkpointer.take, lambda *_: trio.sleep_forever())
+        await mode.merges.wait_reported(2)
+        override(mode.merge_host.adopt, adopt_later)
+        assert len((await world.machines[1].node.mode.merges.wait_reported(3)).contributors) == 2
+        world.kill_trainer(0, restart_s=1)
+        await trio.sleep(2)
+        lost_with_trainer = missing()
+        await trio.sleep(5)
+        may_adopt.set()
+        await mode.merges.wait_reported(3)
+        assert missing() <= lost_with_trainer
+        assert mode.merge_host.progress.unmerged >= 5 * world.spec.train.batch
+
+    simulate(script)
+
+
 def test_steps_survive_two_restarts_before_a_large_contribution_is_merged(monkeypatch):
     monkeypatch.setattr(saved_contributions, "INLINE_CONTRIBUTION_BYTES_MAX", 0)
 
