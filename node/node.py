@@ -32,11 +32,12 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.block_list import BlockList
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.contact import Contact, Membership
-from gossamer.node.loss_monitor import SMOOTHING_STEPS, LossMonitor
+from gossamer.node.loss_monitor import LossMonitor
 from gossamer.node.mode import Mode
 from gossamer.node.pause import Pause
 from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.step_speed import SpeedSmoother
 from gossamer.node.time_remaining import Forecast, SwarmSpeeds
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.write_budget import WriteBudget
@@ -140,6 +141,7 @@ class Node(Generic[M]):
         self.stepped_s = trio.current_time()
         """When the last step ended."""
         self._speeds = SwarmSpeeds(spec.train.steps)
+        self._smoother = SpeedSmoother()
         self.mode = build_mode(self)
 
     @property
@@ -306,9 +308,7 @@ class Node(Generic[M]):
         self._speeds.own.record(self.step, self.stepped_s)
         if loss is not None:
             self.losses.update(self.step, steps, loss)
-        keep = math.exp(-steps / SMOOTHING_STEPS)
-        speed = steps / elapsed_s
-        self.steps_per_s = speed if self.steps_per_s == 0.0 else keep * self.steps_per_s + (1 - keep) * speed
+        self.steps_per_s = self._smoother.updated(self.steps_per_s, steps, elapsed_s)
         self.tokens_per_s = self.steps_per_s * tokens / steps
 
 
