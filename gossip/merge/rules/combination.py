@@ -104,10 +104,12 @@ def combined_point(own: BranchHead, combination: Combination, rules: MergeRules)
     """Return the later point of the two branches, unless it would end a run that should go on.
 
     An end holds if its branch is kept, and has done the planned work or has half of the members that trained apart.
-    Among strangers, a rival's point counts only if its branch replaces the own one.
+    Among strangers, a refused branch changes nothing, and a later point counts only if it replaces the own branch.
     """
     earlier, later = sorted((own, combination.branch), key=lambda head: head.point)
-    if rules.distrusts_branches and combination.kept != "other" and later is not own:
+    if is_refusal(combination, rules):
+        return own.point
+    if rules.distrusts_branches and combination.kept == "both" and later is not own:
         return own.point
     if not rules.ranks_by_work or rules.is_last_point(earlier.point) == rules.is_last_point(later.point):
         return later.point

@@ -8,7 +8,7 @@ from msgspec import UNSET, structs
 
 from gossamer.gossip.merge.messages import WORK_MEMBERS_MAX, Ballot, Combination, RosterEntry
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
-from gossamer.gossip.merge.rules.combination import Combined, combining_record
+from gossamer.gossip.merge.rules.combination import Combined, combined_point, combining_record
 from gossamer.gossip.merge.rules.fork_choice import leads_first, supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, RecordRefused
 from gossamer.gossip.merge.rules.validation import check_record
@@ -139,6 +139,15 @@ def test_unmerged_steps_outlast_a_refusal_but_not_a_harmful_branch():
     assert not continues(before, dropping, RULES)
     assert continues(before, dropping, replace(RULES, distrusts_branches=True))
     assert continues(before, structs.replace(dropping, work=list(own.work)), RULES)
+
+
+def test_a_refused_branch_does_not_reopen_a_finished_run():
+    rules = replace(RULES, distrusts_branches=True, ranks_by_work=True)
+    finished = branch(ADA, 100, point=RULES.points + 1)
+    crowd = replace(branch(BO, 30), work=tuple(with_tokens(FORK, {BO: 30, CY: 30})))
+    refused, kept = (Combination(branch=crowd.head, kept=kept) for kept in ("own", "both"))
+    assert combined_point(finished.head, refused, rules) == finished.point
+    assert combined_point(finished.head, kept, rules) == crowd.point
 
 
 def test_dropping_a_members_branch_is_not_a_merge_of_its_contribution():
