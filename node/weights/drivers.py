@@ -76,6 +76,10 @@ class BuiltinDriver:
                     await self._pause()
                 case _ if self._node.is_held:
                     await self._node.wait_for_release()
+                case Train() | AwaitFinalMerge() if self._mode.branches.is_evaluating:
+                    self._node.phase = "merging"
+                    await self._trainer.pause()
+                    await trio.sleep(CATCH_UP_POLL_S)
                 case Train() if not is_over and self._awaits_weights():
                     await self._wait_for_weights()
                 case Train() | AwaitFinalMerge() if not is_over and self._mode.volunteering.must_wait:

@@ -89,6 +89,11 @@ class NodeBranchHost:
         self._reading: ReadingState | None = None
         """What had been read at the last record. The next one holds all of that, but not the latest steps."""
 
+    @property
+    def is_evaluating(self) -> bool:
+        """True while the trainer compares two branches. Steps in between would only prolong the fork."""
+        return self._means.is_evaluating
+
     async def restore(self) -> None:
         """Call this after the chain and the checkpoint are loaded."""
         self.saved = await read_branches(self._disk)

@@ -49,6 +49,7 @@ class BranchMeans:
         self._recorder = recorder
         self._partitions = host.values.partitions
         self._pin_owners: list[str] = []
+        self.is_evaluating = False
 
     async def obtain(self, results: Sequence[BlobRef], partition: int, holders: Sequence[PeerId]) -> None:
         owner = await self._pin_owner(b"".join(ref.root[:4] for ref in results))
@@ -81,12 +82,15 @@ class BranchMeans:
             return "own"
         if not self._recorder.can_measure:
             return None
+        self.is_evaluating = True
         try:
             own_loss, other, mean = [
                 await self._loss(own, branch, each) for each in ((1, 0), (0, 1), weights)
             ]
         except TrainerPaused:
             return None
+        finally:
+            self.is_evaluating = False
         initial = next((point.loss for point in self._recorder.curve.points if point.height == 0), None)
         losses = BranchLosses(own_loss, other, mean, initial)
         log.info(
