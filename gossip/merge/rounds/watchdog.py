@@ -87,9 +87,17 @@ class Watchdog:
         ):
             return False
         waited_s = trio.current_time() - max(self._rotation.began_s, self._held_s)
-        return waited_s > OVERDUE_S and waited_s > OVERDUE_TURNS * self._timeouts.silence_s(
-            self._rotation.model_bytes
-        )
+        turns_s = OVERDUE_TURNS * self._timeouts.silence_s(self._rotation.model_bytes)
+        return waited_s > OVERDUE_S and (waited_s > turns_s or self._has_evident_fault)
+
+    @property
+    def _has_evident_fault(self) -> bool:
+        """True if this node's disk or workers have failed, so that more time for transfers would not help."""
+        lapse = self._non_voters.lapses.get(self._swarm.local)
+        busy_s_max = max(OVERDUE_S, self._timeouts.usual_s(self._rotation.model_bytes))
+        return (
+            lapse is not None and lapse.code == "disk"
+        ) or trio.current_time() > self._probed_s + busy_s_max
 
     @property
     def is_stuck(self) -> bool:

@@ -327,6 +327,23 @@ def slow_comparisons(monkeypatch):
     return began
 
 
+def test_no_step_is_taken_between_the_evaluations_of_two_branches(monkeypatch):
+    loss, steps = BranchMeans._loss, []
+
+    async def noting_the_step(means, *arguments):
+        await trio.sleep(5)
+        steps.append(means._trainer.step)
+        return await loss(means, *arguments)
+
+    monkeypatch.setattr(BranchMeans, "_loss", noting_the_step)
+
+    async def script(friends):
+        await friends.split(1, 60)
+        assert steps == steps[:1] * 3 != []
+
+    run(script, [2, 2], loss=lambda own, other: 1.0)
+
+
 @pytest.mark.parametrize(("recipe", "comparisons"), [(LATEST, 1), (4, 2)])
 def test_sides_reunite_although_the_evaluation_is_slow(recipe, comparisons, slow_comparisons):
     async def script(friends):

@@ -62,6 +62,24 @@ def test_pair_goes_on_without_a_hung_device():
     run(script)
 
 
+@pytest.mark.parametrize("fault", ["disk", "device"])
+def test_member_with_an_evident_fault_says_so_however_long_merges_may_take(fault):
+    async def script(world):
+        _, sick = await world.start_all()
+        await until(lambda: height(world, 1) == 2, 60)
+        world.fault_free_since_s = None
+        override(sick.mode.merger.watchdog._timeouts.silence_s, lambda *_: 1000.0)
+        world.kill(0)
+        if fault == "disk":
+            world.machines[1].disk.capacity_bytes = 0
+        else:
+            world.machines[1].compute.suspend()
+        sick.mode.merger.merge_now()
+        await until(lambda: sick.mode.merger.watchdog.is_stuck, 210)
+
+    run(script)
+
+
 @pytest.mark.system
 def test_volunteers_name_the_only_voter_that_cannot_merge_and_then_replace_it():
     async def script(world):
