@@ -64,7 +64,8 @@ class LiveWeights:
         pending: PendingContribution | None,
     ) -> None:
         own = None if pending is None else Included(pending, record.moved)
-        plan = self._plan(record, state, own if self.progress.if_live(pending) else None)
+        live = own if self.progress.if_live(pending) else None
+        plan = self._plan(record, state, live)
         included = own or self._planner().merged_unseen(record)
         if plan is not None and plan.base is None and included is None:
             plan = self._plan_resumed(record, state) or plan
@@ -73,7 +74,7 @@ class LiveWeights:
             plan = AdoptionPlan(state, range(len(record.results)))
         if plan is not None:
             plan = replace(plan, reason=self._discard_reason(record))
-            await self._trainer.between_steps(partial(self.rebase, plan, record_hash if pending else None))
+            await self._trainer.between_steps(partial(self.rebase, plan, record_hash if live else None))
         self.progress.rebased(record_hash, included, is_rejected=bool(pending) and self._is_rejected(record))
         self.resumption.end()
         if pending is None:
@@ -135,7 +136,7 @@ class LiveWeights:
 
     def can_prepare(self, record: MergeRecord) -> bool:
         """Return whether ``record`` is an ordinary merge that includes this node and others."""
-        pending = self.progress.pending.get(record.parent)
+        pending = self.progress.if_live(self.progress.pending.get(record.parent))
         peers = {entry.peer for entry in record.contributors}
         return (
             not self._trainer.is_paused
