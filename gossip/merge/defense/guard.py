@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import contextlib
 from collections import defaultdict
-from collections.abc import AsyncIterator, Callable, Collection, Sequence
+from collections.abc import AsyncIterator, Callable, Collection, Iterable, Sequence
 
 import structlog
 import trio
@@ -169,6 +169,9 @@ class RobustGuard(Guard):
         record, proposer = request.record, PeerId(request.ballot.proposer)
         wanted, restores = self.wanted_restore(round_), restored_height(record)
         is_wanted = wanted is not None and (wanted.height, list(wanted.results)) == (restores, record.results)
+        if proposer == self._swarm.local and record.ballot != request.ballot:
+            # These members have told this node that they accepted the record, which is as good as proposing it.
+            self._note_proposers(record, map(PeerId, request.holders))
         if lists_present:
             self._object(record, proposer, "it lists a live member as absent")
         if restores and not is_wanted:
@@ -192,15 +195,19 @@ class RobustGuard(Guard):
 
     def _object(self, record: MergeRecord, proposer: PeerId, why: str) -> None:
         """Raise CallRefused, unless a majority has proposed the same results with the same electorate."""
+        if not self._is_majority(self._note_proposers(record, [proposer])):
+            log.info("objected to a merge", height=record.height, proposer=proposer, reason=why)
+            self._objected(proposer)
+            raise CallRefused("objection", f"merge {record.height} is refused: {why}")
+
+    def _note_proposers(self, record: MergeRecord, peers: Iterable[PeerId]) -> set[PeerId]:
+        """Add the voters among ``peers`` to those that insist on ``record``, and return all of them."""
         key = tuple(record.results), tuple(record.absent)
         if key not in self._proposers and len(self._proposers) >= OBJECTIONS_MAX:
             del self._proposers[min(self._proposers, key=lambda each: len(self._proposers[each]))]
         proposers = self._proposers.setdefault(key, set())
-        proposers.update({proposer} & self.votes.voters())
-        if not self._is_majority(proposers):
-            log.info("objected to a merge", height=record.height, proposer=proposer, reason=why)
-            self._objected(proposer)
-            raise CallRefused("objection", f"merge {record.height} is refused: {why}")
+        proposers.update(self.votes.voters().intersection(peers))
+        return proposers
 
     def _is_majority(self, proposers: set[PeerId]) -> bool:
         failing = self._non_voters.seen_failing(ABSENT_PERIODS * self._period_s) - {self._swarm.local}

@@ -256,6 +256,30 @@ def test_members_do_not_object_to_a_record_that_they_have_accepted(monkeypatch):
     run(script, spec=PUBLIC)
 
 
+def test_a_proposer_drops_its_objection_to_a_record_that_enough_others_have_accepted(monkeypatch):
+    async def doubts(*_):
+        return True
+
+    async def script(world):
+        nodes = await start(world)
+        await merges(nodes, 2)
+        merger, record = nodes[0].mode.merger, head(nodes[0])
+        peers = [node.contact.local for node in nodes]
+
+        async def propose_again(proposer):
+            ballot = Ballot(attempt=9, proposer=proposer)
+            request = MergeAccept(ballot=ballot, record=record, holders=peers[2:], disputed=[], timeout_s=1.0)
+            async with merger.guard.check_proposal(merger.chain.current_round, request, lists_present=False):
+                pass
+
+        monkeypatch.setattr(SumAuditor, "doubts", doubts)
+        with pytest.raises(CallRefused, match="is refused"):
+            await propose_again(peers[2])  # Another proposer's word on the acceptors counts for nothing.
+        await propose_again(peers[0])
+
+    run(script)
+
+
 def test_an_objection_to_dropped_contributions_ends_once_any_majority_has_proposed_the_record():
     async def script(world):
         nodes = await start(world)
