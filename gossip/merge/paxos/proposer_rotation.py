@@ -64,6 +64,7 @@ class ProposerRotation:
         """This node's last ballot that has failed in this round."""
         self._failures = 0
         self._retry_s = 0.0
+        self._preempts_from_s = 0.0
         self.began_s: float | None = None
         """When this node first heard of the merge in progress."""
 
@@ -149,6 +150,13 @@ class ProposerRotation:
     def met_objection(self, now_s: float) -> None:
         """Let the others propose, because this node's attempt has failed on an objection, which may be its own."""
         self._own_objected_s, self._own_objections = now_s, self._own_objections + 1
+
+    def met_other_turn(self) -> None:
+        """Preempt no other proposer during the backoff, because a member has refused that this is this node's turn.
+
+        Two members may each count more expired turns for the other, and would then spoil all of each other's attempts.
+        """
+        self._preempts_from_s = self._retry_s
 
     def _count_expired(self, proposer: str) -> None:
         self._expired_turns[proposer] += 1
@@ -256,7 +264,10 @@ class ProposerRotation:
             if highest.proposer not in alive:
                 self.lost(PeerId(highest.proposer), now_s)
             comes_first = self._expired_turns[self._local] < self._expired_turns[highest.proposer]
-            since_s = max(self._wanted_s, self._turn_began_s) if comes_first else self._turn_end_s()
+            preempts_s = max(
+                self._wanted_s, self._turn_began_s, min(self._preempts_from_s, self._turn_end_s())
+            )
+            since_s = preempts_s if comes_first else self._turn_end_s()
         ranked = sorted(ranking(parent, alive), key=lambda peer: (self._expired_turns[peer], peer in slow))
         return since_s + delay_s + turns_before(self._local, ranked, highest) * self._limits.merge_turn_s
 

@@ -269,6 +269,8 @@ class ProposerTurns:
         self._rotation.failed(ballot, outcome.nack_ballot, trio.current_time())
         if "objection" in self._runner.refusals.values():
             self._rotation.met_objection(trio.current_time())
+        if "turn" in self._runner.refusals.values():
+            self._rotation.met_other_turn()
         self._interrupted_voters = proposal.interrupted_voters or self._interrupted_voters
         self.refusals = dict(self._runner.refusals)
         is_deferred = outcome.nack_ballot or not DEFERRALS.keys().isdisjoint(self.refusals.values())

@@ -186,6 +186,20 @@ def test_timeouts_grow_only_with_models_above_one_gibibyte():
     assert (largest.call_s(), largest.transfer_s_max) == (80.0, 3600.0)
 
 
+def test_a_proposer_that_was_refused_its_turn_preempts_only_after_its_backoff():
+    pair = RANKED[:2]
+    rotation = rotation_of(pair[0])
+    rotation.want(0.0)
+    rotation.heard(Ballot(attempt=0, proposer=pair[1]), 0.0)
+    rotation.objected(pair[1], 0.0)
+    for _ in range(4):
+        rotation.failed(rotation.next_ballot(None), None, 10.0)
+    rotation.heard(Ballot(attempt=9, proposer=pair[1]), 10.0)
+    assert turn_s(rotation, 10.0, pair) == 10.0
+    rotation.met_other_turn()
+    assert turn_s(rotation, 10.0, pair) >= 10.0 + MergeTimeouts(LIMITS).retry_s(4)
+
+
 def test_huge_nack_does_not_lead_to_an_unacceptable_ballot():
     rotation = rotation_of(RANKED[0])
     own = rotation.next_ballot(None)
