@@ -54,9 +54,9 @@ class Rebase(BaseChecker):
 
     The contribution must be the one that the node sent. With a lossy codec, it is what peers decode from
     those bytes. A node that is left out of the average keeps its progress since the previous global weights
-    if it was based on them, and otherwise restarts from the new global weights. So does a node whose trainer died
-    after it had contributed, unless the next began from the global weights. After a restart, the base may be what an
-    earlier process held or sent.
+    if it was based on them, and otherwise restarts from the new global weights. If its trainer died after it had
+    contributed, the base is what the next one began with. After a restart, it may be what an earlier process held or
+    sent.
     """
 
     name = "rebase"
@@ -91,6 +91,8 @@ class Rebase(BaseChecker):
         """The node's tokens in the last record that it took."""
         inherited = list(self._bases[machine.number])
         resumed: list[torch.Tensor | None] = []
+        restarted_from: torch.Tensor | None = None
+        """The first weights of the latest trainer that has replaced a dead one."""
         is_orphaned = was_restarted = False
 
         def take(
@@ -167,6 +169,12 @@ class Rebase(BaseChecker):
                 plan = AdoptionPlan(plan.state, ())
             if taken and any(_is_merged(each, taken) for each in erased):
                 own_values.clear()
+            elif (
+                is_orphaned and plan.base is not None and taken and host.state and restarted_from is not None
+            ):
+                own_values[:] = [host.state.global_weights.clone()]
+                for at in map(partitions.slice_of, taken.moved):
+                    own_values[0][at] = restarted_from[at]
             elif is_orphaned and plan.base is not None:
                 self.fail("subtracted the contribution of a trainer that has died", machine.number)
             if was_restarted and plan.base is None:
@@ -228,8 +236,8 @@ class Rebase(BaseChecker):
             saved_inputs[:] = own_inputs.values()
 
         def restarted(*_: object, **__: object) -> None:
-            nonlocal was_restarted
-            was_restarted = True
+            nonlocal was_restarted, restarted_from
+            was_restarted, restarted_from = True, trainer.observe()
 
         self.hook(host.contributions.contribute).after(contributed)
         self.hook(trainer.checkpoint).after(checkpointed)

@@ -35,6 +35,8 @@ class AdoptionPlan:
     """Why the unmerged steps are discarded in the partitions that are ``replaced``."""
     unknown: Collection[int] = ()
     """The partitions that ``base`` cannot be asked for, because their progress is unknown."""
+    spent: Collection[int] = ()
+    """The partitions in which ``base`` is a resumed checkpoint, so that only the steps since then remain."""
 
     @property
     def replaced(self) -> Collection[int]:
@@ -105,20 +107,23 @@ class AdoptionPlanner:
     """The merge that the live weights are based on."""
     offers: Sequence[tuple[Included, int]]
     """What the live weights have contributed to the round after ``head``, with the weight of each form."""
-    sent_before_reset: Collection[tuple[int, ...]]
-    """The forms of that contribution that the live weights hold nothing of, because they were reset to ``head``."""
     keeps_progress: bool
     """Whether the progress since ``head`` is worth keeping if the next merge leaves it out."""
 
-    def plan(self, record: MergeRecord, state: ModelOuterState, pending: Included | None) -> AdoptionPlan:
-        """Plan the move to ``state``, the results of ``record``. ``pending`` is this node's part of the average."""
+    def plan(
+        self, record: MergeRecord, state: ModelOuterState, pending: Included | None, *, was_reset: bool
+    ) -> AdoptionPlan:
+        """Plan the move to ``state``, the results of ``record``. ``pending`` is this node's part of the average.
+
+        ``was_reset`` is true if the live weights have returned to ``head`` since this node contributed.
+        """
         if not self.is_next(record):
             return self._plan_jump(record, state, pending)
         included = self._included_part(record, pending)
         if self.head_state is None or not self.keeps_progress or restored_height(record):
             return AdoptionPlan(state, range(len(record.results)), included)
         is_contributor = any(contribution.peer == self.local for contribution in record.contributors)
-        if is_contributor and tuple(record.moved) not in self.sent_before_reset:
+        if is_contributor and not was_reset:
             # If an earlier process contributed, how much of the progress it covered is unknown, so it is dropped.
             return AdoptionPlan(state, record.moved, included)
         return carry_over(state, self.head_state, record.moved)

@@ -65,10 +65,12 @@ class LiveWeights:
     ) -> None:
         own = None if pending is None else Included(pending, record.moved)
         live = own if self.progress.if_live(pending) else None
-        plan = self._plan(record, state, live)
+        was_reset = self.progress.predates_reset(record.moved, is_from_this_process=own is not None)
+        plan = self._plan(record, state, live, was_reset=was_reset)
         included = own or self._planner().merged_unseen(record)
-        if plan is not None and plan.base is None and included is None:
-            plan = self._plan_resumed(record, state) or plan
+        is_unknown = plan is not None and plan.base is None and (included is None or own is not live)
+        if is_unknown and (resumed := self._plan_resumed(record, state)):
+            plan, included = resumed, None
         if plan is not None and plan.replaced and self._trainer.spec.is_custom:
             # Replacing only a part needs the live weights, which a program may not show for a long time.
             plan = AdoptionPlan(state, range(len(record.results)))
@@ -76,6 +78,7 @@ class LiveWeights:
             plan = replace(plan, reason=self._discard_reason(record))
             await self._trainer.between_steps(partial(self.rebase, plan, record_hash if live else None))
         self.progress.rebased(record_hash, included, is_rejected=bool(pending) and self._is_rejected(record))
+        self.progress.was_reset({*plan.replaced, *plan.spent} if plan else ())
         self.resumption.end()
         if pending is None:
             (log.debug if self._trainer.is_released else log.info)("caught up", height=record.height)
@@ -88,7 +91,7 @@ class LiveWeights:
         self.cancel_mixes()
 
     def _plan(
-        self, record: MergeRecord, state: ModelOuterState, pending: Included | None
+        self, record: MergeRecord, state: ModelOuterState, pending: Included | None, *, was_reset: bool
     ) -> AdoptionPlan | None:
         """Return None if the live weights must stay as they are."""
         # A user's program that trains alone keeps its exact weights. The next contribution has the difference.
@@ -97,7 +100,7 @@ class LiveWeights:
             return None
         if not self._trainer.has_weights:
             return AdoptionPlan(state, range(len(record.results)))
-        return self._planner().plan(record, state, pending)
+        return self._planner().plan(record, state, pending, was_reset=was_reset)
 
     def _plan_resumed(self, record: MergeRecord, state: ModelOuterState) -> AdoptionPlan | None:
         """Plan the first move after a restart, and count an earlier process's contribution as merged."""
@@ -120,7 +123,6 @@ class LiveWeights:
             head_state=self._global.state,
             based_on=self.progress.based_on,
             offers=self.progress.live_offers(self._global.head),
-            sent_before_reset=self.progress.sent_before_reset,
             # During recovery, the checkpoint may already be based on the very merge that is adopted.
             keeps_progress=self._global.has_begun_adopting and not self.is_refused,
         )
@@ -166,7 +168,8 @@ class LiveWeights:
         if self._global.state is not None:
             plan = AdoptionPlan(self._global.state, range(len(self._values.partitions)))
             await self._trainer.between_steps(partial(self.rebase, plan, None))
-            self.progress.reset(self._global.head)
+            self.progress.rebased(self._global.head)
+            self.progress.was_reset(plan.replaced)
 
     async def replace_lost_weights(
         self, based_on: bytes | None, step: int, use_own: Callable[[], Awaitable[None]]
@@ -183,6 +186,15 @@ class LiveWeights:
             else:
                 await use_own()
                 self.progress.trainer_replaced(based_on or self._global.genesis, step)
+                await self._note_orphan()
+
+    async def _note_orphan(self) -> None:
+        """A contribution that is newer than the new trainer's checkpoint is like one of an earlier process."""
+        held, pending = self._global, self.progress.pending.get(self._global.head)
+        if pending and not self.progress.if_live(pending):
+            self.resumption.end()
+            if held.record and held.record.work and held.state:
+                await self.resumption.trainer_replaced(held.record, held.state)
 
     def checkpoint_base(self) -> bytes:
         """Return the merge that a checkpoint is based on if it is taken now. Call this on the training worker."""

@@ -84,8 +84,9 @@ class UnmergedProgress:
         """Pending contributions that the live weights no longer contain, so that a rebase must not subtract them.
         If their tokens count as discarded for now, the value is the reason.
         """
-        self.sent_before_reset: set[tuple[int, ...]] = set()
-        """The forms that the round after ``based_on`` received before the live weights returned to that merge."""
+        self._reset: Collection[int] = ()
+        """The partitions in which the live weights have started over from the results of ``based_on``."""
+        self._sent_before_reset: set[tuple[int, ...]] = set()
         self._checkpointed: dict[PendingContribution, int] = {}
         """The step of the first checkpoint that contains each pending contribution."""
 
@@ -241,10 +242,15 @@ class UnmergedProgress:
         self._set_aside = None
         self._orphaned = {each: self._orphaned.get(each) or reason for each in list(self._pending.values())}
 
-    def reset(self, merge: bytes) -> None:
-        """Note that the live weights equal the results of ``merge``, and so hold nothing that was sent since."""
-        self.rebased(merge)
-        self.sent_before_reset = set(self._sent.get(merge, ()))
+    def was_reset(self, partitions: Collection[int]) -> None:
+        """Note that ``partitions`` hold nothing beyond ``based_on`` that a contribution has held so far."""
+        self._reset = partitions
+        self._sent_before_reset = set(self._sent.get(self.based_on, ()))
+
+    def predates_reset(self, moved: Sequence[int], *, is_from_this_process: bool) -> bool:
+        """Return whether the live weights hold nothing of a contribution to the round after ``based_on``."""
+        is_earlier = not is_from_this_process or tuple(moved) in self._sent_before_reset
+        return is_earlier and set(moved).issubset(self._reset)
 
     def rebased(self, merge: bytes, included: Included | None = None, *, is_rejected: bool = False) -> None:
         """Note that the live weights are based on ``merge``, which has averaged or rejected ``included``."""
@@ -282,7 +288,6 @@ class UnmergedProgress:
         self._sent.clear()
         self._checkpointed.clear()
         self._orphaned = {}
-        self.sent_before_reset = set()
 
     def branch_dropped(self, tokens: int) -> None:
         """Count merged tokens as discarded."""
@@ -311,7 +316,7 @@ class UnmergedProgress:
         """Note that a new trainer has resumed the checkpoint of ``step``, which may predate pending contributions."""
         self.based_on = based_on
         self._set_aside = None
-        self.sent_before_reset = set()
+        self.was_reset(())
         for pending in self._pending.values():
             if step < self._checkpointed.get(pending, math.inf):
                 self._orphaned.setdefault(pending, None)

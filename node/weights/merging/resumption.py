@@ -97,6 +97,16 @@ class Resumption:
         if origin is not None and record_hash(origin) == based_on:
             self.saved_origin = origin
         self._inherited = await self._saved.load(disk, based_on, trainer.tokens)
+        await self._copy_resumed_weights()
+
+    async def trainer_replaced(self, record: MergeRecord, state: ModelOuterState) -> None:
+        """Call this if a new trainer's checkpoint is based on ``record``, but older than the pending contribution."""
+        self.origin = Origin(record, state, lambda _: None)
+        await self._copy_resumed_weights()
+
+    async def _copy_resumed_weights(self) -> None:
+        trainer = self._trainer
+        self._resumed = None
         if trainer.size.copies_resumed_weights and not trainer.spec.is_custom:
             with contextlib.suppress(WeightsUnavailable):  # The trainer has died, and is being replaced.
                 self._resumed = await trainer.between_steps(trainer.copy), trainer.tokens
@@ -127,16 +137,16 @@ class Resumption:
         merged = {partition for moved, _ in own for partition in moved}
         sent = self._settle_inherited(own)
         unknown = merged.difference(sent)
-        weights = None
+        weights, spent = None, set[int]()
         if self._resumed is not None:
             weights, tokens = self._resumed
             self._progress.merged_before_restart(unknown, tokens)
-            unknown = set()
+            unknown, spent = set(), unknown
         if len(unknown) == len(record.results):
             return None
         pending = PendingContribution(weights, (), is_final=False, precision=Precision.USUAL, sent=sent)
         base = self._values.included_part(Included(pending, sorted(merged)), record, before)
-        return AdoptionPlan(state, range(len(record.results)), base, unknown=unknown)
+        return AdoptionPlan(state, range(len(record.results)), base, unknown=unknown, spent=spent)
 
     def _settle_inherited(self, own: Sequence[OwnMerge]) -> dict[int, EncodedValues]:
         """Return the saved contribution in the partitions where it is the only one merged, and count it there."""

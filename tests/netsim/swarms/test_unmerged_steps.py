@@ -237,7 +237,8 @@ def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribut
     simulate(script)
 
 
-def test_trainer_that_begins_from_the_global_weights_keeps_its_steps_during_a_long_merge(simulate):
+@pytest.mark.parametrize("has_checkpoint", [True, False])
+def test_new_trainer_keeps_its_steps_while_an_earlier_contribution_is_merged(simulate, has_checkpoint):
     async def script(world, missing):
         mode = world.machines[0].node.mode
         may_adopt = trio.Event()
@@ -246,8 +247,11 @@ def test_trainer_that_begins_from_the_global_weights_keeps_its_steps_during_a_lo
             await may_adopt.wait()
             await original(*args, **kwargs)
 
-        override(mode.checkpointer.take, lambda *_: trio.sleep_forever())
+        take = mode.checkpointer.take
+        override(take, lambda *_: trio.sleep_forever())
         await mode.merges.wait_reported(2)
+        if has_checkpoint:
+            await take()
         override(mode.merge_host.adopt, adopt_later)
         assert len((await world.machines[1].node.mode.merges.wait_reported(3)).contributors) == 2
         world.kill_trainer(0, restart_s=1)
@@ -260,6 +264,27 @@ def test_trainer_that_begins_from_the_global_weights_keeps_its_steps_during_a_lo
         assert mode.merge_host.progress.unmerged >= 5 * world.spec.train.batch
 
     simulate(script)
+
+
+@pytest.mark.parametrize("is_large", [True, False])
+def test_steps_after_a_restart_survive_two_merges_that_are_newer_than_the_checkpoint(is_large):
+    async def hang(*_):
+        await trio.sleep_forever()
+
+    async def script(swarm):
+        world, mode = swarm.world, swarm.node(0).mode
+        override(mode.checkpointer.take, hang)
+        await mode.merges.wait_reported(2)
+        override(mode.merger.chain.add_branch, hang)
+        assert len((await swarm.node(1).mode.merges.wait_reported(3)).contributors) == 2
+        world.kill(0)
+        with world.asleep(1):
+            mode = (await world.start(0)).mode
+            await trio.sleep(6)
+        await mode.merges.wait_reported(3)
+        assert mode.merge_host.progress.unmerged >= 5 * world.spec.train.batch
+
+    simulate_marked(script, step_s=(1.0, 1.0), is_large=is_large)
 
 
 def test_steps_survive_two_restarts_before_a_large_contribution_is_merged(monkeypatch):
