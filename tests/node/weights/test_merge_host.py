@@ -258,18 +258,20 @@ async def adopt_left_out(node: Node, merge: CommittedRecord) -> None:
     await node.host.adopt(merge, record_hash(merge.record), False, due_s=None)
 
 
-async def test_contribution_from_before_a_restart_is_not_counted_twice(autojump_clock):
-    node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
+@pytest.mark.parametrize(("is_reset", "expected"), [(False, 0.75), (True, 1.0)])
+async def test_contribution_from_before_a_restart_is_not_counted_twice(is_reset, expected, autojump_clock):
+    """The progress may be a part of that contribution, unless the global weights have replaced the checkpoint's."""
+    node = Node(0.5, updates=OuterOptimizer(FP32, 0.7, 0.9))
     first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     head = record_hash(first.record)
-    await node.host.recover(first, head, rebase=True)
+    await node.host.recover(first, head, rebase=is_reset)
     assert node.learner.live[0] == 0.5
     node.learner.live += 0.25
     ours = await merge_without_us(node, head, 2, global_weights=0.75)
     (contributor,) = ours.record.contributors
     ours = replace(ours, record=replace(ours.record, contributors=[replace(contributor, peer=OURS)]))
     await adopt_left_out(node, ours)
-    assert node.learner.live[0] == 0.75
+    assert node.learner.live[0] == expected
 
 
 async def test_checkpoint_based_on_the_last_merge_is_not_rebased_twice(autojump_clock):
