@@ -25,6 +25,7 @@ from gossamer.training.outer.rebasing import materialize
 from gossamer.training.outer.state import ModelOuterState, outer_optimizer_of
 
 ROUNDING = 1e-6
+DEAD_TRAINER = "subtracted the contribution of a trainer that has died"
 BASES_TRACKED = 8
 """A round may outlast several processes, and merge the contribution of any of them."""
 
@@ -176,7 +177,7 @@ class Rebase(BaseChecker):
                 for at in map(partitions.slice_of, taken.moved):
                     own_values[0][at] = restarted_from[at]
             elif is_orphaned and plan.base is not None:
-                self.fail("subtracted the contribution of a trainer that has died", machine.number)
+                self.fail(DEAD_TRAINER, machine.number)
             if was_restarted and plan.base is None:
                 own_values.clear()
             if unseen is not None and plan.base is not None:
@@ -194,7 +195,10 @@ class Rebase(BaseChecker):
                     else materialize(plan.base(partition, part))
                 )
                 if own_values and (since is None or not torch.equal(since, own_values[0][at])):
-                    self.fail("rebased against values other than its contribution", machine.number)
+                    fault = (
+                        DEAD_TRAINER if is_orphaned else "rebased against values other than its contribution"
+                    )
+                    self.fail(fault, machine.number)
                 known = None if host.state is None else host.state.partition(partition).global_weights[part]
                 # The base must be a view of the global weights. A copy could be stale.
                 if (
@@ -202,7 +206,12 @@ class Rebase(BaseChecker):
                     and since is not None
                     and (known is None or since.data_ptr() != known.data_ptr())
                 ):
-                    self.fail("rebased against values other than its global weights", machine.number)
+                    fault = (
+                        DEAD_TRAINER
+                        if is_orphaned
+                        else "rebased against values other than its global weights"
+                    )
+                    self.fail(fault, machine.number)
                 expected[at] = (
                     global_weights[at] if since is None else global_weights[at] + (before[at] - since)
                 )

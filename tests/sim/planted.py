@@ -285,7 +285,9 @@ def contribution_subtracted_twice() -> contextlib.AbstractContextManager[object]
 
 def dead_trainers_contribution_subtracted() -> contextlib.AbstractContextManager[object]:
     """A merge subtracts a contribution from the weights of a new trainer, which never contained it."""
-    return patch.object(UnmergedProgress, "if_live", lambda _, pending: pending)
+    return patch.multiple(
+        UnmergedProgress, if_live=lambda _, pending: pending, predates_reset=lambda *_, **__: False
+    )
 
 
 def live_weights_left_behind() -> contextlib.AbstractContextManager[object]:
