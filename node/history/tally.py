@@ -62,6 +62,15 @@ class Tally(msgspec.Struct):
                 heapq.nlargest(MEMBERS_MAX, self.members.items(), lambda item: item[1].weight)
             )
 
+    def keep_merges(self, branch: Tally, record: MergeRecord) -> None:
+        """Do not count fewer merges than ``branch`` if ``record`` has combined it, which itself counts as only one."""
+        combination = record.combines
+        if not combination or combination.branch.record != branch.head or combination.kept == "own":
+            return
+        self.merges = max(self.merges, branch.merges)
+        for peer in self.members.keys() & branch.members.keys():
+            self.members[peer].merges = max(self.members[peer].merges, branch.members[peer].merges)
+
 
 class Split(msgspec.Struct):
     """The tally before a minority went on without the ``absent`` members, who may have merged separately."""
@@ -82,12 +91,14 @@ class MergeCounter(msgspec.Struct):
             return
         position = {committed.record.parent: index for index, committed in enumerate(records)}
         position[chain.head] = len(records)
+        before = self.current
         if self.current.head not in position:
             self._fall_back(position, oldest_height=records[0].record.height)
         for committed in records[position.get(self.current.head, 0) :]:
             round_ = chain.round_after(committed.record.parent)
             self._track_split(committed, round_)
             self.current.add(committed.record, round_, weighting)
+            self.current.keep_merges(before, committed.record)
         for committed in records[position.get(self.settled.head, 0) : len(records) // 2]:
             round_ = chain.round_after(committed.record.parent)
             self.settled.add(committed.record, round_, weighting)

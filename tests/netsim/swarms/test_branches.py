@@ -174,6 +174,27 @@ def test_shifts_are_averaged_by_their_tokens(seconds):
     run(script, [2] * len(seconds))
 
 
+def test_a_combination_lowers_no_members_count_of_merges():
+    async def script(friends):
+        await friends.cut(1, 120)
+        histories = [RunHistory() for _ in friends.modes]
+
+        def merges():
+            for history, mode in zip(histories, friends.modes, strict=True):
+                history.count_merges(mode.merger.chain, SPEC)
+            peers = (machine.peer for machine in friends.world.machines)
+            return [
+                history.contribution_of(peer).merges for history, peer in zip(histories, peers, strict=True)
+            ]
+
+        await until(lambda: any(mode.merger.rivals.deferred_to() for mode in friends.modes), 60)
+        before = merges()
+        await friends.agree()
+        assert all(now >= then for now, then in zip(merges(), before, strict=True))
+
+    run(script, [2, 2], limits=DEFAULT_LIMITS)
+
+
 def test_member_keeps_waiting_for_the_deciding_side_when_its_heartbeats_are_late(monkeypatch):
     monkeypatch.setattr(BranchMeans, "compare", lambda *_: trio.sleep_forever())
 
