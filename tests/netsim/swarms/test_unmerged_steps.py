@@ -35,6 +35,18 @@ def refuse_to_adopt(node, height):
     override(node.mode.merge_host.adopt, adopt)
 
 
+def delay_adoptions(mode):
+    """Return the event that lets the adoptions go on."""
+    may_adopt = trio.Event()
+
+    async def adopt_later(original, *args, **kwargs):
+        await may_adopt.wait()
+        await original(*args, **kwargs)
+
+    override(mode.merge_host.adopt, adopt_later)
+    return may_adopt
+
+
 def test_member_that_skips_the_merge_of_its_contribution_keeps_its_later_steps(simulate):
     async def script(world, missing):
         first, second = (machine.node for machine in world.machines)
@@ -218,13 +230,7 @@ def test_steps_after_a_restart_survive_the_first_merge_of_the_run():
 def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribution(simulate):
     async def script(world, missing):
         mode = world.machines[0].node.mode
-        may_adopt = trio.Event()
-
-        async def adopt_later(original, *args, **kwargs):
-            await may_adopt.wait()
-            await original(*args, **kwargs)
-
-        override(mode.merge_host.adopt, adopt_later)
+        may_adopt = delay_adoptions(mode)
         assert len((await world.machines[1].node.mode.merges.wait_reported(2)).contributors) == 2
         await mode.checkpointer.take()
         world.kill_trainer(0, restart_s=1)
@@ -241,18 +247,12 @@ def test_new_trainer_keeps_its_steps_if_its_checkpoint_has_the_pending_contribut
 def test_new_trainer_keeps_its_steps_while_an_earlier_contribution_is_merged(simulate, has_checkpoint):
     async def script(world, missing):
         mode = world.machines[0].node.mode
-        may_adopt = trio.Event()
-
-        async def adopt_later(original, *args, **kwargs):
-            await may_adopt.wait()
-            await original(*args, **kwargs)
-
         take = mode.checkpointer.take
         override(take, lambda *_: trio.sleep_forever())
         await mode.merges.wait_reported(2)
         if has_checkpoint:
             await take()
-        override(mode.merge_host.adopt, adopt_later)
+        may_adopt = delay_adoptions(mode)
         assert len((await world.machines[1].node.mode.merges.wait_reported(3)).contributors) == 2
         world.kill_trainer(0, restart_s=1)
         await trio.sleep(2)

@@ -160,7 +160,7 @@ def test_refusal_is_suspected_after_each_series_of_missed_merges_of_one_shard():
     assert suspected == [LEFT_OUT_MAX, 2 * LEFT_OUT_MAX]
 
 
-def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_again():
+def handover_with_a_merged_shard_encoded_again():
     progress = UnmergedProgress(lambda: 8, based_on=b"0", shards=[(0,), (1,)], settled=[0, 0])
     pending = progress.contribution()
     pending.sent.update({0: "first", 1: "second"})
@@ -168,6 +168,11 @@ def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_
     progress.rebased(b"1", Included(pending, (0,)))
     progress.offer_set_aside(b"1")
     progress.pending[b"1"].sent[0] = "again"
+    return progress
+
+
+def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_again():
+    progress = handover_with_a_merged_shard_encoded_again()
     progress.rounds_ended()
     progress.offer_set_aside(b"2")
     progress.rebased(b"3", Included(progress.pending[b"2"], (1,)))
@@ -175,13 +180,7 @@ def test_a_handover_ends_although_an_abandoned_round_has_encoded_a_merged_shard_
 
 
 def test_a_merged_shard_of_a_handover_is_encoded_again_after_a_combination():
-    progress = UnmergedProgress(lambda: 8, based_on=b"0", shards=[(0,), (1,)], settled=[0, 0])
-    pending = progress.contribution()
-    pending.sent.update({0: "first", 1: "second"})
-    progress.set_aside(pending, [])
-    progress.rebased(b"1", Included(pending, (0,)))
-    progress.offer_set_aside(b"1")
-    progress.pending[b"1"].sent[0] = "again"
+    progress = handover_with_a_merged_shard_encoded_again()
     progress.rebased(b"combination")
     progress.rounds_ended()
     progress.offer_set_aside(b"combination")
