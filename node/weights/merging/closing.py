@@ -22,7 +22,7 @@ from gossamer.node.weights.merging.host import NodeMergeHost
 from gossamer.node.weights.merging.progress import LEFT_OUT_MAX
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.pace import Pace
-from gossamer.node.weights.pacing.pauses import are_all_voters_paused, paused_members
+from gossamer.node.weights.pacing.pauses import are_all_voters_idle, paused_members
 from gossamer.p2p.transport import PeerId
 
 EXACT_SHARE = 0.02
@@ -62,7 +62,7 @@ class ClosingMerges:
         """Paused members count too, unless no other member could propose."""
         slow = self._pace.slow_members()
         paused = paused_members(self._node)
-        return slow | paused if paused and not are_all_voters_paused(self._node) else slow
+        return slow | paused if paused and not are_all_voters_idle(self._node) else slow
 
     def slowest_step_s(self) -> float:
         return self._pace.slowest_step_s()

@@ -45,7 +45,7 @@ from gossamer.node.weights.pacing.intervals import (
 from gossamer.node.weights.pacing.newcomers import Uplinks
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S, AdoptedMerges
 from gossamer.node.weights.pacing.pauses import (
-    are_all_voters_paused,
+    are_all_voters_idle,
     count_merging,
     counted_heartbeats,
     paused_members,
@@ -129,7 +129,7 @@ class AdaptivePace:
         self, members: dict[PeerId, MemberPace], limit: Callable[[MemberProgress], MemberProgress]
     ) -> SwarmPace:
         local = self._contact.local
-        is_counted = self._contact.members.is_established(local) or are_all_voters_paused(self._node)
+        is_counted = self._contact.members.is_established(local) or are_all_voters_idle(self._node)
         newcomer = None if is_counted else local
         swarm = SwarmPace.of(members, every_steps=self._every_steps, newcomer=newcomer, limit=limit)
         if not 0 < swarm.progress.steps_per_s < self.imposed_steps_per_s:

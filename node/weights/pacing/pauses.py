@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import trio
 
+from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import BEHIND, STUCK, is_paused
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
@@ -32,23 +33,31 @@ def count_merging(node: Node[Mode]) -> int:
     return max(min(2, len(alive)), sum(not is_behind(node, peer) for peer in alive))
 
 
-def are_all_voters_paused(node: Node[Mode]) -> bool:
-    """Return whether only newcomers can be training. Their progress then counts, or they could never earn a vote."""
+def are_all_voters_idle(node: Node[Mode]) -> bool:
+    """Return whether every live voter is paused or cannot merge.
+
+    The newcomers' progress then counts. Otherwise no merge would come due, and they could never earn a vote.
+    """
     members = node.contact.members
     is_voter = members.is_established(node.contact.local)
     if is_voter and not node.pause.is_active:
         return False
     others = members.latest_heartbeats(trio.current_time())
-    return (is_voter or bool(others)) and all(is_paused(beat) for _, beat, _ in others)
+    is_any_training = any(_can_merge(beat) and not is_paused(beat) for _, beat, _ in others)
+    return (is_voter or bool(others)) and not is_any_training
 
 
 def counted_heartbeats(node: Node[Mode]) -> Heartbeats:
     """Return the other live members whose progress counts, with their latest heartbeats and the ages of those."""
     members, now_s = node.contact.members, trio.current_time()
-    if not are_all_voters_paused(node):
-        return [each for each in members.latest_heartbeats(now_s) if each[1].state not in (STUCK, BEHIND)]
+    if not are_all_voters_idle(node):
+        return [each for each in members.latest_heartbeats(now_s) if _can_merge(each[1])]
     return [
         (each.peer, each.heartbeat, each.unheard_s)
         for each in members.members(now_s)
-        if each.state == "alive" and each.heartbeat.state not in (STUCK, BEHIND)
+        if each.state == "alive" and _can_merge(each.heartbeat)
     ]
+
+
+def _can_merge(beat: Heartbeat) -> bool:
+    return beat.state not in (STUCK, BEHIND)

@@ -92,6 +92,30 @@ def test_volunteers_name_the_only_voter_that_cannot_merge_and_then_replace_it():
     run(script, for_strangers(FRIENDS), machines=3)
 
 
+@pytest.mark.parametrize("keeper_can_store", [True, False])
+def test_volunteers_go_on_beside_a_keeper_when_the_founder_hangs_between_merges(keeper_can_store):
+    async def script(world):
+        world.machines[1].trains = False
+        founder = await world.start(0)
+        keeper = await world.start(1, bootstrap=0)
+        await until(lambda: height(world, 0), 120)
+        volunteer = await world.start(2, bootstrap=0)
+        await until(lambda: contributors(founder) == 2, 120)
+        await trio.sleep(7)
+        assert founder.mode.merger.chain.current_round.members == {
+            founder.contact.local,
+            keeper.contact.local,
+        }
+        world.fault_free_since_s = None
+        world.machines[0].compute.suspend()
+        if not keeper_can_store:
+            world.machines[1].disk.capacity_bytes = 0
+        tokens = volunteer.tokens
+        await until(lambda: volunteer.mode.merge_host.progress.merged > tokens, 900)
+
+    run(script, for_strangers(merging_every(30, step_s=3)), machines=3)
+
+
 def test_member_combines_the_branch_of_a_larger_side_that_cannot_merge():
     async def script(world):
         alone, *_ = await world.start_all()
