@@ -223,8 +223,10 @@ class ReadProgress:
 
 def printable_name(name: object) -> str:
     """Return a file name that is safe and short enough to print in a terminal."""
-    text = "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in str(name))
-    return text if len(text) <= NAME_CHARACTERS_MAX else "..." + text[3 - NAME_CHARACTERS_MAX :]
+    text = str(name)
+    if len(text) > NAME_CHARACTERS_MAX:
+        text = "..." + text[3 - NAME_CHARACTERS_MAX :]
+    return "".join(char if char.isprintable() else "\N{REPLACEMENT CHARACTER}" for char in text)
 
 
 class _Names(msgspec.Struct):
