@@ -160,6 +160,16 @@ def pytest_collection_finish() -> None:
     gc.freeze()
 
 
+@pytest.hookimpl(tryfirst=True)  # Fixtures of any scope may train.
+def pytest_runtest_setup() -> None:
+    """Begin each test with one torch thread, even if an earlier command had ``--threads``.
+
+    The workers already fill the cores, so more threads make small models several times slower.
+    """
+    if torch := sys.modules.get("torch"):
+        torch.set_num_threads(1)
+
+
 @contextmanager
 def deterministic_run(seed: int) -> Iterator[None]:
     """Make ``trio.run`` on a SimClock deterministic, and cache results that every simulated machine would compute."""

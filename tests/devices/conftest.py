@@ -1,12 +1,6 @@
 import pytest
-import torch
 
 from tests.devices.runs import FROZEN_A, Run, make_run
-
-
-@pytest.fixture(autouse=True)
-def one_thread() -> None:
-    torch.set_num_threads(1)
 
 
 @pytest.fixture(scope="session")

@@ -51,7 +51,6 @@ def build(tmp_path, monkeypatch):
     text.write_text("".join(f"{number} squared is {number**2}\n" for number in range(4000)))
     for name in ("GLOO_SOCKET_IFNAME", "NCCL_SOCKET_IFNAME"):
         monkeypatch.setenv(name, "")
-    threads = torch.get_num_threads()
 
     def build_trainer(spec, device, data=text, base=None):
         config = NodeConfig(device=device, data_path=data)
@@ -67,7 +66,6 @@ def build(tmp_path, monkeypatch):
         other.dismiss()
     if dist.is_initialized():
         dist.destroy_process_group()
-    torch.set_num_threads(threads)
 
 
 def train_with_commands(trainer):

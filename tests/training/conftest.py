@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 import numpy as np
 import pytest
-import torch
 from hypothesis import settings
 
 from gossamer.training.data.batches.corpus import Corpus
@@ -52,11 +51,6 @@ batch = 16
 [exchange]
 fragments = 2
 """
-
-
-@pytest.fixture(autouse=True)
-def one_thread() -> None:
-    torch.set_num_threads(1)
 
 
 @pytest.fixture(scope="session")

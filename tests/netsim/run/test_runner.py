@@ -10,7 +10,6 @@ from unittest.mock import patch
 
 import pytest
 import structlog
-import torch
 import trio
 
 from gossamer.common.errors import GossamerError
@@ -455,9 +454,7 @@ context = 16
 [run.train]
 batch = 2
 """
-    threads = torch.get_num_threads()
     result = result_of(lines_of(scenario(more, learner__kind="torch", merge_every_s=13)))
-    torch.set_num_threads(threads)
     assert result.failures == []
     assert result.summary["commits"] == 1
     assert 3 < result.summary["final_loss"] < 8

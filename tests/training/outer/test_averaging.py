@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import struct
-from collections.abc import Iterator
 from fractions import Fraction
 
 import pytest
@@ -15,13 +14,6 @@ from hypothesis import strategies as st
 from gossamer.training.outer.averaging import CHUNK, weighted_average, weights_hash
 
 numbers = st.floats(width=32, min_value=-100, max_value=100, allow_subnormal=False)
-
-
-@pytest.fixture
-def restored_threads() -> Iterator[None]:
-    threads = torch.get_num_threads()
-    yield
-    torch.set_num_threads(threads)
 
 
 @given(
@@ -48,7 +40,6 @@ def test_average_uses_unfused_fp64_operations_in_input_order() -> None:
     )
 
 
-@pytest.mark.usefixtures("restored_threads")
 def test_the_bits_do_not_depend_on_the_number_of_threads() -> None:
     generator = torch.Generator().manual_seed(0)
     inputs = [(torch.randn(3 * CHUNK + 17, generator=generator), 1000 + index) for index in range(4)]

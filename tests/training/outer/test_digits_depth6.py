@@ -123,11 +123,6 @@ def run(
     return Outcome(ticks, min(ratios), gain)
 
 
-@pytest.fixture(autouse=True)
-def one_thread() -> None:
-    torch.set_num_threads(1)
-
-
 def test_plain_averaging_of_different_initialisations_stalls_at_a_sixteenth_of_the_variance() -> None:
     plain = run("mean", seed=0, ticks_max=TICKS_MAX // 2)
     assert plain.ticks is None
