@@ -11,12 +11,12 @@ from gossamer.gossip.merge.messages import (
     BranchHead,
     CommittedRecord,
     Contribution,
-    Kept,
     MergeRecord,
     PartitionResult,
     Verdict,
 )
 from gossamer.gossip.merge.rules.blob_sizes import Precision
+from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.gossip.merge.rules.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.p2p.transport import PeerId
@@ -208,7 +208,7 @@ class BranchHost(Protocol):
     async def obtain(self, results: Sequence[BlobRef], partition: int, holders: Sequence[PeerId]) -> None:
         """Fetch and pin one of ``results``. Raises ResultRefused if it is invalid, else GossamerError or OSError."""
 
-    async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> Kept | None:
+    async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> BranchVerdict | None:
         """Return what to keep of this node's branch and the stored ``branch``, or None if it cannot evaluate them."""
 
     async def average(self, parent: bytes, branch: BranchHead, weights: tuple[int, int]) -> list[BlobRef]:

@@ -16,7 +16,13 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.context import MergeContext
 from gossamer.gossip.merge.host import BranchHost, ResultRefused
 from gossamer.gossip.merge.messages import BranchHead, Combination, Kept, MergeAccept, MergeRecord
-from gossamer.gossip.merge.rules.combination import Combined, branch_weights, keeps_finished_model
+from gossamer.gossip.merge.rules.combination import (
+    BranchVerdict,
+    Combined,
+    branch_weights,
+    keeps_finished_model,
+    kept_by,
+)
 from gossamer.gossip.merge.rules.credibility import known_members
 from gossamer.gossip.merge.rules.fork_choice import supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, require
@@ -46,8 +52,8 @@ class Combiner:
         self._rules = context.shape.rules
         self._host = host
         self._changed = changed
-        self._ready: Combination | None = None
-        self._verdicts: dict[bytes, Kept | None] = {}
+        self._offered: tuple[BranchHead, BranchVerdict] | None = None
+        self._verdicts: dict[bytes, BranchVerdict | None] = {}
         """What this node would keep, for the last few rival heads. None if it cannot evaluate them."""
         self._examining = trio.Lock()
         self._restarts = 0
@@ -61,15 +67,17 @@ class Combiner:
 
     @property
     def is_ready(self) -> bool:
-        if self._ready is None:
-            return False
+        return self._ready_combination() is not None
+
+    def _ready_combination(self) -> Combination | None:
+        if self._offered is None:
+            return None
+        branch, verdict = self._offered
+        if self._rivals.is_settled(branch) or self._rivals.deferred_to():
+            return None
         round_ = self._chain.current_round
-        is_new = not self._rivals.is_settled(self._ready.branch)
-        return (
-            is_new
-            and keeps_finished_model(self._ready, round_, self._rules)
-            and not self._rivals.deferred_to()
-        )
+        combination = Combination(branch=branch, kept=kept_by(verdict, round_, branch, self._rules))
+        return combination if keeps_finished_model(combination, round_, self._rules) else None
 
     @property
     def is_outrun(self) -> bool:
@@ -89,11 +97,8 @@ class Combiner:
         return bool(self._rivals.members()) or self._examining.locked() or self.is_ready
 
     def verdict_on(self, branch: BranchHead) -> Kept | None:
-        kept = self._verdicts.get(branch.record)
-        is_only_own_finished = self._rules.ranks_as_finished(
-            self._chain.current_round.point
-        ) > self._rules.ranks_as_finished(branch.point)
-        return "own" if kept == "other" and is_only_own_finished else kept
+        verdict = self._verdicts.get(branch.record)
+        return verdict and kept_by(verdict, self._chain.current_round, branch, self._rules)
 
     async def run(self) -> None:
         while True:
@@ -142,15 +147,15 @@ class Combiner:
         if not await self._prepare(branch, followers):
             return False
         self.problem = ""
-        kept = self.verdict_on(branch)
-        if kept is None and self._rules.distrusts_branches:
+        verdict = self._verdicts.get(branch.record)
+        if verdict is None and self._rules.distrusts_branches:
             return False  # A member that trains has to evaluate it.
-        self._ready = Combination(branch=branch, kept=kept or "both")
+        self._offered = branch, verdict or "both"
         self._changed.notify()
         while self.is_ready:
             with trio.move_on_after(POLL_S):
                 await self._chain.extended.wait()
-        self._ready = None
+        self._offered = None
         return self._rivals.is_settled(branch)
 
     async def _prepare(self, branch: BranchHead, followers: Sequence[PeerId]) -> bool:
@@ -208,12 +213,12 @@ class Combiner:
 
     async def proposal(self, round_: MergeRound) -> Combined | None:
         """Return the combination to propose in ``round_``, if one is ready."""
-        if (combination := self._ready) is None or not self.is_ready:
+        if (combination := self._ready_combination()) is None:
             return None
         try:
             return await self._combine(round_, combination)
         except (GossamerError, OSError) as error:
-            self._ready = None
+            self._offered = None
             self._report(error)
             return None
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass
+from typing import Literal
 
 from msgspec import UNSET
 from msgspec.structs import replace
@@ -33,6 +34,11 @@ COMBINED_COUNT_MAX = 1 << 48
 """Limit on the height and total of a combined branch, so that a forged one cannot exhaust these counters."""
 WEIGHT_RATIO_MAX = 4
 """Among strangers, a rival weighs at most this many times the deciding branch, as a fast member does in a merge."""
+DOMINANT_RATIO = 16
+"""Capping a branch that is this many times as long wastes far more work than dropping the short one."""
+
+BranchVerdict = Kept | Literal["other-if-dominant"]
+"""What the held-out losses favor. The last value means that the mean does no harm, but the rival alone is better."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -41,6 +47,15 @@ class Combined:
 
     combination: Combination
     results: list[BlobRef]
+
+
+def kept_by(verdict: BranchVerdict, round_: MergeRound, branch: BranchHead, rules: MergeRules) -> Kept:
+    """Return what to keep in ``round_``. This side may have merged more work, or finished, since the evaluation."""
+    if verdict == "other-if-dominant":
+        own_lead = work.lead(round_.work, branch.work)
+        verdict = "other" if work.lead(branch.work, round_.work) > DOMINANT_RATIO * own_lead else "both"
+    is_only_own_finished = rules.ranks_as_finished(round_.point) and not rules.ranks_as_finished(branch.point)
+    return "own" if verdict == "other" and is_only_own_finished else verdict
 
 
 def combining_record(

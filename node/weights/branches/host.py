@@ -12,9 +12,10 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.gossip.merge.messages import BranchHead, CommittedRecord, Kept, MergeRecord
+from gossamer.gossip.merge.messages import BranchHead, CommittedRecord, MergeRecord
+from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.gossip.merge.rules.credibility import is_credible
-from gossamer.gossip.merge.rules.work import Work, lead, side_by_side, work_of
+from gossamer.gossip.merge.rules.work import Work, side_by_side, work_of
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.curve.recorder import CurveRecorder
 from gossamer.node.data_sharing import DataSharing
@@ -37,8 +38,6 @@ _LINEAGE = StoredFile("merges/lineage", Lineage, SEALED_JSON)
 SAVED_EVERY = 32
 """The merges between two writes of the lineage. After a crash, the retained records supply the rest."""
 LOADING_S_MAX, POLL_S = 60.0, 0.1
-DOMINANT_RATIO = 16
-"""Capping a branch that is this many times as long wastes far more work than dropping the short one."""
 RETURN_S = 3600.0
 """A voter that was away has this long to find the others again, and to download their branch."""
 AWAY_INTERVALS = 8
@@ -168,16 +167,14 @@ class NodeBranchHost:
         self._away_at_s = now_s + max(AWAY_S, AWAY_INTERVALS * (now_s - self._moved_s))
         self._moved_s = now_s
 
-    async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> Kept | None:
+    async def compare(self, branch: BranchHead, weights: tuple[int, int]) -> BranchVerdict | None:
         own, other = weights
         if not self._spec.distrusts_branches:
             rule = partial(choose, other_is_longer=other > own, same_data=self._has_same_data(branch.work))
             return await self._means.compare(branch, weights, rule)
-        work = self._chain.current_round.work
-        is_dominant = lead(branch.work, work) > DOMINANT_RATIO * lead(work, branch.work)
         may_replace = other > own and self._has_no_measure()
-        rule = partial(self._among_strangers.choose, may_replace=may_replace, is_dominant=is_dominant)
-        kept = await self._means.compare(branch, weights, rule)
+        strict_rule = partial(self._among_strangers.choose, may_replace=may_replace)
+        kept = await self._means.compare(branch, weights, strict_rule)
         if kept is None and not (self._recorder.can_measure or self._trainer.is_released):
             return "both" if self._has_no_measure() else "own"  # This node has no held-out data.
         return kept

@@ -13,7 +13,8 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.host import ResultRefused
-from gossamer.gossip.merge.messages import BranchHead, Kept
+from gossamer.gossip.merge.messages import BranchHead
+from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.gossip.merge.timeouts import BYTES_PER_S_MIN
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.recorder import CurveRecorder
@@ -75,8 +76,8 @@ class BranchMeans:
         return results
 
     async def compare(
-        self, branch: BranchHead, weights: tuple[int, int], choose: Callable[[BranchLosses], Kept]
-    ) -> Kept | None:
+        self, branch: BranchHead, weights: tuple[int, int], choose: Callable[[BranchLosses], BranchVerdict]
+    ) -> BranchVerdict | None:
         own = self._own_state()
         if await self._has_diverged(own, branch):
             return "own"

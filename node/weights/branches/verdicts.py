@@ -6,6 +6,7 @@ import math
 from typing import NamedTuple
 
 from gossamer.gossip.merge.messages import Kept
+from gossamer.gossip.merge.rules.combination import BranchVerdict
 from gossamer.node.weights.merging.backstop import is_clearly_worse
 
 RUINED_FACTOR = 2.0
@@ -57,15 +58,15 @@ class VerdictsAmongStrangers:
         self._lowest_loss = math.inf
         """Only a loss below this one counts as progress, so that neither noise nor recovering from harm does."""
 
-    def choose(self, losses: BranchLosses, *, may_replace: bool, is_dominant: bool) -> Kept:
+    def choose(self, losses: BranchLosses, *, may_replace: bool) -> BranchVerdict:
         """``may_replace`` marks a longer rival whose tokens cannot be checked, and which therefore gets no allowance.
 
         If it is better, it is taken whole when the mean is worse than both, or when it dwarfs the own branch.
         """
         self._note_progress(losses.own)
         harm = losses.mean - losses.own
-        if may_replace and losses.other < min(losses.own, losses.mean) and (is_dominant or harm > 0):
-            return "other"
+        if may_replace and losses.other < min(losses.own, losses.mean):
+            return "other" if harm > 0 else "other-if-dominant"
         if harm <= (0.0 if may_replace else self._allowance):
             self._allowance -= max(0.0, harm)
             return "both"

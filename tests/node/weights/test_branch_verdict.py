@@ -23,23 +23,22 @@ def test_verdict(losses, is_longer, same_data, kept):
 
 
 @pytest.mark.parametrize(
-    ("other", "mean", "may_replace", "is_dominant", "kept"),
+    ("other", "mean", "may_replace", "kept"),
     [
-        (2.1, 1.99, False, False, "both"),
-        (2.1, 2.001, False, False, "both"),
-        (2.1, 2.003, False, False, "own"),
-        (2.1, 2.001, True, True, "own"),
-        (1.5, 1.6, False, True, "both"),
-        (1.5, 1.6, True, False, "both"),
-        (1.5, 1.6, True, True, "other"),
-        (1.5, 2.5, True, False, "other"),
-        (1.5, 2.5, False, False, "own"),
-        (float("nan"), float("nan"), True, True, "own"),
+        (2.1, 1.99, False, "both"),
+        (2.1, 2.001, False, "both"),
+        (2.1, 2.003, False, "own"),
+        (2.1, 2.001, True, "own"),
+        (1.5, 1.6, False, "both"),
+        (1.5, 1.6, True, "other-if-dominant"),
+        (1.5, 2.5, True, "other"),
+        (1.5, 2.5, False, "own"),
+        (float("nan"), float("nan"), True, "own"),
     ],
 )
-def test_strangers_tolerate_little_harm(other, mean, may_replace, is_dominant, kept):
+def test_strangers_tolerate_little_harm(other, mean, may_replace, kept):
     losses = BranchLosses(own=2.0, other=other, mean=mean, initial=5.0)
-    assert VerdictsAmongStrangers().choose(losses, may_replace=may_replace, is_dominant=is_dominant) == kept
+    assert VerdictsAmongStrangers().choose(losses, may_replace=may_replace) == kept
 
 
 @pytest.mark.parametrize("progress", [0.0, 0.0005])
@@ -48,7 +47,7 @@ def test_a_forger_that_repeats_a_small_harm_costs_at_most_a_fifth_of_the_progres
     loss = 2.0
     for _ in range(1000):
         losses = BranchLosses(own=loss, other=2.1, mean=loss + 0.0009, initial=5.0)
-        if verdicts.choose(losses, may_replace=False, is_dominant=False) == "both":
+        if verdicts.choose(losses, may_replace=False) == "both":
             loss = losses.mean
         loss -= progress
     assert loss == pytest.approx(2.0 - 0.8 * 1000 * progress, abs=0.002)

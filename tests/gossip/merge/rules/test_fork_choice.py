@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gossamer.gossip.merge.messages import Ballot, Combination, MergeRecord, SignedContribution
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
-from gossamer.gossip.merge.rules.combination import Combined, branch_weights, combining_record
+from gossamer.gossip.merge.rules.combination import Combined, branch_weights, combining_record, kept_by
 from gossamer.gossip.merge.rules.credibility import is_credible
 from gossamer.gossip.merge.rules.fork_choice import decides_over, supersedes
 from gossamer.gossip.merge.rules.record import MergeRound, next_left_out, next_review, next_roster, next_work
@@ -164,3 +164,12 @@ def test_a_forged_branch_neither_ends_the_run_nor_outweighs_it(own):
     assert (refusal.work, refusal.height, refusal.point) == (head.work, head.height + 1, head.point)
     assert record("both").point == head.point
     assert branch_weights(head.work, forged.work, "both", RULES) == (1, 4)
+
+
+@pytest.mark.parametrize(("own_merges", "kept"), [(0, "other"), (1, "other"), (2, "both")])
+def test_a_better_rival_is_taken_whole_only_while_it_dwarfs_the_own_branch(own_merges, kept):
+    fork = merge(None, [ADA, BO])
+    rival = head_of(merges(20, fork, [BO])[-1])
+    own = MergeRound.after([fork, *merges(own_merges, fork, [ADA])][-1])
+    assert kept_by("other-if-dominant", own, rival, RULES) == kept
+    assert kept_by("other", own, rival, RULES) == "other"
