@@ -108,6 +108,7 @@ async def test_a_member_that_moved_remembers_one_that_it_met_briefly(homes, auto
         await meets(ada, BO)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("run", ["ours", "theirs"], ids=["rendezvous", "DHT"])
 async def test_members_that_both_moved_meet_when_a_third_node_returns(homes, autojump_clock, run):
     dht = run == "theirs"

@@ -76,6 +76,7 @@ async def warns_within(world, steps, text=""):
     return False
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize(("bits_per_s", "failure"), [(20e3, "to complete"), (40e3, "to be frequent enough")])
 async def test_links_that_are_too_slow_for_merges_name_one_byte_mode(autojump_clock, bits_per_s, failure):
     async with swarm(400_000, bits_per_s) as world:

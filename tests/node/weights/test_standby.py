@@ -66,6 +66,7 @@ async def contributes(world, records, number, merges=5):
         await until(lambda before=before: records.tokens_of(world.machines[number]) > before, 150)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("end", ["stop", "kill"])
 @pytest.mark.parametrize("spec", [FRIENDS, STRANGERS, FIXED], ids=["friends", "strangers", "fixed"])
 def test_members_that_take_turns_extend_one_chain(spec, end):
@@ -89,6 +90,7 @@ def test_members_that_take_turns_extend_one_chain(spec, end):
     run(script, short(spec, 1200), machines=3)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("spec", [FRIENDS, STRANGERS, FIXED], ids=["friends", "strangers", "fixed"])
 def test_a_keeper_delays_nobody_and_serves_the_finished_model_after_a_power_cut(spec):
     async def script(world):
@@ -144,6 +146,7 @@ def test_a_member_that_reaches_nobody_says_so_once_and_merges_alone_in_the_end()
     run(script, LONG, machines=3)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("spec", [FRIENDS, STRANGERS], ids=["friends", "strangers"])
 def test_members_with_different_hours_merge_every_step_into_one_chain(spec):
     async def script(world):
