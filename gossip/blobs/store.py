@@ -7,6 +7,7 @@ reader costs no more memory than it is sent.
 
 from __future__ import annotations
 
+import contextlib
 import errno
 import math
 from collections import OrderedDict
@@ -153,6 +154,7 @@ class BlobStore:
             blob = Blob(data, manifest, data_ref)
         ref = blob.ref
         await trio.lowlevel.checkpoint()
+        await self._delete_if_torn(ref)
         # A large model can keep the disk busy for seconds, so in-memory puts do not wait for the write lock.
         if not (volatile and not sync and self._hold_in_memory(blob)):
             async with self._writing:
@@ -167,6 +169,12 @@ class BlobStore:
         if not callable(blob.source):
             self._memory.cache_copy(ref, blob.source)
         return ref
+
+    async def _delete_if_torn(self, ref: BlobRef) -> None:
+        """Verify the file of an earlier incarnation. After a power cut, it may have the right size but wrong bytes."""
+        if ref in self._entries and self._entries[ref].manifest is None:
+            with contextlib.suppress(BlobMissing):
+                await self.manifest(ref)
 
     def _hold_in_memory(self, blob: Blob) -> bool:
         """Hold a new blob in memory only, if it fits without eviction. Return whether it did."""

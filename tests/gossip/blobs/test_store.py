@@ -77,6 +77,18 @@ async def test_corrupt_blob_is_missing_and_can_be_put_again(byte):
     assert await store.get(ref) == blob(1)
 
 
+@pytest.mark.parametrize("volatile", [False, True])
+async def test_put_replaces_a_torn_file_that_has_not_been_read(volatile):
+    disk = MemoryDisk()
+    ref = await BlobStore(disk, quota_bytes=1 << 20).put(blob(1))
+    disk.flip_bit(next(iter(disk.files)), 0)
+    store = BlobStore(disk, quota_bytes=1 << 20, cache_bytes=0)
+    await store.load()
+    await store.put(blob(1), volatile=volatile)
+    await store.sync(ref)
+    assert list(disk.files.values()) == [blob(1)]
+
+
 async def test_truncated_and_foreign_files_are_removed_on_load():
     disk = MemoryDisk()
     ref = await BlobStore(disk, quota_bytes=1 << 20).put(blob(1))
