@@ -120,7 +120,13 @@ class ExactUpdates(BaseChecker):
                 set_aside_from.clear()
                 set_aside_from.update(zip(enumerate(inputs), parts, strict=True))
 
+        def drop_set_aside() -> None:
+            """Without a further step, the next contribution may have the same bytes, but newer global weights."""
+            if not host.progress.pending:
+                set_aside_from.clear()
+
         self.hook(host.contributions.set_aside).after(set_aside)
+        self.hook(host.contributions.drop_set_aside).before(drop_set_aside)
 
         def contribute(
             parent: bytes, moved: Sequence[int], precision: Precision
