@@ -42,6 +42,9 @@ FIRST_GUESS_S = 1.0
 """The assumed duration of an evaluation, until one has been timed."""
 CHECKS_MAX = 4
 """Limit on the proposals of one round that are evaluated. Further ones count as harmful."""
+NOISY_FACTOR = 1.5
+NOISY_MERGES = 2
+"""Early in a run, honest merges can briefly raise the loss. This many, each within that factor, cause no warning."""
 
 log = structlog.get_logger()
 
@@ -74,6 +77,8 @@ class Backstop:
         self._interval_s = 0.0
         self._alert_merges = 0
         """The number of merges that are still evaluated because an earlier one did harm."""
+        self._harmful_merges = 0
+        """The number of merges that did harm during that alert."""
         self._keeps_own = False
         self.problem = ""
 
@@ -116,11 +121,13 @@ class Backstop:
         self._keeps_own = self.keeps_own(record)
         if any(check.harm is not None for check in self._checks.values()):
             self._alert_merges = RECENT_ROTATIONS * self._values.shape.rotation
+            self._harmful_merges += 1
         elif self._alert_merges:
             # The updates that undo the harm are long too, and must not become the norm.
             self._alert_merges -= 1
             self.problem = ""
         else:
+            self._harmful_merges = 0
             for partition, norm in self._norms.get(tuple(record.results), {}).items():
                 self._recent.setdefault(partition, deque(maxlen=RECENT_ROTATIONS)).append(norm)
         self._checks.clear()
@@ -180,6 +187,9 @@ class Backstop:
 
     def _report(self, record: MergeRecord, reference: float, merged: float, *, keep_own: bool) -> None:
         harm = f"merge {record.height} raises this node's held-out loss from {reference:.3f} to {merged:.3f}"
+        if self._harmful_merges < NOISY_MERGES and not is_clearly_worse(merged, NOISY_FACTOR * reference):
+            log.info("noisy merge", text=harm)
+            return
         text = f"{harm}, so this node has voted against it. See what is held against whom: gossamer peers"
         if keep_own:
             text = (
