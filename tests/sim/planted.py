@@ -402,7 +402,7 @@ def branch_left_out() -> contextlib.AbstractContextManager[object]:
 
 def harmless_branch_dropped() -> contextlib.AbstractContextManager[object]:
     """Members always prefer their own branch to the mean."""
-    return patch.object(combiner.Combiner, "verdict_on", lambda *_: "own")
+    return patch.object(combiner, "kept_by", lambda *_: "own")
 
 
 def shares_count_from_genesis() -> contextlib.AbstractContextManager[object]:
