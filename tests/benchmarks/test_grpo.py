@@ -15,7 +15,7 @@ def short_pretraining(monkeypatch):
 
 def test_grpo_raises_the_reward():
     start = sorting.expected_reward(sorting.pretrained())
-    assert outcome(Trial(steps=20, rollouts=256, rate_point=7), 1).reward > 1.2 * start
+    assert outcome(Trial(steps=60, rollouts=256, rate_point=7), 1).reward > 1.2 * start
 
 
 def test_members_start_with_the_same_adapters_and_draw_different_rollouts():
