@@ -10,12 +10,14 @@ import random
 import re
 import shutil
 import subprocess
+import tomllib
 from pathlib import Path
 
 import numpy as np
 import pyarrow
 import pyarrow.parquet
 import pytest
+import tomli_w
 import torch
 import transformers
 import trio
@@ -28,7 +30,7 @@ from gossamer.training.data.shards.documents import READ_WHOLE_BYTES_MAX
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
 from tests.process.readme_steps import logged, output, write_chats
 from tests.process.single_node import SingleNode
-from tests.process.swarm import WAIT_S_MAX, merged_together, until
+from tests.process.swarm import WAIT_S_MAX, gossamer, merged_together, until
 from tests.training.publish.gguf_models import save_model
 
 pytestmark = [pytest.mark.system, pytest.mark.timeout(1200)]
@@ -44,7 +46,8 @@ def text_of(day):
     return f"On day {day}, the {animal} says {sound}."
 
 
-HELD_OUT = [text_of(day) for day in range(FILES * ROWS, FILES * ROWS + 40)]
+DAYS = random.Random(0).sample(range(1000, 10_000), FILES * ROWS + 40)
+HELD_OUT = [text_of(day) for day in DAYS[FILES * ROWS :]]
 
 
 def parquet_file(texts):
@@ -61,23 +64,24 @@ def member(name):
     return node
 
 
+def write_spec(file):
+    """Plan a run that lasts until it is finished. With the settings for so long a run, its early merges are erratic."""
+    model = ("--model", "shape", "--from-scratch", "--size", "40K")
+    data = ("--data", "acme/farm", "--share-data", "--steps", "100000")
+    done = gossamer("train", "new", file, *model, *data, "--home", "ada")
+    assert done.returncode == 0, done.stderr
+    spec = tomllib.loads(file.read_text())
+    spec["optimizer"] |= {"learning_rate": 0.005, "adamw_learning_rate": 0.005}
+    spec.setdefault("exchange", {})["every_steps"] = 10
+    file.write_text(tomli_w.dumps(spec))
+
+
 async def pretrain(patch):
     """Return the result at a member that joined with only the invite, and was killed once."""
     both = ada, bo = member("ada"), member("bo")
-    options = (
-        "--model",
-        "shape",
-        "--from-scratch",
-        "--size",
-        "40K",
-        "--data",
-        "acme/farm",
-        "--share-data",
-        "--steps",
-        "100000",
-    )
     patch.setenv("HF_HOME", str(Path("hf-ada").absolute()))
-    with ada.running(*options, *MEMBER, "--private", "--wait-for", "2"):
+    write_spec(Path("farm.toml"))
+    with ada.running("--run", "farm.toml", "--base", "shape", *MEMBER, "--private", "--wait-for", "2"):
         await until([ada], lambda _: True, seconds=2 * WAIT_S_MAX)
         shutil.rmtree("shape")
         patch.setenv("HF_HOME", str(Path("hf-bo").absolute()))
@@ -87,7 +91,7 @@ async def pretrain(patch):
             (back,) = await until([bo], lambda each: each[0].last_merge is not None)
             height = max(before.last_merge.height, back.last_merge.height) + 2
             await until(both, lambda each: merged_together(each, height) and each[0].step >= 200)
-            output("finish", "--home", "ada")
+            output("finish", "--in", "10s", "--home", "ada")
             results = [await logged(node, "run finished") for node in both]
             assert results[0]["loss_after"] == pytest.approx(results[1]["loss_after"])
             output("export", "--home", "bo", "--out", "farm")
@@ -108,7 +112,7 @@ def result(tmp_path_factory, paced_trainers, preloaded):
     (folder / "shape" / "model.safetensors").unlink()
     (folder / "shape" / "README.md").write_text("---\nlicense: other\n---\n")
     files = {
-        f"train-{n:05}.parquet": parquet_file(map(text_of, range(n * ROWS, (n + 1) * ROWS)))
+        f"train-{n:05}.parquet": parquet_file(map(text_of, DAYS[n * ROWS : (n + 1) * ROWS]))
         for n in range(FILES)
     }
     with pytest.MonkeyPatch.context() as patch, open_dataset_hub(folder, patch) as hub:
