@@ -23,8 +23,9 @@ WITH_DEVICES := tests/devices tests/training/inner/test_trainer.py tests/trainin
 # Some tests wait for real sockets and timers, so one worker more than there are cores keeps all cores busy.
 WORKERS := $(shell n=$$(getconf _NPROCESSORS_ONLN); echo $$((n < 8 ? n + 1 : 8)))
 SYSTEM_FOLDERS = $(shell cat tests/system_folders.txt)
-UNIT = -n $(WORKERS) --dist worksteal tests $(SYSTEM_FOLDERS:%=--ignore %) -m "not system and not slow"
-# Only these files are collected, because collecting all tests is slow.
+# Every worker imports every test file, so each suite leaves out the files that have none of its tests.
+ONLY_SYSTEM = $(SYSTEM_FOLDERS) $(shell grep -rl --include 'test_*.py' '^pytestmark = .*mark\.system' tests)
+UNIT = -n $(WORKERS) --dist worksteal tests $(ONLY_SYSTEM:%=--ignore %) -m "not system and not slow"
 SYSTEM_FILES = $(sort $(shell find $(SYSTEM_FOLDERS) -name 'test_*.py') $(shell grep -rlE --include 'test_*.py' 'mark\.(system|sweep)' tests))
 
 install: $(READY)  ## install the command as .venv/bin/gossamer
@@ -66,7 +67,7 @@ test-windows: $(READY) wheels  ## the platform tests, a mixed swarm, a testnet a
 	cp build/windows/gossamer/training/*.dll training/
 	WINE_FOLDER=$(WINE_FOLDER) $(PYTEST) -rP tests/windows
 
-# Run the unit tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
+# Run the unit and callback tests in a separate environment with the oldest or newest versions that pyproject.toml allows.
 # torch is large, so both use the pinned version unless you override it: make test-lowest TORCH=2.6.0
 test-lowest: RESOLUTION := lowest-direct
 test-newest: RESOLUTION := highest
@@ -80,6 +81,7 @@ test-lowest test-newest:
 	$(OTHER)/bin/python -m pip install --quiet --disable-pip-version-check --no-deps torch==$(TORCH)
 	$(OTHER)/bin/uv pip install --quiet --python $(OTHER)/bin/python --resolution $(RESOLUTION) -e '.[dev]'
 	OMP_NUM_THREADS=1 $(OTHER)/bin/python -m pytest -q $(UNIT)
+	OMP_NUM_THREADS=1 $(OTHER)/bin/python -m pytest -q tests/callbacks
 
 # The callback supports more versions of transformers than the huggingface extra does. This tests it with the lowest,
 # or with another: make test-transformers TRANSFORMERS=5.17

@@ -58,11 +58,13 @@ providers.is_local_module_file = lambda _: False
 SYSTEM_TEST_S_MAX = 600
 """Timeout for tests with real processes. It exceeds the tests' own timeouts, whose errors are more informative."""
 
-SYSTEM_FOLDERS = [
-    Path(__file__).parents[1] / folder
-    for folder in Path(__file__).with_name("system_folders.txt").read_text().split()
-]
-"""Benchmarks and long simulations. All of their tests count as system tests. The Makefile reads the same file."""
+SYSTEM_FOLDERS = tuple(
+    f"{folder}/" for folder in Path(__file__).with_name("system_folders.txt").read_text().split()
+)
+"""All tests in these folders count as system tests. The Makefile reads the same file.
+
+They are the benchmarks, the long simulations, and the callbacks, whose libraries take every worker seconds to import.
+"""
 
 LogEntries = list[MutableMapping[str, Any]]
 
@@ -109,7 +111,7 @@ def _accelerator_cases(config: pytest.Config) -> list[Any]:
 
 
 def pytest_itemcollected(item: pytest.Item) -> None:
-    if any(map(item.path.is_relative_to, SYSTEM_FOLDERS)):
+    if item.nodeid.startswith(SYSTEM_FOLDERS):
         item.add_marker(pytest.mark.system)
     if "stand_in" in getattr(item, "fixturenames", ()):
         item.add_marker(pytest.mark.accelerator)

@@ -71,6 +71,7 @@ def test_the_others_finish_on_time_while_the_founder_is_paused(spec, machines):
     run(script, spec, machines)
 
 
+@pytest.mark.system
 def test_newcomers_merge_while_the_only_voter_is_paused():
     async def script(world):
         founder = await world.start(0)

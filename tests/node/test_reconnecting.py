@@ -127,6 +127,7 @@ async def test_members_that_both_moved_meet_when_a_third_node_returns(homes, aut
             await meets(ada, BO)
 
 
+@pytest.mark.system
 async def test_remembered_dht_nodes_replace_the_bootstrap_peer(homes, autojump_clock):
     async with homes.running(OTHER, HUB, run="third", dht=True):
         async with (

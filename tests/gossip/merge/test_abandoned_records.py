@@ -263,6 +263,7 @@ def test_a_promise_that_an_earlier_version_stored_has_no_point():
     assert state.agreed_point == 0
 
 
+@pytest.mark.system
 async def test_a_record_that_needs_a_stranded_voter_is_abandoned(autojump_clock):
     async with open_world(5) as world:
         world.due(1)

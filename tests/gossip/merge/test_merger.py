@@ -175,6 +175,7 @@ async def test_silent_failure_costs_one_call_timeout(autojump_clock):
         world.check_agreement()
 
 
+@pytest.mark.system
 async def test_dueling_proposers_decide_one_record(autojump_clock):
     for seed in range(10):
         async with open_world(4, seed=seed) as world:
@@ -186,6 +187,7 @@ async def test_dueling_proposers_decide_one_record(autojump_clock):
             world.check_agreement()
 
 
+@pytest.mark.system
 async def test_attempt_that_fails_as_its_round_is_decided_leaves_no_problem(autojump_clock):
     async with open_world(3) as world:
         merger = world[0].merger
@@ -255,6 +257,7 @@ async def test_last_of_two_continues_alone_after_three_periods(autojump_clock):
         await world.committed(2, within_s=2 * PERIOD_S)
 
 
+@pytest.mark.system
 async def test_swarm_outlives_its_last_contributors(autojump_clock):
     async with open_world(5) as world:
         for number in (2, 3, 4):

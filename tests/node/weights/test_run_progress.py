@@ -76,13 +76,14 @@ async def warns_within(world, steps, text=""):
     return False
 
 
-@pytest.mark.sweep
+@pytest.mark.system
 @pytest.mark.parametrize(("bits_per_s", "failure"), [(20e3, "to complete"), (40e3, "to be frequent enough")])
 async def test_links_that_are_too_slow_for_merges_name_one_byte_mode(autojump_clock, bits_per_s, failure):
     async with swarm(400_000, bits_per_s) as world:
         assert await warns_within(world, 100, failure)
 
 
+@pytest.mark.system
 async def test_fast_links_are_not_blamed_for_a_partition(autojump_clock):
     async with swarm(100_000, 1e6) as world:
         assert not await warns_within(world, 15)

@@ -29,8 +29,8 @@ STREAMED = MemoryPlan("nf4", "bf16", 1, checkpoint_activations=True, stream_from
 @pytest.mark.parametrize(
     ("name", "rank", "plan", "ratio_max"),
     [
-        ("Llama-3.1-8B", 16, STREAMED, 1.15),
         ("Qwen3-0.6B", 16, MemoryPlan("bf16", "bf16", 2, checkpoint_activations=True, stored_layers=1), 1.15),
+        ("Llama-3.1-8B", 16, STREAMED, 1.15),
         ("Qwen3-30B-A3B", 16, BF16, 1.15),
         ("Qwen3-0.6B", None, MemoryPlan("fp32", "bf16", rows=2), 1.15),
         # On CUDA, autocast computes eager attention's softmax in fp32. The trace has it in bf16.

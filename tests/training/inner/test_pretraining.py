@@ -35,6 +35,7 @@ def make_run(folder, *, tied, recipe=LATEST):
     return Run(trio.run(spec_based_on, parse_run_spec(f"{SPEC}recipe = {recipe}"), base), base, data)
 
 
+@pytest.mark.sweep
 @pytest.mark.parametrize("tied", [True, False], ids=["tied", "untied"])
 def test_the_loss_is_that_of_a_plain_loop(tmp_path, tied):
     run = make_run(tmp_path, tied=tied)

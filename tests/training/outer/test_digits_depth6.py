@@ -22,6 +22,8 @@ from gossamer.training.outer.mixing import mix
 from gossamer.training.spec.sections import MixingRuleName
 from gossamer.training.spec.tensor_table import Kind
 
+pytestmark = pytest.mark.system
+
 NODES = 16
 NEIGHBOURS = (-4, -3, -2, -1, 1, 2, 3, 4)
 WIDTHS = (64, 64, 64, 64, 64, 64, 10)

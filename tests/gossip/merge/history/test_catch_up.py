@@ -54,6 +54,7 @@ async def test_chains_reunite_after_a_network_partition_of_any_length(apart, aut
         assert not any(member.offences for member in world.up)
 
 
+@pytest.mark.system
 async def test_members_stranded_on_their_own_branches_do_not_block_the_others(autojump_clock):
     async with open_world(6) as world:
         world.due(1)
