@@ -60,7 +60,7 @@ from gossamer.netsim.scenario import (
 )
 
 SCENARIO, OTHER_SCENARIOS = "users-swarm-test", ("long-swarm-test", "adaptive-swarm-test", "swarm-test")
-SEEDS = "68000:68100"
+SEEDS = "71000:71100"
 """Each release takes a new range, because seeds that have prompted fixes say little about the remaining bugs."""
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
