@@ -47,7 +47,7 @@ GROWTH_MAX = 10
 
 SPEC = """
 name = "soak"
-recipe = 5
+recipe = 6
 [model]
 layers = 1
 width = 32

@@ -13,7 +13,7 @@ TRANSFERS_PER_REPAIR = 48
 class SharedHead(BaseChecker):
     """While the liveness phase has no fault, all running members soon have one head, also those outside the core.
 
-    Released recipes cannot repair every fork, so only the latest is checked.
+    Recipes before 5 cannot repair every fork, so they are not checked.
     """
 
     name = "shared-head"
@@ -23,7 +23,8 @@ class SharedHead(BaseChecker):
         self._apart_since_s: dict[int, float] = {}
 
     def check(self, now_s: float) -> None:
-        applies = self.world.core and self.world.spec.rules.is_latest and is_fault_free(self.world, now_s, 0)
+        repairs_forks = self.world.spec.rules.decides_forks_by_heads
+        applies = self.world.core and repairs_forks and is_fault_free(self.world, now_s, 0)
         mergers = {machine.number: node.mode.merger for machine, node in self.running()} if applies else {}
         first = min(mergers, default=0)
         self._apart_since_s = {

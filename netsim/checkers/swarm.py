@@ -279,9 +279,8 @@ class FinalAgreement(BaseChecker):
 
     def _is_reuniting(self, now_s: float) -> bool:
         has_agreed = self._agreed_s >= self._began_s
-        return (
-            self.world.spec.rules.is_latest and not has_agreed and now_s < self._began_s + FIRST_AGREEMENT_S
-        )
+        repairs_forks = self.world.spec.rules.decides_forks_by_heads
+        return repairs_forks and not has_agreed and now_s < self._began_s + FIRST_AGREEMENT_S
 
     def finished(self, now_s: float) -> None:
         self.check(now_s)

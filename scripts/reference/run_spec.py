@@ -35,7 +35,7 @@ gossamer train new run.toml       # writes a commented spec with recommended val
 gossamer config check run.toml    # validates it
 ```
 
-Begin a handwritten spec with `recipe = 5`. The **Default** columns give the value of an omitted key in a LoRA fine-tune
+Begin a handwritten spec with `recipe = 6`. The **Default** columns give the value of an omitted key in a LoRA fine-tune
 with that recipe, and then any exceptions: for a *full* fine-tune, the built-in *GPT* and *MLP*, and a spec with
 *no recipe*. [ALGORITHMS.md](ALGORITHMS.md) explains the default algorithm, and
 [RESEARCH.md](RESEARCH.md#other-methods) the alternatives.

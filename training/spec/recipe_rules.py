@@ -8,10 +8,10 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Final, Literal, TypeAlias
 
-RecipeNumber: TypeAlias = Literal[2, 3, 4, 5]
+RecipeNumber: TypeAlias = Literal[2, 3, 4, 5, 6]
 """The values of a spec's ``recipe``. A spec without that key has recipe 1."""
 
-LATEST: Final = 5
+LATEST: Final = 6
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -39,6 +39,8 @@ class RecipeRules:
     """The whitened rate of B matrices grows below a width of 128."""
     keeps_head_from_muon: bool = True
     """AdamW trains the untied output head of a Hugging Face model."""
+    has_adapter_pretraining: bool = True
+    """Adapters may come with thousands of trained rows, and a run may measure what its model forgets."""
 
     # Data
     has_current_reader: bool = True
@@ -111,7 +113,8 @@ class RecipeRules:
         return self is RULES_BY_RECIPE[LATEST]
 
 
-_FIFTH = RecipeRules()
+_SIXTH = RecipeRules()
+_FIFTH = replace(_SIXTH, has_adapter_pretraining=False)
 _FOURTH = replace(
     _FIFTH,
     has_model_sizes=False,
@@ -172,7 +175,7 @@ _FIRST = replace(
     shares_program_state=False,
     projects_frozen_tensors=False,
 )
-RULES_BY_RECIPE: Final = {1: _FIRST, 2: _SECOND, 3: _THIRD, 4: _FOURTH, 5: _FIFTH}
+RULES_BY_RECIPE: Final = {1: _FIRST, 2: _SECOND, 3: _THIRD, 4: _FOURTH, 5: _FIFTH, 6: _SIXTH}
 
 
 def rules_of(recipe: object) -> RecipeRules:

@@ -101,9 +101,9 @@ class RunSpec(Section, frozen=True):
     name: Annotated[str, Meta(pattern=rf"^{NAME_PATTERN}\Z")]
     """The name of the run, shown in status output and swarm listings."""
     recipe: RecipeNumber | UnsetType = UNSET
-    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `5`, as generated
-    specs do; all members then need Gossamer 0.5 or later. With `4`, `3` or `2`, the run behaves as in Gossamer 0.4,
-    0.3 or 0.2, and if omitted, as in Gossamer 0.1.
+    """Selects the defaults of omitted keys, the rules for reading data, and the wire format. Use `6`, as generated
+    specs do; all members then need Gossamer 0.6 or later. With `5`, `4`, `3` or `2`, the run behaves as in Gossamer
+    0.5, 0.4, 0.3 or 0.2, and if omitted, as in Gossamer 0.1.
     """
     seed: Annotated[int, Meta(ge=0, le=2**53)] = 0
     """Random seed for the initial weights and the order of batches. Change it to repeat a run with different
@@ -169,6 +169,7 @@ class RunSpec(Section, frozen=True):
                 f"set exchange.fragments from 2 to {self.model.layers}"
             )
         self._check_fifth_recipe()
+        self._check_sixth_recipe()
         if self.adapts_momentum and not self.rules.has_adaptive_momentum:
             raise ValueError(
                 "outer.variance_correction = momentum needs recipe = 3 or later: set that at the top of the file"
@@ -271,6 +272,12 @@ class RunSpec(Section, frozen=True):
         return (self.model.lora or None) if isinstance(self.model, HuggingFaceSpec) else None
 
     @property
+    def step_tokens(self) -> int:
+        """The tokens in one member's step. Only for language models."""
+        assert isinstance(self.model, GptSpec | HuggingFaceSpec)
+        return self.train.batch * (self.train.accumulate or 1) * self.model.context
+
+    @property
     def stores_momentum(self) -> bool:
         """False if a merged state holds only the weights, because no outer optimizer would use its momentum."""
         if self.one_byte or not isinstance(self.outer, NesterovSpec):
@@ -308,6 +315,10 @@ class RunSpec(Section, frozen=True):
         return (self.data.mixed or ()) if isinstance(self.data, TextDataSpec | JsonlDataSpec) else ()
 
     @property
+    def measures_forgetting(self) -> bool:
+        return isinstance(self.data, TextDataSpec | JsonlDataSpec) and self.data.measure_forgetting is True
+
+    @property
     def shared_sources(self) -> list[tuple[SharedDataSpec, float]]:
         """All data that the run brings, each source with its share of the tokens."""
         mixed = [(each, each.share) for each in self.mixed_sources]
@@ -343,6 +354,20 @@ class RunSpec(Section, frozen=True):
         for key, is_used in uses.items():
             if is_used and not self.rules.has_model_shards:
                 raise ValueError(f"{key} needs recipe = 5 or later: set that at the top of the file")
+
+    def _check_sixth_recipe(self) -> None:
+        uses = {
+            "model.lora.train_rows": bool(self.lora and self.lora.train_rows),
+            "data.measure_forgetting": self.measures_forgetting,
+        }
+        for key, is_used in uses.items():
+            if is_used and not self.rules.has_adapter_pretraining:
+                raise ValueError(f"{key} needs recipe = 6 or later: set that at the top of the file")
+        is_pretrained = isinstance(self.model, HuggingFaceSpec) and not self.is_from_scratch
+        if self.measures_forgetting and (self.one_byte or not is_pretrained):
+            raise ValueError(
+                "data.measure_forgetting needs a pretrained model, and no [one_byte] section: remove it"
+            )
 
     def _check_optimizer(self) -> None:
         if isinstance(self.optimizer, WhitenedSpec) and (self.lora is None or not self.rules.has_whitening):
@@ -430,7 +455,7 @@ class RunSpec(Section, frozen=True):
         for key in ("trained", "halvings", "clip", "table", "pool"):
             if getattr(spec, key) != getattr(OneByteSpec(), key):
                 raise ValueError(f"one-byte mode with adapters does not use one_byte.{key}: remove it")
-        for key in ("freeze_a", "train_tokens", "from_adapter"):
+        for key in ("freeze_a", "train_tokens", "train_rows", "from_adapter"):
             if getattr(lora, key):
                 raise ValueError(f"one-byte mode does not support model.lora.{key}: remove it")
         if lora.rank > ONE_BYTE_RANK_MAX:

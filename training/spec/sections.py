@@ -63,6 +63,10 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
         Annotated[tuple[MixedSourceSpec, ...], Meta(min_length=1, max_length=SOURCES_MAX - 1)] | UnsetType
     ) = UNSET
     """The sources that are mixed into `data.shared`, as `--mix` writes them. This needs recipe 4 or later."""
+    measure_forgetting: Literal[True] | UnsetType = UNSET
+    """The verdict also shows the loss on a small built-in sample of general English text, which is never trained on.
+    Plans for continued pretraining set it. It needs a pretrained model and recipe 6 or later.
+    """
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):

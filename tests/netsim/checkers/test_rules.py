@@ -202,7 +202,7 @@ def test_core_must_stay_converged_until_the_end(
     assert what is None or what in failures[0][1]
 
 
-@pytest.mark.parametrize(("recipe", "fails_at_s"), [(4, 20), (LATEST, 90)])
+@pytest.mark.parametrize(("recipe", "fails_at_s"), [(4, 20), (5, 90), (LATEST, 90)])
 def test_frequent_merges_leave_time_to_repair_a_fork_from_before_the_phase(recipe, fails_at_s, failures):
     world = world_of(2)
     world.spec = replace(SPEC, recipe=recipe)
