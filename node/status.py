@@ -201,7 +201,7 @@ class MemberPart(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class SourceResult(msgspec.Struct, frozen=True, kw_only=True):
-    """The held-out losses on one source of a mixture."""
+    """The held-out losses on one source of the data, or on the sample of general text."""
 
     label: str
     share: float
@@ -223,7 +223,10 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     also_trained: float = 0.0
     """The share of the held-out text that was also trained on."""
     sources: list[SourceResult] = []
-    """Empty unless the data is a mixture. The figures above are those of its first source."""
+    """Empty unless the data is a mixture or the run measures forgetting, which adds the general text at the end.
+
+    The figures above are those of the first source.
+    """
     members: list[MemberPart]
     """This node, then the largest other contributors."""
     member_count: int
@@ -237,18 +240,20 @@ class RunResult(msgspec.Struct, frozen=True, kw_only=True):
     loss_text: str
     members_text: str
     alone_text: str
+    forgetting_text: str = ""
+    """The remedy, if the loss on general text rose clearly."""
 
     def rows(self) -> list[tuple[str, str]]:
         """Return the labels and sentences that a terminal shows."""
-        texts = {
-            "result": self.verdict_text,
-            "loss": self.loss_text,
-            "shares": self.members_text,
-            "alone": self.alone_text,
-        }
-        return [(label, text) for label, text in texts.items() if text] + [
-            ("source", each.text) for each in self.sources
+        rows = [
+            ("result", self.verdict_text),
+            ("loss", self.loss_text),
+            ("shares", self.members_text),
+            ("alone", self.alone_text),
+            *(("source", each.text) for each in self.sources),
+            ("note", self.forgetting_text),
         ]
+        return [(label, text) for label, text in rows if text]
 
 
 class WeightsDownload(msgspec.Struct, frozen=True, kw_only=True):

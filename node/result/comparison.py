@@ -42,7 +42,7 @@ class Comparison(msgspec.Struct, frozen=True, kw_only=True):
     also_trained: float = 0.0
     """The share of the held-out text that was also trained on."""
     mixed: list[Comparison] = []
-    """For each further source of a mixture."""
+    """For each further source of a mixture, then for the general text if the run measures forgetting."""
 
     @property
     def margin(self) -> float | None:

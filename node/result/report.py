@@ -11,6 +11,8 @@ from gossamer.training.spec.models import CustomSpec, GptSpec, HuggingFaceSpec, 
 from gossamer.training.spec.run_spec import RunSpec
 
 MEMBERS_NAMED_MAX = 8
+NEW_TEXT = "the new text"
+GENERAL_TEXT = "general text"
 VERDICTS = {"improved": "the model improved", "worse": "the model got worse", "unclear": "no clear change"}
 UNITS = {HuggingFaceSpec: "token", GptSpec: "byte", MlpSpec: "example", CustomSpec: "step"}
 
@@ -48,28 +50,50 @@ def run_result(
         f" number of {unit}s; its own part took about {rough_duration(trained_s)}"
         if alone_s and trained_s
         else "",
+        forgetting_text=_forgetting_text(spec, losses),
     )
 
 
 def _sources(spec: RunSpec, losses: Comparison) -> list[SourceResult]:
     if not losses.mixed:
         return []
+    shares = [(source.label or NEW_TEXT, share) for source, share in spec.shared_sources] or [(NEW_TEXT, 1.0)]
+    sources = [(label, share, share_text(share)) for label, share in shares]
+    if spec.measures_forgetting:
+        sources.append((GENERAL_TEXT, 0.0, "a model-written English sample"))
     return [
         SourceResult(
-            label=source.label or "",
+            label=label,
             share=share,
             loss_before=each.before,
             loss_after=each.after,
             verdict=each.verdict,
-            text=f"{source.label} ({share_text(share)}): {_loss_text(each, 'token') or 'no held-out loss'};"
+            text=f"{label} ({detail}): {_loss_text(each, 'token') or 'no held-out loss'};"
             f" {VERDICTS.get(each.verdict, 'no verdict')}",
         )
-        for (source, share), each in zip(spec.shared_sources, [losses, *losses.mixed], strict=True)
+        for (label, share, detail), each in zip(sources, [losses, *losses.mixed], strict=True)
     ]
 
 
+def _forgetting_text(spec: RunSpec, losses: Comparison) -> str:
+    if not spec.measures_forgetting or not losses.mixed:
+        return ""
+    general = losses.mixed[-1]
+    if general.verdict != "worse" or general.has_diverged:
+        return ""
+    return f"some forgetting is expected; to reduce it, start a run {_forgetting_remedy(spec)}"
+
+
+def _forgetting_remedy(spec: RunSpec) -> str:
+    if spec.mixed_sources:
+        return "that gives general text a larger weight in --mix"
+    if spec.shared_data:
+        return "with --share-data --data TEXT --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10"
+    return "in which members add general text to their --data folders"
+
+
 def _scope(sources: list[SourceResult]) -> str:
-    """Say which source of a mixture the verdict is about, and what was forgotten."""
+    """Say which source the verdict is about, and what was forgotten."""
     if not sources:
         return ""
     worse = ", ".join(each.label for each in sources[1:] if each.verdict == "worse")

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Mapping
 from functools import partial
 
 import msgspec
@@ -15,7 +15,7 @@ from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch
 from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.inner.batch_runner import BatchRunner
 from gossamer.training.inner.evaluation import require_held_out, target_losses
-from gossamer.training.inner.language_task import LanguageTask
+from gossamer.training.inner.language_task import HeldOutSource, LanguageTask
 from gossamer.training.inner.tasks import Task
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.outer.averaging import weights_hash
@@ -34,7 +34,7 @@ class DocumentLosses(msgspec.Struct, frozen=True):
     counts: list[int]
     overlap: Overlap = NO_OVERLAP
     mixed: list[DocumentLosses] = []
-    """Those of each further source of a mixture, which have no entries if nothing of it is held out."""
+    """Those of each source in ``LanguageTask.mixed_held_out``. One that holds nothing out has no entries."""
 
     @property
     def mean(self) -> float:
@@ -67,17 +67,19 @@ class HeldOutScorer:
         on_device = {name: tensor.to(self.task.device) for name, tensor in weights.items()}
         task = self.task
         mixed = task.mixed_held_out() if isinstance(task, LanguageTask) and bytes_max is None else ()
-        first = self._score(on_device, task.held_out(bytes_max), task.overlap)
-        return msgspec.structs.replace(first, mixed=[self._score(on_device, *each) for each in mixed])
+        first = self._score(on_device, HeldOutSource(task.held_out(bytes_max), task.overlap))
+        return msgspec.structs.replace(first, mixed=[self._score(on_device, each) for each in mixed])
 
-    def _score(
-        self, on_device: dict[str, Tensor], batches: Iterator[Batch], overlap: Overlap
-    ) -> DocumentLosses:
+    def _score(self, on_device: dict[str, Tensor], source: HeldOutSource) -> DocumentLosses:
+        batches, overlap, sequence_counts = source
         work = partial(_by_document, self.task, on_device)
         parts = self._runner.evaluate(on_device, batches, work) if self._runner else [*map(work, batches)]
         if not parts:
             return DocumentLosses([], [])
         documents = torch.cat(parts)
+        if sequence_counts:
+            by_document = torch.split(documents, sequence_counts)
+            documents = torch.stack([pieces.sum(0) for pieces in by_document])
         entries = [part.sum(0).tolist() for part in documents.tensor_split(min(ENTRIES_MAX, len(documents)))]
         return DocumentLosses([loss for loss, _ in entries], [round(count) for _, count in entries], overlap)
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Iterator
 from pathlib import Path
-from typing import Any, Literal
+from typing import Any, Literal, NamedTuple
 
 import numpy as np
 import torch
@@ -16,7 +16,7 @@ from torch.func import functional_call
 from gossamer.training.data.batches.windows import IGNORE_INDEX, Batch, on_device, sample_symbol
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.sharing import Integers, Sequences
-from gossamer.training.data.splits.overlap import Overlap
+from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.devices.allocator import shape_multiple
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.models.pretrained import Pretrained
@@ -25,6 +25,7 @@ from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.dataset import PackedSequences
+from gossamer.training.tokens.general_tokens import GeneralTokens
 from gossamer.training.tokens.member_tokens import TokenRequest
 from gossamer.training.tokens.tokenization import ModelEncoder
 
@@ -36,6 +37,13 @@ SPARSE_LOGITS_BELOW = 0.875
 
 SAMPLED_SEQUENCES = 64
 """The number of sequences that are searched for untrained tokens, and for the style of the answers."""
+
+
+class HeldOutSource(NamedTuple):
+    batches: Iterator[Batch]
+    overlap: Overlap = NO_OVERLAP
+    sequence_counts: list[int] | None = None
+    """How many consecutive sequences each document has. If None, each piece of a cut text counts as a document."""
 
 
 class LanguageTask(TunedModel):
@@ -64,6 +72,7 @@ class LanguageTask(TunedModel):
             tokens = TokenRequest.of(spec, location, part, seed).open(source_of(spec.data), encoder)
             data = tokens.sample
             style = encoder.style_of(_sampled_documents(tokens.sequences)) if data.has_chats else None
+            general = GeneralTokens(encoder, model.context) if spec.measures_forgetting else None
         super().__init__(
             spec,
             pretrained,
@@ -85,6 +94,7 @@ class LanguageTask(TunedModel):
         self.held_out_digest = tokens.held_out.held_out_digest
         self._batches = tokens.sequences
         self._mixed_held_out = tokens.mixed_held_out
+        self._general = general
         self._held_out = tokens.held_out.held_out
         self._tokenizer = encoder.tokenizer
         self._seed = spec.seed
@@ -106,11 +116,14 @@ class LanguageTask(TunedModel):
             batches = first_rows(list(batches), bytes_max / self.held_out_bytes)
         return map(self._tensors, batches)
 
-    def mixed_held_out(self) -> Iterator[tuple[Iterator[Batch], Overlap]]:
-        """Yield the held-out data of each further source of a mixture."""
+    def mixed_held_out(self) -> Iterator[HeldOutSource]:
+        """Yield the held-out data of each further source of a mixture, then the general text if it is measured."""
         for data in self._mixed_held_out:
             batches = data.held_out(context=self.spec.context, rows=self._evaluated_rows)
-            yield map(self._tensors, batches), data.overlap
+            yield HeldOutSource(map(self._tensors, batches), data.overlap)
+        if general := self._general:
+            batches = general.batches(self._evaluated_rows)
+            yield HeldOutSource(map(self._tensors, batches), sequence_counts=general.sequence_counts)
 
     @property
     def _evaluated_rows(self) -> int:

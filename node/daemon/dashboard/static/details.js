@@ -54,7 +54,8 @@ export function showResult({ result, export: commands, contributors }) {
   setText("#result .after", result.loss_after?.toFixed(4) ?? "–");
   find("#result dl").title = result.loss_text;
   const sources = result.sources.map(({ text }) => `on ${text}`);
-  const notes = [evidence, ...sources, !contributors.length && result.members_text, result.alone_text].filter(Boolean);
+  const shares = !contributors.length && result.members_text;
+  const notes = [evidence, ...sources, result.forgetting_text, shares, result.alone_text].filter(Boolean);
   update(find("#result ul"), notes.map((text) => element("li", `${capitalized(text)}.`)));
   find("#result .export").hidden = !commands;
   update(find("#result .export p"), commands.split("    ").map((command) => element("code", command)));
