@@ -29,6 +29,18 @@ RECIPE_4_IDS = {
     'model.kind = "huggingface"\n[model.lora]\n[one_byte]': "af15d9267b28e0e64415a226d3642f4e",
 }
 """The first halves of the ids that version 0.4.0 gave to specs that leave all other keys to the recipe."""
+RECIPE_5_IDS = {
+    "": "07a1081a743bbb4d36c4f960ffd9401c",
+    'model.kind = "huggingface"': "d06b3102d52e3576efe52f972e3873ac",
+    'model.kind = "huggingface"\nmodel.from_scratch = true': "0fce1c6ad1ef96eef099a24d3c153820",
+    'model.kind = "huggingface"\nmodel.from_scratch = true\nouter = { kind = "nesterov", shards = 4 }': (
+        "c5fcd067a5d27a89688d315a2cbf8e82"
+    ),
+    'model.kind = "huggingface"\n[model.lora]': "761b9e4b0c77984107834c51669531be",
+    "[one_byte]": "4acfb8a2254cec7b82adf393fac41e20",
+    'model.kind = "huggingface"\n[model.lora]\n[one_byte]': "3d184f128f2cf0efb5b162d126a11b0c",
+}
+"""The same for version 0.5.0."""
 
 
 @pytest.fixture(scope="module")
@@ -54,6 +66,12 @@ def test_specs_generated_by_the_first_version_keep_their_ids(name):
 def test_the_defaults_of_recipe_4_keep_their_ids(keys):
     spec = parse_run_spec(f'name = "run"\nrecipe = 4\n{keys}')
     assert run_id(spec).hex().startswith(RECIPE_4_IDS[keys])
+
+
+@pytest.mark.parametrize("keys", RECIPE_5_IDS)
+def test_the_defaults_of_recipe_5_keep_their_ids(keys):
+    spec = parse_run_spec(f'name = "run"\nrecipe = 5\n{keys}')
+    assert run_id(spec).hex().startswith(RECIPE_5_IDS[keys])
 
 
 def test_breaking_changes_are_detected() -> None:

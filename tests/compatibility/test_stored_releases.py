@@ -27,6 +27,14 @@ b206fcb is version 0.4.0, with recipe 4. Both of its runs mix two sources of sha
 * ``scratch-a`` founded a run with ``--from-scratch``, and ``scratch-b`` joined it. Both are paused after merge 12, and
   have asked for a deadline.
 * ``public-a`` has finished a run with ``--full`` and the rules for strangers.
+
+203026f is version 0.5.0, with recipe 5:
+
+* ``shards-a`` and ``shards-b`` pretrain a model whose merges rotate through four shards. The second was killed, and its
+  last checkpoint was written during merge 7. The first was stopped later, so its last steps could not be merged.
+* ``keeper`` joined that run with ``--no-train``, and was killed while it downloaded merge 7.
+* ``byte-a`` and ``byte-b`` share the data of a one-byte run with adapters. The second was paused at its step 18, and
+  followed the first until that stopped at step 69 of the run's 135.
 """
 
 import contextlib
@@ -37,6 +45,7 @@ import re
 import shutil
 import socket
 import time
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -67,11 +76,18 @@ ANY_PORT = ("--listen", "/ip4/127.0.0.1/tcp/0")
 
 @pytest.fixture
 def unpack(tmp_path, monkeypatch):
-    """A function that makes a stored home the ``home`` in the current directory, with its data beside it."""
+    """A function that makes a stored home the ``home`` in the current directory, with its data beside it.
 
-    def run(release, name):
+    Any ``others`` are made ready too, and keep their names.
+    """
+
+    def run(release, name, *others):
         shutil.unpack_archive(HOMES / f"{release}.zip", tmp_path)
-        home = (tmp_path / name).rename(tmp_path / "home")
+        restore((tmp_path / name).rename(tmp_path / "home"))
+        for other in others:
+            restore(tmp_path / other)
+
+    def restore(home):
         key = Ed25519PrivateKey.from_private_bytes(bytes.fromhex((home / "identity.seed").read_text()))
         (home / "identity.key").write_bytes(
             key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption())
@@ -96,17 +112,17 @@ def unpack(tmp_path, monkeypatch):
         yield run
 
 
-def status_when(ask, process, condition):
+def status_when(ask, process, condition, home="home"):
     end_s = time.perf_counter() + WAIT_S_MAX
-    while not (Home.at(Path("home")).control_socket.exists() and condition(status := ask("status"))):
+    while not (Home.at(Path(home)).control_socket.exists() and condition(status := ask("status", home=home))):
         assert process.poll() is None, LOG.read_text()[-1000:]
         assert time.perf_counter() < end_s, LOG.read_text()[-1000:]
         time.sleep(0.3)
     return status
 
 
-def node(*options):
-    return running(["-m", "gossamer", "run", "--home", "home", "--threads", "1", *options], LOG)
+def node(*options, home="home"):
+    return running(["-m", "gossamer", "run", "--home", home, "--threads", "1", *options], LOG)
 
 
 def stored_status(name):
@@ -428,3 +444,173 @@ def test_a_finished_public_run_of_b206fcb(unpack, ask):
         assert status["run_id"] == stored["run_id"]
         for key in ("loss_before", "loss_after", "verdict", "tokens", "sources"):
             assert status["result"][key] == stored["result"][key]
+
+
+MERGE_7 = "0c05bff1e8c2ad05afe622fad59e6ad270ef8147b484ac8376093c776cbf8957"
+MERGE_7_TENSORS = "781f5b6d1c020ffc"
+PROBED_STATE = "9a399a15a42651befadb731e1d2687929de1c07c73a4bf5d83b7208855147fe4"
+
+
+class Member:
+    """The running node of the home that was stored as ``name``."""
+
+    def __init__(self, ask, process, name, home):
+        self.name = name
+        self.stored = stored_status(name)
+        self.ask = partial(ask, home=home)
+        self.status_when = partial(status_when, ask, process, home=home)
+
+    def bootstrap(self):
+        """Return the options with which another node finds this one."""
+        return "--bootstrap", self.status_when(lambda now: now["addresses"])["addresses"][0]
+
+    def assert_identity_is_kept(self, status):
+        for key in ("peer", "run_id", "private", "display_name"):
+            assert status[key] == self.stored[key]
+
+    def assert_has_learned(self, status):
+        points = self.stored["curve"]["points"]
+        assert status["curve"]["points"][: len(points)] == points
+        result = status["result"]
+        assert result["loss_before"] == pytest.approx(self.stored["loss_at_start"], abs=0.01)
+        assert result["loss_after"] < result["loss_before"]
+
+
+@pytest.fixture
+def start(ask, unpack):
+    """A function that runs a home until the test ends."""
+
+    def run(name, *options, home="home"):
+        process = nodes.enter_context(node(*options, *ANY_PORT, home=home))
+        return Member(ask, process, name, home)
+
+    with contextlib.ExitStack() as nodes:
+        yield run
+
+
+def off_hours():
+    """Return options that keep a node from training until it is resumed."""
+    hour = time.localtime().tm_hour
+    return "--hours", f"{(hour + 11) % 24:02}:00-{(hour + 13) % 24:02}:00"
+
+
+def head(status):
+    return status["last_merge"] and status["last_merge"]["weights_hash"]
+
+
+def is_paused_with_a_merge(status):
+    return status["phase"] == "paused" and head(status)
+
+
+def has_company(status):
+    return any(peer["state"] == "alive" and peer["connected"] for peer in status["peers"])
+
+
+def has_result(status):
+    return status["phase"] == "finished" and status["result"] and status["result"]["loss_after"]
+
+
+def exported_tensors(ask, name, *options):
+    ask("export", "--out", f"{name}.safetensors", *options)
+    return load_file(f"{name}.safetensors")
+
+
+def digest_of(tensors):
+    """Hash the names and the values of an export, whatever its metadata."""
+    parts = [name.encode() + tensors[name].numpy().tobytes() for name in sorted(tensors)]
+    return hashlib.sha256(b"".join(parts)).hexdigest()[:16]
+
+
+@pytest.mark.parametrize(("name", "step", "distance"), [("shards-a", 372, 4.07), ("shards-b", 400, 4.25)])
+def test_a_member_of_203026f_keeps_its_unmerged_steps(unpack, ask, start, name, step, distance):
+    unpack("203026f", name)
+    assert digest_of(exported_tensors(ask, "offline")) == MERGE_7_TENSORS
+    member = start(name, *off_hours())
+    status = member.status_when(is_paused_with_a_merge)
+    member.assert_identity_is_kept(status)
+    assert (status["step"], status["last_merge"]["height"], head(status)) == (step, 7, MERGE_7)
+    merged = exported_tensors(ask, "merged")
+    assert digest_of(merged) == MERGE_7_TENSORS
+    live = exported_tensors(ask, "live", "--which", "live")
+    unmerged = torch.cat([(live[key] - merged[key]).flatten() for key in merged])
+    assert unmerged.norm().item() == pytest.approx(distance, abs=0.01)
+
+
+def test_a_killed_member_of_203026f_trains_on_from_its_checkpoint(unpack, ask):
+    unpack("203026f", "shards-b")
+    with resumed(ask, "shards-b", *ANY_PORT, step=400, merge=7) as (stored, status):
+        assert_history_is_kept(stored, status)
+
+
+def test_the_members_of_203026f_merge_each_token_once_and_finish(unpack, start):
+    unpack("203026f", "shards-a", "shards-b")
+    founder = start("shards-a", *off_hours())
+    friend = start("shards-b", *off_hours(), *founder.bootstrap(), home="shards-b")
+    members = founder, friend
+    for member in members:
+        member.status_when(lambda now: is_paused_with_a_merge(now) and has_company(now))
+    founder.ask("merge", "now")  # The merge of a single shard may answer the first request.
+    merge = founder.ask("merge", "now")
+    status = founder.status_when(lambda now: now["contributions"]["merges"] >= merge["height"])
+    shares = {each["name"]: each["share"] for each in status["contributions"]["members"]}
+    tokens = {member.name: member.ask("status")["tokens"] for member in members}
+    for name, count in tokens.items():
+        # A contribution without steps counts as one token, and a step has about 15.
+        assert shares[name] * sum(tokens.values()) == pytest.approx(count, abs=4)
+
+    for member in members:
+        member.ask("resume")
+    ends = [member.status_when(has_result) for member in members]
+    assert head(ends[0]) == head(ends[1]) != merge["weights_hash"]
+    assert len({digest_of(exported_tensors(member.ask, member.name)) for member in members}) == 1
+    for member, end in zip(members, ends, strict=True):
+        member.assert_has_learned(end)
+        assert end["held_out_digest"] == founder.stored["held_out_digest"]
+        assert (end["discarded"], end["kept_branches"]) == ({}, [])
+
+
+def test_a_keeper_of_203026f_continues_its_download(unpack, start):
+    unpack("203026f", "keeper", "shards-a")
+    keeper = start("keeper")
+    status = keeper.status_when(lambda now: now["phase"] != "starting" and now["arrival"])
+    keeper.assert_identity_is_kept(status)
+    assert (status["arrival"]["received"], status["arrival"]["total"]) == (46_560, 62_080)
+    start("shards-a", *off_hours(), *keeper.bootstrap(), home="shards-a")
+    status = keeper.status_when(head)
+    assert (status["last_merge"]["height"], head(status)) == (7, MERGE_7)
+
+
+def assert_probes_are_kept(member, *, step, run_step, cause):
+    status = member.status_when(lambda now: now["phase"] == "paused" and now["records"]["state"])
+    member.assert_identity_is_kept(status)
+    assert (status["step"], status["run_step"], status["pause"]["cause"]) == (step, run_step, cause)
+    assert (status["records"]["applied"], status["records"]["state"]) == (15_688, PROBED_STATE)
+
+
+def agrees_with_the_other_member(status):
+    return status["records"]["agree"] and status["reading"] and status["reading"]["members"] == 2
+
+
+def test_a_one_byte_run_of_203026f_takes_exactly_its_remaining_steps(unpack, start):
+    unpack("203026f", "byte-b", "byte-a")
+    friend = start("byte-b")
+    assert_probes_are_kept(friend, step=18, run_step=68, cause="request")
+    model = ("--model", "./base", "--one-byte", "--name", "stored-one-byte", "--private")
+    data = ("--data", "chats.jsonl", "--share-data", "--epochs", "6")
+    founder = start("byte-a", *model, *data, *off_hours(), *friend.bootstrap(), home="byte-a")
+    assert_probes_are_kept(founder, step=51, run_step=69, cause="hours")
+
+    # The friend takes all the remaining steps, so their number does not depend on speed.
+    friend.status_when(lambda now: now["run_step"] == 69)
+    friend.ask("resume")
+    friend.status_when(has_result)
+    founder.ask("resume")
+    states = set()
+    for member, step in ((founder, 51), (friend, 18 + 66)):
+        end = member.status_when(lambda now: has_result(now) and agrees_with_the_other_member(now))
+        member.assert_has_learned(end)
+        assert end["held_out_digest"] == founder.stored["held_out_digest"]
+        assert (end["step"], end["reading"]["epochs"]) == (step, pytest.approx(6, abs=0.005))
+        states.add(end["records"]["state"])
+    assert len(states) == 1
+    assert PROBED_STATE not in states
