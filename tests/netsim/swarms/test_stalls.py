@@ -200,7 +200,8 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
         assert progress.merges_missed == 1
         await until(lambda: contributors(healthy) == 2, 60)
 
-    run(script, checked=False)
+    # Two members have no majority, so the healthy one must own the sum. That depends on the run id.
+    run(script, replace(FRIENDS, recipe=5), checked=False)
 
 
 def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():

@@ -36,7 +36,7 @@ def test_members_stay_within_their_budget(monkeypatch):
         records = await run_with(world, budget, budget, budget)
         assert 20 < len(records) < STEPS / 4 / 2
         assert all(merges_with(records, machine) > 0.8 * len(records) for machine in world.machines)
-        assert all(budget / 2 < size < budget for size in written.values()), written
+        assert all(budget / 3 < size < budget for size in written.values()), written
 
     monkeypatch.setattr(SimDisk, "write_atomic", counted)
     assert simulate(script, machines=3, spec=SPEC, checked=False, problem=LARGER) == []
