@@ -39,3 +39,12 @@ def _source_text(shared: SharedDataSpec) -> str:
         origin = f"{shared.name}@{shared.revision[:8]} on the Hugging Face Hub"
     facts = f"{format_bytes(shared.size_bytes)}, {'streamed ' if shared.streamed else ''}from {origin}"
     return f"{shared.description} ({facts})" if shared.description else facts
+
+
+def forgetting_remedy(spec: RunSpec) -> str:
+    """Say how a run like ``spec`` gets more general text. The words follow "start a run"."""
+    if spec.mixed_sources:
+        return "that gives general text a larger weight in --mix"
+    if spec.shared_data:
+        return "with --share-data --data TEXT --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10"
+    return "in which members add general text to their --data folders"

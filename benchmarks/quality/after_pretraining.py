@@ -23,7 +23,6 @@ from tokenizers import ByteLevelBPETokenizer
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.random_base import spec_with_random_base
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.model.continuation import with_learning_rate
 from gossamer.node.planning.continued_rate import rate_share
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.new_run import plan_run
@@ -33,6 +32,7 @@ from gossamer.training.data.sample_chats import sample_chats
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import with_learning_rate
 from gossamer.training.tokens.run_rules import with_run_rules
 
 VOCABULARY = 512

@@ -29,7 +29,7 @@ from gossamer.training.inner.workload import Workload
 from gossamer.training.models.sized_model import shape_for
 from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, Pretraining
+from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, Pretraining, pretraining_context
 from gossamer.training.spec.run_spec import SHARDED_READING_POWER, RunSpec
 from gossamer.training.spec.sizes import size_text
 
@@ -53,7 +53,7 @@ class SizedRun:
         """Return what ``--from-scratch --size`` plans for GPUs, apart from the number of steps."""
         shape = shape_for(size, tokens)
         rules = Pretraining(parameters=shape.parameters, width=shape.width, for_gpus=True)
-        model = HuggingFaceSpec(from_scratch=True, context=rules.context(None))
+        model = HuggingFaceSpec(from_scratch=True, context=pretraining_context(None, for_gpus=True))
         spec = fine_tuning_run("sized", model=model, source="jsonl", parameters=size, accelerated=True)
         return cls(shape.config(), rules.applied_to(spec))
 

@@ -18,7 +18,7 @@ from gossamer.cli.inputs.data_options import (
     single_data,
 )
 from gossamer.cli.inputs.length_options import LengthOptions
-from gossamer.cli.inputs.new_run_options import NewRunOptions
+from gossamer.cli.inputs.new_run_options import NewRunOptions, checked_learning_rate
 from gossamer.cli.inputs.run_ids import find_run
 from gossamer.cli.inputs.settings import PlanningFlags
 from gossamer.cli.inputs.weights import WeightsChoice, weights_kind
@@ -56,7 +56,8 @@ def new(
 ) -> None:
     """Write a commented run spec for a model and your data.
 
-    All weights of --model are trained, unless you add --lora or --one-byte. Without --model, a small GPT is trained.
+    All weights of --model are trained, unless you add --lora, --rank or --one-byte. Without --model, a small GPT is
+    trained.
 
     It prints how much of the data the run covers and about how long it takes on this machine.
     """
@@ -111,6 +112,8 @@ def continue_last(
             "--learning-rate",
             help="Peak learning rate. Defaults to that of the earlier run or, in pretraining, to a share of it"
             " that grows with the new length.",
+            metavar="RATE",
+            parser=checked_learning_rate,
         ),
     ] = None,
     run: Annotated[

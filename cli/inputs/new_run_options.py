@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import contextlib
 import os
 from dataclasses import dataclass
 from pathlib import Path
@@ -13,7 +14,7 @@ from gossamer.cli.inputs.data_options import SHARE_DATA_HELP, DataOptions
 from gossamer.cli.inputs.durations import time_argument
 from gossamer.cli.inputs.length_options import LengthOptions
 from gossamer.node.planning.request import Mix, RunRequest
-from gossamer.training.spec.models import SIZE_MAX, SIZE_MIN
+from gossamer.training.spec.models import RANK_MAX, SIZE_MAX, SIZE_MIN
 from gossamer.training.spec.sizes import parse_size, size_text
 
 
@@ -24,6 +25,13 @@ def _checked_size(text: str) -> int:
             f"{text!r} is not a number of parameters from {size_text(SIZE_MIN)} to {size_text(SIZE_MAX)}, such as 360M"
         )
     return size
+
+
+def checked_learning_rate(text: str) -> float:
+    with contextlib.suppress(ValueError):
+        if 0 < (rate := float(text)) <= 1:
+            return rate
+    raise typer.BadParameter(f"{text!r} is not a learning rate above 0 and up to 1, such as 2e-4")
 
 
 def _size_argument(size: int) -> str:
@@ -62,7 +70,23 @@ _NAME = _option(
 )
 _LORA = _option(
     "--lora",
-    "Train LoRA adapters and keep --model frozen. This is the default, except in `gossamer train new`.",
+    "Train LoRA adapters and keep --model frozen. This is the default, except in `gossamer train new`. On a large"
+    " amount of plain text, the run continues pretraining, with larger adapters and trained embeddings.",
+)
+_RANK = _option(
+    "--rank",
+    "Rank of the LoRA adapters, which implies --lora. Defaults to 16, and to as much as 128 for a large amount of"
+    " plain text.",
+    metavar="N",
+    min=1,
+    max=RANK_MAX,
+)
+_LEARNING_RATE = _option(
+    "--learning-rate",
+    "Peak learning rate, instead of the planned one. For adapters and fine-tunes, give it as for a large model,"
+    " where 0.0002 is usual with LoRA: the node scales it to the model.",
+    metavar="RATE",
+    parser=checked_learning_rate,
 )
 _FULL = _option(
     "--full",
@@ -101,6 +125,8 @@ class NewRunOptions:
     share_data: Annotated[bool, _option("--share-data", SHARE_DATA_HELP)] = False
     mix: Annotated[str | None, _MIX] = None
     lora: Annotated[bool, _LORA] = False
+    rank: Annotated[int | None, _RANK] = None
+    learning_rate: Annotated[float | None, _LEARNING_RATE] = None
     full: Annotated[bool, _FULL] = False
     from_scratch: Annotated[bool, _FROM_SCRATCH] = False
     size: Annotated[int | None, _SIZE] = None
@@ -116,7 +142,7 @@ class NewRunOptions:
         it needs data, and trains adapters by default.
         """
         model = self.model
-        lora = self.lora
+        lora = self.lora or bool(self.rank and not self.one_byte)
         if starts_here and model is not None:
             if not model.strip() or data is None:
                 raise typer.BadParameter("a new run needs a model and your data: --model NAME --data PATH")
@@ -131,6 +157,8 @@ class NewRunOptions:
             length=self.length,
             usage=self.usage,
             lora=lora,
+            rank=self.rank,
+            learning_rate=self.learning_rate,
             full=self.full,
             from_scratch=self.from_scratch,
             size=self.size,
@@ -151,6 +179,8 @@ class NewRunOptions:
         values = [
             ("--model", self.model),
             ("--lora", self.lora),
+            ("--rank", self.rank),
+            ("--learning-rate", self.learning_rate),
             ("--full", self.full),
             ("--from-scratch", self.from_scratch),
             ("--size", self.size and _size_argument(self.size)),

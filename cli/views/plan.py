@@ -10,11 +10,11 @@ import msgspec
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
-from gossamer.node.data_text import share_text, shared_text
+from gossamer.node.data_text import forgetting_remedy, share_text, shared_text
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
-from gossamer.node.planning.plan import ModelFacts, Plan
+from gossamer.node.planning.plan import ModelFacts, Plan, TeachingFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
@@ -22,10 +22,13 @@ from gossamer.node.time_remaining import sequences_per_step
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec
-from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER, is_pretraining
+from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import StdlibDataSpec
 from gossamer.training.tokens.long_records import describe_cut_texts
+
+POOR_BYTES_PER_TOKEN = 2.5
+"""Tokenizers reach 4 or more in the languages that they were made for."""
 
 
 def plan_facts(plan: Plan) -> dict[str, object]:
@@ -35,6 +38,10 @@ def plan_facts(plan: Plan) -> dict[str, object]:
         facts |= {"parameters": model.parameters, "parameters_trained": model.trained}
         if model.needs:
             facts |= {"tokens": plan.length.tokens, "member_needs_bytes": msgspec.to_builtins(model.needs)}
+    if lora := plan.spec.lora:
+        facts |= {"rank": lora.rank, "trained_rows": len(lora.row_ids)}
+    if plan.teaching:
+        facts["bytes_per_token"] = plan.teaching.bytes_per_token
     if plan.data:
         facts |= {"source": plan.data.source, "data": plan.data.description}
     if plan.context:
@@ -141,7 +148,7 @@ def _size_rows(plan: Plan) -> list[tuple[str, str]]:
     if (model := plan.model) is None:
         return []
     rows = [("shape", model.shape)] if model.shape else []
-    if is_pretraining(plan.spec):
+    if plan.teaching or plan.spec.is_from_scratch:
         ratio = plan.length.tokens / model.parameters
         rows.append(
             ("tokens", f"about {two_digits(plan.length.tokens)} in all, {two_digits(ratio)} per parameter")
@@ -154,15 +161,42 @@ def _size_rows(plan: Plan) -> list[tuple[str, str]]:
                 )
             )
     elif model.has_large_text and not plan.spec.one_byte:
+        advice = "start from a whole model" if plan.spec.lora else "add --lora or --full"
         rows.append(
-            ("note", "a fine-tune absorbs little of this much text; to continue pretraining, use --full")
+            ("note", f"a fine-tune absorbs little of this much text; to continue pretraining, {advice}")
         )
+    if plan.teaching:
+        rows += _teaching_rows(plan.teaching, plan.spec)
     if model.needs:
-        rows.append(("needs", f"per member, {model.needs}"))
+        is_quantized = plan.spec.lora and model.needs.gpu_memory
+        rows.append(
+            ("needs", f"per member{', with the base model in 4 bits' if is_quantized else ''}, {model.needs}")
+        )
     if faster := plan.faster:
         rows.append(
             ("smaller", f"{faster.option} would take roughly {rough_duration(faster.duration_s)} here")
         )
+    return rows
+
+
+def _teaching_rows(facts: TeachingFacts, spec: RunSpec) -> list[tuple[str, str]]:
+    rows = [("text", f"a token holds {facts.bytes_per_token:.1f} bytes of it")]
+    if facts.bytes_per_token < POOR_BYTES_PER_TOKEN:
+        remark = "the tokenizer suits this text badly: a model with 4 bytes per token would read it"
+        rows.append(("note", f"{remark} {4 / facts.bytes_per_token:.1f} times as fast"))
+    if lora := spec.lora:
+        embeddings = (
+            f"the embeddings of {len(lora.row_ids):,} tokens that make up {facts.row_share:.0%} of the text"
+        )
+        trained = f"adapters of rank {lora.rank}" + (f", and {embeddings}" if lora.row_ids else "")
+        rows.append(("trains", f"{trained}; set it with --rank"))
+    if not spec.mixed_sources:
+        rows.append(
+            ("forgets", f"some of what it knew; to reduce that, start a run {forgetting_remedy(spec)}")
+        )
+    if facts.has_chat_template:
+        remedy = "export the result, and run: gossamer run --model EXPORT --data CHATS"
+        rows.append(("chat", f"plain text weakens a model's answers; to restore them, {remedy}"))
     return rows
 
 
@@ -339,7 +373,7 @@ def _step_size(spec: RunSpec) -> str:
     if isinstance(spec.model, MlpSpec | CustomSpec):
         return pluralize(sequences_per_step(spec), "example")
     unit = "byte" if isinstance(spec.model, GptSpec) else "token"
-    return pluralize(sequences_per_step(spec) * spec.model.context, unit)
+    return pluralize(spec.step_tokens, unit)
 
 
 def _sharing_lines(spec: RunSpec) -> list[str]:

@@ -13,8 +13,8 @@ from typing import Literal
 
 import msgspec
 
+from gossamer.training.spec import sections
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import MuonSpec
 
 
 class Worth(msgspec.Struct, frozen=True):
@@ -69,8 +69,4 @@ def descend(loss_at: Callable[[int], float], start: int, grid: range) -> int:
 
 def with_learning_rate(spec: RunSpec, rate: float) -> RunSpec:
     """Return ``spec`` with this peak learning rate. Muon's two rates keep their ratio."""
-    optimizer = msgspec.structs.replace(spec.optimizer, learning_rate=rate)
-    if isinstance(optimizer, MuonSpec):
-        scaled = optimizer.adamw_learning_rate * rate / spec.optimizer.learning_rate
-        optimizer = msgspec.structs.replace(optimizer, adamw_learning_rate=min(1.0, scaled))
-    return msgspec.structs.replace(spec, optimizer=optimizer)
+    return msgspec.structs.replace(spec, optimizer=sections.with_learning_rate(spec.optimizer, rate))

@@ -107,6 +107,15 @@ def plan_within_settings(
     return plan_memory(machine, work, replace(preferences, forward_only=True, fast_paths=False))
 
 
+def memory_hardship(config: NodeConfig, spec: RunSpec, work: Workload) -> int:
+    """Return 0 if this machine holds the model, 1 if it must stream the layers, and 2 if they do not fit."""
+    machine = detect_capabilities(resolve_device(config.device))
+    try:
+        return int(bool(plan_within_settings(config, spec, work, machine).stream_from))
+    except FitError:
+        return 2
+
+
 def _is_existing_run(spec: RunSpec, config: NodeConfig) -> bool:
     """A founder plans before it pins the model, unless it fine-tunes a local one."""
     is_pinned = isinstance(spec.model, HuggingFaceSpec) and bool(spec.model.files)

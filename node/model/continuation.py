@@ -22,7 +22,7 @@ from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.tuning.tuned_model import TunedModel
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import MuonSpec, OptimizerSpec
+from gossamer.training.spec.sections import with_learning_rate
 from gossamer.training.tokens.special_tokens import with_untrained_tokens
 
 
@@ -70,12 +70,3 @@ def _rearranged(weights: Tensor, old: ParameterLayout, new: ParameterLayout) -> 
     for name, tensor in old.views(weights).items():
         views[name][: len(tensor)] = tensor
     return values
-
-
-def with_learning_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
-    """Return ``optimizer`` with a new learning rate. Muon's AdamW rate is scaled in proportion."""
-    changed = msgspec.structs.replace(optimizer, learning_rate=learning_rate)
-    if isinstance(changed, MuonSpec):
-        other = changed.adamw_learning_rate * learning_rate / optimizer.learning_rate
-        return msgspec.structs.replace(changed, adamw_learning_rate=other)
-    return changed

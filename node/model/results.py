@@ -158,7 +158,7 @@ def _check_base(model: Task | TunedModel | None, request: Export) -> None:
         if model.spec.lora is UNSET:
             copies_base = Path(request.path).suffix != WEIGHTS_SUFFIX
         else:
-            copies_base = request.merged or bool(model.spec.lora.train_tokens)
+            copies_base = request.merged or model.spec.lora.trains_embeddings
         if copies_base or request.is_gguf:
             check_weight_files(model.folder, model.pretrained)
 

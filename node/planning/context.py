@@ -9,7 +9,7 @@ from typing import NamedTuple
 
 import numpy as np
 
-from gossamer.node.base.execution_plan import plan_within_settings
+from gossamer.node.base.execution_plan import memory_hardship
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import COUNTED_MAX, DataSummary
 from gossamer.training.data.documents import (
@@ -20,9 +20,7 @@ from gossamer.training.data.documents import (
     Text,
     TokenizedDocument,
 )
-from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.huggingface import inspect_config
 from gossamer.training.models.pretrained import Pretrained
@@ -171,16 +169,11 @@ def _longest_in_memory(
     spec: RunSpec, pretrained: Pretrained, config: NodeConfig, least: int, most: int
 ) -> int:
     """Return the longest context that fits in memory, without streaming a model that is resident with ``least``."""
-    machine, work = detect_capabilities(resolve_device(config.device)), workload_of(spec, pretrained.config)
+    work = workload_of(spec, pretrained.config)
     assert work is not None
 
     def hardship(context: int) -> int:
-        try:
-            return bool(
-                plan_within_settings(config, spec, replace(work, context=context), machine).stream_from
-            )
-        except FitError:
-            return 2
+        return memory_hardship(config, spec, replace(work, context=context))
 
     # If not even the shortest context fits, the run is meant for other machines, and nothing is harder.
     contexts: list[int] = [*range(least, most, MULTIPLE), most]

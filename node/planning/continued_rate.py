@@ -11,12 +11,10 @@ from msgspec.structs import replace
 from gossamer.node.history.run_history import read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.model.continuation import with_learning_rate
 from gossamer.node.runs.past_runs import PastRun, continued_run
-from gossamer.node.time_remaining import sequences_per_step
-from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import with_learning_rate
 
 
 def rate_share(tokens: int, earlier_tokens: int) -> float:
@@ -26,10 +24,10 @@ def rate_share(tokens: int, earlier_tokens: int) -> float:
 
 def with_continued_rate(spec: RunSpec, home: Home, past: PastRun) -> RunSpec:
     """Return ``spec``, which continues ``past``, with a rate that suits its length. Fine-tunes keep their rate."""
-    if not is_pretraining(past.spec):
+    if not (is_pretraining(past.spec) and is_pretraining(spec)):
         return spec
     runs = _lineage(home, past)
-    share = rate_share(spec.train.steps * _step_tokens(spec), sum(_trained_tokens(home, run) for run in runs))
+    share = rate_share(spec.train.steps * spec.step_tokens, sum(_trained_tokens(home, run) for run in runs))
     rate = runs[-1].spec.optimizer.learning_rate * share
     return replace(spec, optimizer=with_learning_rate(spec.optimizer, float(f"{rate:.2g}")))
 
@@ -47,10 +45,5 @@ def _trained_tokens(home: Home, run: PastRun) -> int:
     history = trio.run(read_history, LocalDisk(home.run_folder(run.id)))
     counts = [member.tokens or 0 for member in history.members.values()]
     reported = sum(counts) if run.spec.shared_data else max(counts, default=0)
-    step_tokens = _step_tokens(run.spec)
+    step_tokens = run.spec.step_tokens
     return min(max(reported, run.own_step * step_tokens), run.spec.train.steps * step_tokens)
-
-
-def _step_tokens(spec: RunSpec) -> int:
-    assert isinstance(spec.model, HuggingFaceSpec)
-    return sequences_per_step(spec) * spec.model.context

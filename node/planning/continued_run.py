@@ -37,6 +37,7 @@ from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.spec import defaults
+from gossamer.training.spec.adapter_pretraining import with_tuning_steps
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.recipe_rules import rules_of
@@ -100,7 +101,8 @@ def plan_continued_run(
     if model is not None:
         has_data = location.path and location.path.exists() and not isinstance(spec.data, StdlibDataSpec)
         summary = inspect_location(location) if has_data else None
-        _check_not_tuning(past.spec, summary, request)
+        if summary and not summary.is_plain_text and is_pretraining(past.spec):
+            spec = _as_fine_tune(spec, past.spec.name, summary, request)
         context = plan_context(spec, model.pretrained, summary, config, asked=request.usage.context)
         context.check()
         spec = with_context(spec, context.context)
@@ -167,18 +169,19 @@ def _with_split_of(earlier: RunSpec, spec: RunSpec, location: DataLocation) -> R
     return replace(spec, data=replace(spec.data, split_recipe=earlier.recipe or 2))
 
 
-def _check_not_tuning(earlier: RunSpec, data: DataSummary | None, request: RunRequest) -> None:
-    """Raise GossamerError if a model would learn conversations with the settings of its pretraining."""
-    if data is not None and not data.is_plain_text and is_pretraining(earlier):
-        folder, path = f"./{earlier.name}-pretrained", shell.quote(str(request.data or "PATH"))
-        raise GossamerError(
-            f"the pretraining run {earlier.name} cannot continue on {data.amount}",
-            why="its learning rate and its steps are far too large for a fine-tune",
-            fix=[
-                f"export the model: gossamer export --run {earlier.name} --out {folder}",
-                f"then fine-tune it: gossamer run --model {folder} --full --data {path}",
-            ],
-        )
+def _as_fine_tune(spec: RunSpec, earlier: str, data: DataSummary, request: RunRequest) -> RunSpec:
+    """Return a pretraining ``spec`` with settings for conversations. Raises GossamerError unless it has adapters."""
+    if spec.lora:
+        return with_tuning_steps(spec)
+    folder, path = f"./{earlier}-pretrained", shell.quote(str(request.data or "PATH"))
+    raise GossamerError(
+        f"the pretraining run {earlier} cannot continue on {data.amount}",
+        why="its learning rate and its steps are far too large for a fine-tune",
+        fix=[
+            f"export the model: gossamer export --run {earlier} --out {folder}",
+            f"then fine-tune it: gossamer run --model {folder} --full --data {path}",
+        ],
+    )
 
 
 def plan_remaining_run(

@@ -28,8 +28,10 @@ from gossamer.node.planning.model_sizes import (
     smaller_model_fixes,
 )
 from gossamer.node.planning.plan import ModelFacts
+from gossamer.node.planning.pretraining import PretrainingRules, adapter_pretraining, with_rank_in_memory
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
+from gossamer.node.planning.token_counts import TokenCounts
 from gossamer.training.data.documents import DataError, RefusedDocument
 from gossamer.training.inner.memory_plan import FitError
 from gossamer.training.inner.rate_rules import tuning_rate
@@ -39,11 +41,14 @@ from gossamer.training.models.description import trained_context
 from gossamer.training.models.new_model_check import check_new_model
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec import defaults
-from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.pretraining import Pretraining, is_large_text
+from gossamer.training.spec.models import PARAMETERS_MAX, HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.pretraining import Pretraining, is_large_text, pretraining_context
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.tokens.special_tokens import check_embedded
 from gossamer.training.tokens.tokenization import ModelEncoder
+
+COUNTED_EXCERPTS = 8192
+"""About a million tokens, which a tokenizer reads in a few seconds."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -52,7 +57,9 @@ class FineTune:
     model: ModelInfo
     context: ContextPlan
     sizing: Sizing
-    pretraining: Pretraining | None = None
+    pretraining: PretrainingRules | None = None
+    counts: TokenCounts | None = None
+    """Set if the run continues the pretraining of the model."""
 
     @property
     def work(self) -> Workload:
@@ -73,6 +80,11 @@ class FineTune:
             )
         if data is not None:
             _check_readable(data, self.model.pretrained)
+        if self.spec.lora and (trained := self.work.trained) > PARAMETERS_MAX:
+            raise UsageError(
+                f"adapters of rank {self.spec.lora.rank} have {trained:,} values in this model, and the limit is"
+                f" {PARAMETERS_MAX:,}: choose a lower --rank"
+            )
         check_embedded(self.spec, self.model.pretrained)
         self.context.check()
 
@@ -88,6 +100,11 @@ def inspect_requested_model(request: RunRequest, config: NodeConfig) -> ModelInf
     )
     if request.one_byte and model.adapter_folder:
         raise adapters_in_one_byte_mode(request.model)
+    if request.rank and model.adapter_lora:
+        raise UsageError(
+            f"the adapters in {request.model} have the rank {model.adapter_lora.rank}: leave out --rank,"
+            " or start from a whole model: gossamer export --merged --out FOLDER"
+        )
     if request.asks_for_all_weights:
         if model.adapter_folder:
             raise UsageError(
@@ -111,8 +128,10 @@ def draft_fine_tune(
 ) -> FineTune:
     """Choose the context and the size of a step. No weights are downloaded. Raises GossamerError."""
     sizing = Sizing.of(request.sized_for, model.config_info.parameters, config)
-    if request.from_scratch or (request.full and _is_large_text(data, model)):
-        return _draft_pretraining(request, model, data, sizing)
+    has_new_adapters = request.lora and not (request.one_byte or model.adapter_lora)
+    is_large = _is_large_text(data, model, has_adapters=has_new_adapters)
+    if request.from_scratch or (is_large and (request.full or has_new_adapters)):
+        return _draft_pretraining(request, model, data, sizing, config)
     spec_with = partial(_spec, request, model, data, sizing)
     default_context = partial(
         defaults.tuning_context, model.config_info.positions, accelerated=sizing.for_gpus
@@ -143,9 +162,10 @@ def fit_to_device(
     fills_time = request.length.time_s is not None and (
         request.starts_here or not sizing.is_for_other_machines
     )
-    if model.name and not tune.pretraining and (fills_time or (sizes_steps and request.starts_here)):
+    needs_weights = tune.spec.lora or not tune.pretraining
+    if model.name and needs_weights and (fills_time or (sizes_steps and request.starts_here)):
         _download(tune, config, doing)
-    if not sizes_steps or (local := find_local_model(tune.spec, _own_folder(request, model))) is None:
+    if not sizes_steps or (local := find_local_model(tune.spec, own_folder(request, model))) is None:
         return tune
     doing("timing steps of several sizes")
     context = min(TOKENS_MIN, model.config_info.positions or TOKENS_MIN)
@@ -165,30 +185,38 @@ def _download(tune: FineTune, config: NodeConfig, doing: Doing) -> None:
         trio.run(model_from_hub, tune.spec, tune.spec.model)
 
 
-def _own_folder(request: RunRequest, model: ModelInfo) -> Path | None:
+def own_folder(request: RunRequest, model: ModelInfo) -> Path | None:
     """Return None for a whole model on the Hub."""
     assert request.model is not None
     return model.adapter_folder or (None if model.name else Path(request.model).expanduser())
 
 
-def _is_large_text(data: DataSummary | None, model: ModelInfo) -> bool:
+def _is_large_text(data: DataSummary | None, model: ModelInfo, *, has_adapters: bool = False) -> bool:
     return (
         data is not None
         and data.is_plain_text
-        and is_large_text(data.text_bytes, model.config_info.parameters)
+        and is_large_text(data.text_bytes, model.config_info.parameters, has_adapters=has_adapters)
     )
 
 
 def _draft_pretraining(
-    request: RunRequest, model: ModelInfo, data: DataSummary | None, sizing: Sizing
+    request: RunRequest, model: ModelInfo, data: DataSummary | None, sizing: Sizing, config: NodeConfig
 ) -> FineTune:
     info = model.config_info
-    rules = Pretraining(parameters=info.parameters, width=info.width, for_gpus=sizing.for_gpus)
-    spec = _spec(request, model, data, sizing, rules.context(info.positions), defaults.TOKENS_PER_STEP)
-    context = plan_context(
-        spec, model.pretrained, data, None, asked=request.usage.context or rules.context(info.positions)
+    usual = pretraining_context(info.positions, for_gpus=sizing.for_gpus)
+    spec = _spec(request, model, data, sizing, usual, defaults.TOKENS_PER_STEP)
+    context = plan_context(spec, model.pretrained, data, None, asked=request.usage.context or usual)
+    counts = None
+    if data and not request.from_scratch:
+        counts = TokenCounts.of(data.lengths.excerpts(COUNTED_EXCERPTS), model.pretrained.open_tokenizer())
+    rules: PretrainingRules = Pretraining(
+        parameters=info.parameters, width=info.width, for_gpus=sizing.for_gpus
     )
-    return FineTune(request.usage.apply(rules.applied_to(spec)), model, context, sizing, rules)
+    if counts and spec.lora:
+        rules = adapter_pretraining(info, counts, for_gpus=sizing.for_gpus, rank=request.rank)
+        if not (request.rank or sizing.is_for_other_machines):
+            rules = with_rank_in_memory(rules, request.usage.apply(spec), model.pretrained, config)
+    return FineTune(request.usage.apply(rules.applied_to(spec)), model, context, sizing, rules, counts)
 
 
 def _spec(
@@ -201,7 +229,14 @@ def _spec(
 ) -> RunSpec:
     section = model.spec(lora=request.lora, context=context)
     if request.one_byte:
-        section = msgspec.structs.replace(section, lora=defaults.one_byte_adapters(model.config_info.layers))
+        lora = (
+            LoraSpec(rank=request.rank)
+            if request.rank
+            else defaults.one_byte_adapters(model.config_info.layers)
+        )
+        section = msgspec.structs.replace(section, lora=lora)
+    elif request.rank:
+        section = msgspec.structs.replace(section, lora=defaults.adapters_of_rank(request.rank))
     spec = defaults.fine_tuning_run(
         request.name,
         model=section,
@@ -231,7 +266,7 @@ def _check_readable(data: DataSummary, pretrained: Pretrained) -> None:
 def model_facts(
     tune: FineTune, request: RunRequest, data: DataSummary | None, config: NodeConfig
 ) -> ModelFacts:
-    model, folder = tune.model, _own_folder(request, tune.model)
+    model, folder = tune.model, own_folder(request, tune.model)
     work = tune.work
     fell_back_to_cpu = not tune.sizing.for_gpus and request.sized_for is None
     return ModelFacts(
@@ -244,7 +279,7 @@ def model_facts(
         gguf_obstacle=_gguf_obstacle(model.pretrained),
         unused_gpu=unused_gpu(config.device) if fell_back_to_cpu else None,
         needs=member_needs(tune.spec, work, for_gpus=tune.sizing.for_gpus)
-        if request.asks_for_all_weights
+        if request.asks_for_all_weights or tune.pretraining
         else None,
         has_large_text=_is_large_text(data, model),
         shape=describe_shape(work) if request.size else None,

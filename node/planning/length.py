@@ -66,14 +66,9 @@ class Length:
         return self.members * self._steps_taken * sequences_per_step(self.spec) / self.epoch.sequences
 
     @property
-    def step_tokens(self) -> int:
-        assert isinstance(self.spec.model, HuggingFaceSpec)
-        return sequences_per_step(self.spec) * self.spec.model.context
-
-    @property
     def tokens(self) -> int:
         """What all members read together."""
-        return self.members * self._steps_taken * self.step_tokens
+        return self.members * self._steps_taken * self.spec.step_tokens
 
     @property
     def epochs_max(self) -> float | None:

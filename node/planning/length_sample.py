@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import heapq
 import random
+from collections.abc import Iterator
 
 from gossamer.training.data.documents import Document, document_bytes
 
 DOCUMENTS_MIN, DOCUMENTS_MAX, BYTES_MAX = 16, 1000, 2 << 20
 """The limits of each of the two parts of the sample."""
+EXCERPT_CHARACTERS = 512
 
 
 class LengthSample:
@@ -33,6 +35,18 @@ class LengthSample:
         return [(entry[-1], 1) for entry in longest] + [
             (entry[-1], each + (index < extra)) for index, entry in enumerate(others)
         ]
+
+    def excerpts(self, count: int) -> Iterator[str]:
+        """Yield about ``count`` evenly spaced parts of the sample. Each document counts as often as it stands for."""
+        sample = [(document_bytes(document).decode(), weight) for document, weight in self.weighted()]
+        distance = max(EXCERPT_CHARACTERS, sum(len(text) * weight for text, weight in sample) // count)
+        position = 0
+        for text, weight in sample:
+            while position < len(text) * weight:
+                start = position // weight // EXCERPT_CHARACTERS * EXCERPT_CHARACTERS
+                yield text[start : start + EXCERPT_CHARACTERS]
+                position += distance
+            position -= len(text) * weight
 
 
 _Entry = tuple[float, int, int, Document]

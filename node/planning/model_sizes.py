@@ -1,4 +1,4 @@
-"""What a member needs to train all weights of a model, and which model is small enough for this machine."""
+"""What a member needs to pretrain a model, and which model is small enough for this machine."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.member_needs import MemberNeeds
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.sized_model import shape_for
@@ -60,7 +60,11 @@ def describe_shape(work: Workload) -> str:
 
 
 def member_needs(spec: RunSpec, work: Workload, *, for_gpus: bool) -> MemberNeeds:
-    footprint = training_footprint(spec, work, "cuda" if for_gpus else "cpu")
+    """On a GPU, a frozen base model is taken to have 4 bits."""
+    smallest = (
+        MemoryPlan("nf4", "bf16", rows=1, checkpoint_activations=True) if for_gpus and work.frozen else None
+    )
+    footprint = training_footprint(spec, work, "cuda" if for_gpus else "cpu", smallest)
     return MemberNeeds.of(spec, footprint, BASE_BYTES_PER_VALUE * work.parameters)
 
 

@@ -23,12 +23,13 @@ from gossamer.node.planning.fine_tune import (
     fit_to_device,
     inspect_requested_model,
     model_facts,
+    own_folder,
 )
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.mixture import with_mixture
 from gossamer.node.planning.model_sizes import faster_model
 from gossamer.node.planning.plan import DataFacts, Plan
-from gossamer.node.planning.pretraining import fit_pretraining
+from gossamer.node.planning.pretraining import fit_pretraining, teaching_facts
 from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
@@ -39,6 +40,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import MlpSpec
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.sections import with_learning_rate
 
 STEPS_MIN = 20
 """The default length of a fine-tune on very little data."""
@@ -46,6 +48,15 @@ STEPS_MIN = 20
 
 def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     """Read the data, fit a spec to it and to this machine, and choose the length. Raises GossamerError."""
+    plan = _plan_job(request, config, doing)
+    if request.learning_rate is None:
+        return plan
+    optimizer = with_learning_rate(plan.spec.optimizer, request.learning_rate)
+    spec = msgspec.structs.replace(plan.spec, optimizer=optimizer)
+    return replace(plan, length=replace(plan.length, spec=spec))
+
+
+def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
     to_share = DataToShare.of(request.data) if request.share_data else None
@@ -135,7 +146,11 @@ def _plan_pretraining(
 ) -> Plan:
     assert tune.pretraining is not None
     asked, fit = request.length, partial(fit_pretraining, tune.pretraining, request.length)
-    local_model = LocalModel(tune.model.pretrained, None)  # Random weights take as long as any.
+    local_model: LocalModel | None = LocalModel(
+        tune.model.pretrained, None
+    )  # Random weights take as long as any.
+    if tune.spec.lora:
+        local_model = find_local_model(tune.spec, own_folder(request, tune.model))
     length = plan_length(tune.spec, asked, location, local_model, config, doing=doing, read_all=True, fit=fit)
     if asked.steps or asked.time_s:
         length = length.with_usual_epochs_max()
@@ -149,7 +164,10 @@ def _plan_pretraining(
     ):
         faster = faster_model(tune.spec, tune.work, length.duration_s, config)
     model = model_facts(tune, request, data, config)
-    return Plan(length, context=tune.context, model=model, sizing=tune.sizing, faster=faster)
+    teaching = tune.counts and teaching_facts(tune.spec, tune.model.pretrained, tune.counts)
+    return Plan(
+        length, context=tune.context, model=model, sizing=tune.sizing, faster=faster, teaching=teaching
+    )
 
 
 def _plan_classifier(request: RunRequest, path: Path, config: NodeConfig, doing: Doing) -> Plan:

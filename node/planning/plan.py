@@ -33,7 +33,7 @@ class ModelFacts:
     unused_gpu: UnusedGpu | None
     """A GPU that would have changed the plan if it worked."""
     needs: MemberNeeds | None
-    """Set if all weights were asked for."""
+    """Set for pretraining, and if all weights were asked for."""
     has_large_text: bool
     """True if there is more plain text than a fine-tune can absorb."""
     shape: str | None = None
@@ -46,6 +46,16 @@ class DataFacts:
     description: str
 
 
+@dataclass(frozen=True, slots=True, kw_only=True)
+class TeachingFacts:
+    """About a run that continues the pretraining of a model."""
+
+    bytes_per_token: float
+    row_share: float
+    """The share of the text's tokens that ``model.lora.train_rows`` covers."""
+    has_chat_template: bool
+
+
 @dataclass(frozen=True, slots=True)
 class Plan:
     length: Length
@@ -56,6 +66,7 @@ class Plan:
     traffic: Traffic | None = None
     faster: FasterModel | None = None
     """A suggestion for a run from scratch that would take very long."""
+    teaching: TeachingFacts | None = None
     warnings: list[PlanWarning] = field(default_factory=list)
 
     @property

@@ -5,7 +5,6 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError, UsageError
-from gossamer.node.model.continuation import with_learning_rate
 from gossamer.node.planning.length import with_warmup_for
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.shared_data import with_shared_data
@@ -13,7 +12,7 @@ from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.run_spec import RunSpec
-from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of
+from gossamer.training.spec.sections import CONTINUED_RUNS_MAX, decay_share_of, with_learning_rate
 
 
 def remaining_spec(past: StoredRun, request: RunRequest) -> RunSpec:

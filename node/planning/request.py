@@ -9,7 +9,7 @@ from typing import TYPE_CHECKING, Literal
 from msgspec.structs import replace
 
 from gossamer.common.errors import UsageError
-from gossamer.training.spec.models import GptSpec, HuggingFaceSpec
+from gossamer.training.spec.models import ONE_BYTE_RANK_MAX, GptSpec, HuggingFaceSpec
 from gossamer.training.spec.sections import HELD_OUT_BYTES_MAX, JsonlDataSpec, TextDataSpec
 
 if TYPE_CHECKING:
@@ -78,6 +78,8 @@ class RunRequest:
     from_scratch: bool = False
     size: int | None = None
     """The parameters of a model from scratch, which then takes only the tokenizer of ``model``."""
+    rank: int | None = None
+    learning_rate: float | None = None
     one_byte: bool = False
     public: bool = False
     share_data: bool = False
@@ -88,7 +90,12 @@ class RunRequest:
     """The number of nodes that will share this machine in a testnet. It does not change the spec."""
 
     def __post_init__(self) -> None:
-        tuning = {"--lora": self.lora, "--sized-for": self.sized_for, "--one-byte": self.one_byte}
+        tuning = {
+            "--rank": self.rank,
+            "--lora": self.lora,
+            "--sized-for": self.sized_for,
+            "--one-byte": self.one_byte,
+        }
         for flag, value in tuning.items():
             if value and self.model is None:
                 raise UsageError(f"{flag} needs a pretrained model: name one with --model")
@@ -98,12 +105,22 @@ class RunRequest:
             raise UsageError("--size describes a new model: add --from-scratch")
         if self.asks_for_all_weights:
             self._check_all_weights()
-        if self.one_byte and self.public:
+        if self.one_byte:
+            self._check_one_byte()
+
+    def _check_one_byte(self) -> None:
+        if self.public:
             raise UsageError(
                 "--one-byte is only for members whom you trust, because nobody can check a probe: leave out --public"
             )
-        if self.one_byte and self.length.patience:
+        if self.length.patience:
             raise UsageError("--one-byte does not support early stopping: leave out --patience")
+        if self.learning_rate:
+            raise UsageError("--one-byte calibrates its own steps: leave out --learning-rate")
+        if self.rank and self.rank > ONE_BYTE_RANK_MAX:
+            raise UsageError(
+                f"--one-byte trains rank x rank values per layer: use --rank {ONE_BYTE_RANK_MAX} or less"
+            )
 
     @property
     def asks_for_all_weights(self) -> bool:
@@ -117,10 +134,13 @@ class RunRequest:
             raise UsageError(
                 "--full starts from the model's weights, and --from-scratch from random ones: give only one"
             )
-        if self.lora or self.one_byte:
-            raise UsageError(
-                f"{flag} trains all weights: leave out {'--lora' if self.lora else '--one-byte'}"
-            )
+        for other, is_given in {
+            "--rank": self.rank,
+            "--lora": self.lora,
+            "--one-byte": self.one_byte,
+        }.items():
+            if is_given:
+                raise UsageError(f"{flag} trains all weights: leave out {other}")
 
 
 def with_context(spec: RunSpec, context: int) -> RunSpec:

@@ -86,6 +86,8 @@ def given_options(request: RunRequest) -> dict[str, str]:
         "--share-data": "" if request.share_data else None,
         "--from-scratch": _definition(Path(request.model or "")) if request.from_scratch else None,
         "--size": request.size,
+        "--rank": request.rank,
+        "--learning-rate": request.learning_rate,
         "--full": "" if request.full else None,
         "--one-byte": "" if request.one_byte else None,
         "--sized-for": request.sized_for,

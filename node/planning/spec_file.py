@@ -73,6 +73,8 @@ ABOUT_MLP = "A multi-layer perceptron. Every member holds the full model."
 ABOUT_DIRECTORY = "A Hugging Face model in a local directory. Start the run with --base DIRECTORY."
 ABOUT_KEYS = {
     "from_scratch": "only the config and the tokenizer are used. The weights start at random.",
+    "train_rows": "the text's most frequent tokens, packed. Their embeddings and rows of the output head learn too.",
+    "measure_forgetting": "the verdict also shows the loss on general text.",
     "accumulate": "the number of such batches that make one step.",
     "recipe": "selects the defaults of all keys that this file omits.",
     "slowdown_max": "how many times as long the run may take to wait for a slow member with its own data.",
@@ -161,7 +163,7 @@ def _section_comments(spec: RunSpec) -> dict[str, str]:
         about["model"] = ABOUT_MLP
     if isinstance(spec.model, HuggingFaceSpec):
         about |= ABOUT_TUNING
-        if is_pretraining(spec):
+        if is_pretraining(spec) and not spec.lora:
             about["optimizer"] = ABOUT["optimizer"]
         if not spec.model.name:
             about["model"] = ABOUT_DIRECTORY

@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from gossamer.node.planning.data_files import DataSummary
-from gossamer.training.data.documents import Text, document_bytes
+from gossamer.training.data.documents import Text
 from gossamer.training.data.files.separators import END_MARKERS
 from gossamer.training.models.definition.pretrained_config import CONFIG
 from gossamer.training.models.pretrained import TOKENIZER_CONFIG, Pretrained
@@ -19,8 +19,7 @@ from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import RunSpec
 
 EXCERPTS = 128
-EXCERPT_CHARACTERS = 512
-"""So many excerpts of this length are tokenized in a fraction of a second."""
+"""So many excerpts are tokenized in a fraction of a second."""
 LOST_SHARE_MIN = 0.001
 """Rarer characters are usually debris, such as control codes."""
 CHARACTERS_SHOWN = 5
@@ -48,7 +47,7 @@ def text_warnings(spec: RunSpec, pretrained: Pretrained, data: DataSummary | Non
     warnings = list(_vocabulary_warnings(json.loads(pretrained.config), tokenizer)) if is_new else []
     if data is None:
         return warnings
-    excerpts = list(_excerpts(data))
+    excerpts = list(data.lengths.excerpts(EXCERPTS))
     ids = [each.ids for each in tokenizer.encode_batch(excerpts, add_special_tokens=False)]
     warnings += _lost_text(excerpts, tokenizer.decode_batch(ids, skip_special_tokens=False))
     if data.is_plain_text:
@@ -57,19 +56,6 @@ def text_warnings(spec: RunSpec, pretrained: Pretrained, data: DataSummary | Non
         tokens_per_byte = sum(map(len, ids)) / max(1, len("".join(excerpts).encode()))
         warnings += _short_texts(data, tokens_per_byte, spec.model.context)
     return warnings
-
-
-def _excerpts(data: DataSummary) -> Iterator[str]:
-    """Yield evenly spaced parts of the sample, in which each document counts as often as it stands for."""
-    sample = [(document_bytes(document).decode(), weight) for document, weight in data.lengths.weighted()]
-    distance = max(EXCERPT_CHARACTERS, sum(len(text) * weight for text, weight in sample) // EXCERPTS)
-    position = 0
-    for text, weight in sample:
-        while position < len(text) * weight:
-            start = position // weight // EXCERPT_CHARACTERS * EXCERPT_CHARACTERS
-            yield text[start : start + EXCERPT_CHARACTERS]
-            position += distance
-        position -= len(text) * weight
 
 
 def _characters(texts: list[str]) -> Counter[str]:

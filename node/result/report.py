@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from gossamer.common.formatting import pluralize, rough_duration
-from gossamer.node.data_text import share_text
+from gossamer.node.data_text import forgetting_remedy, share_text
 from gossamer.node.history.run_history import MEMBERS_LISTED_MAX, RunHistory
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.status import MemberPart, RunResult, SourceResult
@@ -81,15 +81,7 @@ def _forgetting_text(spec: RunSpec, losses: Comparison) -> str:
     general = losses.mixed[-1]
     if general.verdict != "worse" or general.has_diverged:
         return ""
-    return f"some forgetting is expected; to reduce it, start a run {_forgetting_remedy(spec)}"
-
-
-def _forgetting_remedy(spec: RunSpec) -> str:
-    if spec.mixed_sources:
-        return "that gives general text a larger weight in --mix"
-    if spec.shared_data:
-        return "with --share-data --data TEXT --data HuggingFaceFW/fineweb-edu:sample-10BT --mix 90,10"
-    return "in which members add general text to their --data folders"
+    return f"some forgetting is expected; to reduce it, start a run {forgetting_remedy(spec)}"
 
 
 def _scope(sources: list[SourceResult]) -> str:

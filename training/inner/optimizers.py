@@ -9,10 +9,11 @@ non-finite.
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
 from dataclasses import dataclass
+from functools import partial
 from itertools import compress
-from typing import Protocol
+from typing import NamedTuple, Protocol, TypeVar
 
 import torch
 from torch import Tensor
@@ -38,6 +39,8 @@ MOMENTUM_MIN = 1e-30
 EPSILON = 1e-8
 
 _DECAYED = ("weight", "embedding")
+
+T = TypeVar("T")
 
 
 class Optimizer(Protocol):
@@ -70,7 +73,7 @@ def build_optimizer(
     ``head`` names the tensors of an output head, which Muon leaves to AdamW like the embeddings.
     """
     if isinstance(spec, AdamWSpec):
-        return AdamW(spec, layout.spans, live, gradient, factors.adamw)
+        return AdamW(spec, layout.spans, live, gradient, factors)
     if isinstance(spec, WhitenedSpec):
         return Whitened(spec, layout, live, gradient, factors)
     if isinstance(spec, MuonSpec):
@@ -99,18 +102,17 @@ class AdamW:
         spans: Sequence[TensorSpan],
         live: Tensor,
         gradient: Tensor,
-        rate_factor: float = 1.0,
+        factors: RateFactors = UNSCALED,
     ) -> None:
-        self._rate_factor = rate_factor
-        self._rate_max = RATE_FACTOR_MAX * spec.learning_rate if rate_factor > 1 else math.inf
         self._spec = spec
         mean, square = (live.new_zeros(_size(spans)) for _ in range(2))
         self.state = {"adam_mean": mean, "adam_square": square}
+        blocks = list(_blocks(spans, partial(_settings_of, spec, factors)))
         self._groups = []
-        for decayed, decay in ((True, spec.weight_decay), (False, 0.0)):
-            slices = [(full, local) for full, local, decays in _blocks(spans) if decays is decayed]
+        for settings in dict.fromkeys(settings for _, _, settings in blocks):
+            slices = [(full, local) for full, local, own in blocks if own == settings]
             group = _ParameterGroup(
-                decay,
+                settings,
                 live=[live[full] for full, _ in slices],
                 gradient=[gradient[full] for full, _ in slices],
                 mean=[mean[local] for _, local in slices],
@@ -132,8 +134,8 @@ class AdamW:
                 amsgrad=False,
                 beta1=scaled_momentum(self._spec.beta1, gain),
                 beta2=self._spec.beta2,
-                lr=min(self._rate_factor * rate, self._rate_max),
-                weight_decay=group.weight_decay,
+                lr=min(group.settings.rate_factor * rate, group.settings.rate_max),
+                weight_decay=group.settings.weight_decay,
                 eps=EPSILON,
                 maximize=False,
             )
@@ -147,11 +149,30 @@ class AdamW:
         return "adam_square has a negative element" if bool((state["adam_square"] < 0).any()) else None
 
 
+class _Settings(NamedTuple):
+    is_decayed: bool
+    """Separates the blocks even without weight decay. A CPU rounds the end of a block differently."""
+    weight_decay: float
+    rate_factor: float
+    rate_max: float
+
+
+def _settings_of(
+    spec: AdamWSpec | MuonSpec | WhitenedSpec, factors: RateFactors, span: TensorSpan
+) -> _Settings:
+    is_decayed = span.kind in _DECAYED
+    weight_decay = spec.weight_decay if is_decayed else 0.0
+    if span.name in factors.rows:
+        return _Settings(is_decayed, weight_decay, factors.rows[span.name], math.inf)
+    rate_max = RATE_FACTOR_MAX * spec.learning_rate if factors.adamw > 1 else math.inf
+    return _Settings(is_decayed, weight_decay, factors.adamw, rate_max)
+
+
 @dataclass(frozen=True, slots=True, eq=False)
 class _ParameterGroup:
-    """Views of the contiguous blocks that use weight decay, or of those that do not, in flat-vector order."""
+    """Views of the contiguous blocks that have the same settings, in flat-vector order."""
 
-    weight_decay: float
+    settings: _Settings
     live: list[Tensor]
     gradient: list[Tensor]
     mean: list[Tensor]
@@ -160,21 +181,19 @@ class _ParameterGroup:
     """Step counters for bias correction; torch keeps one per block."""
 
 
-def _blocks(spans: Sequence[TensorSpan]) -> Iterator[tuple[slice, slice, bool]]:
-    """Join adjacent spans with the same decay setting into blocks.
+def _blocks(spans: Sequence[TensorSpan], key: Callable[[TensorSpan], T]) -> Iterator[tuple[slice, slice, T]]:
+    """Join adjacent spans with the same ``key`` into blocks.
 
-    Yields each block's slice of the full vector, its slice of a vector that holds only ``spans``, and whether
-    it decays.
+    Yields each block's slice of the full vector, its slice of a vector that holds only ``spans``, and its key.
     """
     first, start = 0, 0
     for last, span in enumerate(spans, 1):
-        decays = span.kind in _DECAYED
         following = spans[last] if last < len(spans) else None
-        if following and following.start == span.stop and (following.kind in _DECAYED) is decays:
+        if following and following.start == span.stop and key(following) == key(span):
             continue
         full = slice(spans[first].start, span.stop)
         stop = start + full.stop - full.start
-        yield full, slice(start, stop), decays
+        yield full, slice(start, stop), key(span)
         first, start = last, stop
 
 
@@ -192,7 +211,8 @@ class Muon:
         self._adamw = AdamW(spec, others, live, gradient)
         self._momentum = live.new_zeros(_size(matrices))
         self.state = {"muon_momentum": self._momentum, **self._adamw.state}
-        self._blocks = [(gradient[full], self._momentum[local]) for full, local, _ in _blocks(matrices)]
+        blocks = _blocks(matrices, key=lambda span: span.kind)
+        self._blocks = [(gradient[full], self._momentum[local]) for full, local, _ in blocks]
         self._live, self._gradient = (
             [vector[span.start : span.stop].view(span.shape) for span in matrices]
             for vector in (live, gradient)
@@ -240,7 +260,7 @@ class Whitened:
         matrices = _adapter_matrices(layout)
         others = [span for span in layout.spans if span.name not in matrices]
         self._spec = spec
-        self._adamw = AdamW(spec, others, live, gradient, factors.adamw)
+        self._adamw = AdamW(spec, others, live, gradient, factors)
         self._whitener = whitening.Whitener(list(matrices.values()), live.device)
         self.state = self._whitener.state | self._adamw.state
         self._live, self._gradient = (

@@ -8,10 +8,9 @@ from __future__ import annotations
 
 import math
 import re
-from collections.abc import Iterable
-from dataclasses import dataclass, replace
+from collections.abc import Iterable, Mapping
+from dataclasses import dataclass, field, replace
 
-from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import CONTINUED_RATE_BY_WIDTH
 from gossamer.training.spec.recipe import FULL_TUNING_RATE
 from gossamer.training.spec.run_spec import RunSpec
@@ -27,6 +26,20 @@ FITTED_WIDTH_MIN = 128
 NARROW_FACTOR_MAX = 2.0
 """Limit on that growth, which was not measured on much narrower models."""
 
+ROW_FACTOR = 25.0
+"""The factor for trained rows per unit of their root mean square, at ROW_WIDTH."""
+ROW_WIDTH = 512
+LOGIT_FACTOR = 2000.0
+"""Limits that factor times the norm of the head's input, and with it how far one step can move a logit."""
+
+
+@dataclass(frozen=True, slots=True)
+class RowScale:
+    magnitude: float
+    """The root mean square of the frozen rows."""
+    input_norm: float
+    """For the output head, the L1 norm of its input, and otherwise 0. It differs twentyfold between small models."""
+
 
 @dataclass(frozen=True, slots=True)
 class ModelScale:
@@ -36,6 +49,8 @@ class ModelScale:
     """The median of their smaller dimensions."""
     layers: int
     """The number of layers that are trained."""
+    rows: Mapping[str, RowScale] = field(default_factory=dict)
+    """For ``model.lora.train_rows``, by the name of their deltas."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +60,8 @@ class RateFactors:
     adamw: float = 1.0
     a: float = 1.0
     b: float = 1.0
+    rows: Mapping[str, float] = field(default_factory=dict)
+    """Replaces ``adamw`` for the tensors with these names."""
 
 
 UNSCALED = RateFactors()
@@ -78,15 +95,20 @@ def rate_factors(
         whitened *= _clamped(FITTED_WIDTH_MIN / model.width, 1.0, NARROW_FACTOR_MAX)
     # B's rate relies on A growing far beyond its initial values.
     b = for_run * whitened if trains_a else adamw
-    return RateFactors(adamw, for_run * math.sqrt(min(1, 768 / model.width)), b)
+    rows = {name: for_run * _row_factor(scale, model.width) for name, scale in model.rows.items()}
+    return RateFactors(adamw, for_run * math.sqrt(min(1, 768 / model.width)), b, rows)
+
+
+def _row_factor(scale: RowScale, width: float) -> float:
+    factor = ROW_FACTOR * scale.magnitude * math.sqrt(ROW_WIDTH / width)
+    return min(factor, LOGIT_FACTOR / scale.input_norm) if scale.input_norm else factor
 
 
 def rate_factors_in_run(spec: RunSpec, model: ModelScale) -> RateFactors:
-    assert isinstance(spec.model, HuggingFaceSpec)
     counts_depth = spec.lora is not None and spec.rules.scales_rate_with_depth
     return rate_factors(
         model if counts_depth else replace(model, layers=1),
-        step_tokens=spec.train.batch * (spec.train.accumulate or 1) * spec.model.context,
+        step_tokens=spec.step_tokens,
         steps=spec.train.steps,
         trains_a=not (spec.lora and spec.lora.freeze_a),
         from_small_steps=spec.rules.scales_rate_from_small_steps,

@@ -57,6 +57,7 @@ from gossamer.training.inner.rate_rules import (
     count_layers,
     rate_factors_in_run,
 )
+from gossamer.training.inner.row_scales import row_scales
 from gossamer.training.inner.tasks import Task, TaskData, member_task
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.forward.packed_inputs import packs_documents, probe_packing
@@ -557,7 +558,7 @@ def _rate_factors(spec: RunSpec, task: Task, layout: ParameterLayout) -> RateFac
         return UNSCALED  # No weights are loaded yet, so this trainer only evaluates weights that it is given.
     magnitude, width = typical_matrix(task.pretrained.weights_in(task.folder), decoder_keys(task))
     layers = count_layers(span.name for span in layout.spans)
-    factors = rate_factors_in_run(spec, ModelScale(magnitude, width, layers))
+    factors = rate_factors_in_run(spec, ModelScale(magnitude, width, layers, row_scales(task)))
     factor = factors.b if isinstance(spec.optimizer, WhitenedSpec) else factors.adamw
     log.info(
         "scaled the learning rate for this model", rate=float(f"{factor * spec.optimizer.learning_rate:.2g}")

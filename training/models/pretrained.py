@@ -12,7 +12,7 @@ Attachments (``training.models.attachments``) are in the blob only if the run sp
 from __future__ import annotations
 
 import json
-from collections.abc import Mapping, Sequence
+from collections.abc import Mapping
 from dataclasses import dataclass, field, replace
 from pathlib import Path
 from typing import Annotated, Any
@@ -44,7 +44,7 @@ from gossamer.training.models.formats.base_weights import Shapes, shapes_of
 from gossamer.training.models.forward.packed_inputs import take_packed_inputs
 from gossamer.training.models.loading import pretrained_weights
 from gossamer.training.models.loading.adapter_folder import model_folder
-from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX
+from gossamer.training.spec.models import MODEL_FILES_BYTES_MAX, LoraSpec
 
 TOKENIZER = "tokenizer.json"
 
@@ -243,16 +243,23 @@ class Pretrained:
         added = json.loads(self.tokenizer).get("added_tokens", ())
         return [token["content"] for token in added if token["content"] not in kept]
 
-    def token_ids(self, tokens: Sequence[str]) -> list[int]:
-        """Return the ids of ``model.lora.train_tokens``. Raises PretrainedError."""
-        ids = list(map(self.open_tokenizer().token_to_id, tokens))
+    def trained_ids(self, lora: LoraSpec) -> list[int]:
+        """Return the ids of ``train_rows``, then those of ``train_tokens``. Raises PretrainedError."""
+        tokens = lora.train_tokens or ()
+        ids = list(map(self.open_tokenizer().token_to_id, tokens)) if tokens else []
         if None in ids:
             raise PretrainedError(
                 f"the model has no token {tokens[ids.index(None)][:80]!r}",
                 why="model.lora.train_tokens lists tokens that are both in the tokenizer and in the embeddings",
                 fix=[f"spell it as in {TOKENIZER}", f"or, if you added it, {RESIZE}"],
             )
-        return ids
+        if repeated := set(ids) & set(lora.row_ids):
+            raise PretrainedError(
+                f"the token {tokens[ids.index(min(repeated))][:80]!r} is listed twice",
+                why="model.lora.train_rows already has it",
+                fix="remove it from model.lora.train_tokens",
+            )
+        return [*lora.row_ids, *ids]
 
     def shapes(self) -> Shapes:
         """Return the parameter shapes by name, listing tied parameters once. Raises PretrainedError."""

@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import math
 from typing import Literal
 
 import msgspec
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
-from gossamer.training.spec.recipe import MERGE_STEPS_MIN, recipe_defaults, with_defaults
+from gossamer.training.spec.recipe import MERGE_STEPS_MIN, TUNING_OUTER, recipe_defaults, with_defaults
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec, spec_from_fields
 from gossamer.training.spec.sections import AdamWSpec, NesterovSpec, WhitenedSpec
@@ -108,6 +109,16 @@ def tuning_context(positions: int | None, *, accelerated: bool, short_examples: 
     on_cpu = CPU_SHORT_CONTEXT if short_examples else CPU_TOKENS_PER_STEP
     context = TOKENS_PER_STEP // 2 if accelerated else on_cpu
     return min(context, positions or context)
+
+
+def fine_tuning_outer() -> NesterovSpec:
+    return msgspec.convert(TUNING_OUTER, NesterovSpec)
+
+
+def adapters_of_rank(rank: int) -> LoraSpec:
+    """Scale ``alpha`` as in rank-stabilized LoRA (arXiv 2312.03732), so that one learning rate suits all ranks."""
+    usual = LoraSpec()
+    return LoraSpec(rank=rank, alpha=round(usual.alpha * math.sqrt(rank / usual.rank), 1))
 
 
 def one_byte_adapters(layers: int) -> LoraSpec:

@@ -10,6 +10,7 @@ from msgspec import UNSET, Meta, UnsetType
 
 from gossamer.training.spec.sizes import size_text
 from gossamer.training.spec.tensor_table import unpack_table
+from gossamer.training.spec.token_rows import unpack_rows
 
 PARAMETERS_MAX = 1 << 31
 """Limit on trainable parameters: 8 GiB in fp32, so that the model and every fragment fit in one blob."""
@@ -23,6 +24,7 @@ BASE_PARAMETERS_MAX = 1 << 40
 MODEL_FILES_BYTES_MAX = 64 << 20
 """Limit on the combined size of a Hugging Face model's config and tokenizer files."""
 
+RANK_MAX, ONE_BYTE_RANK_MAX = 1024, 64
 TRAIN_TOKENS_MAX = 1024
 COMPARED_MAX = 64
 
@@ -96,7 +98,7 @@ class LoraSpec(Section, frozen=True):
     billion parameters.
     """
 
-    rank: Annotated[int, Meta(ge=1, le=1024)] = 16
+    rank: Annotated[int, Meta(ge=1, le=RANK_MAX)] = 16
     """Rank of each adapter. Adapter size and merge traffic grow in proportion to it."""
     alpha: Annotated[float, Meta(gt=0, le=65536)] = 32.0
     """Scaling numerator: an adapter's output is multiplied by `alpha` / `rank`. Usually changed along with `rank`."""
@@ -115,10 +117,25 @@ class LoraSpec(Section, frozen=True):
     """
     from_adapter: Literal[True] | UnsetType = UNSET
     """The run starts from the peft adapters that its founder passes as `--base DIRECTORY`. `train new` sets it."""
+    train_rows: str | UnsetType = UNSET
+    """A packed set of further tokens whose embeddings and rows of the output head are trained. For much plain text, the
+    plan fills in its most frequent tokens. Remove the key to keep them frozen. It needs recipe 6 or later.
+    """
 
     def __post_init__(self) -> None:
         if self.train_tokens and len(set(self.train_tokens)) < len(self.train_tokens):
             raise ValueError("train_tokens lists a token twice")
+        if self.train_rows is not UNSET:
+            unpack_rows(self.train_rows)
+
+    @property
+    def row_ids(self) -> tuple[int, ...]:
+        """The ids in ``train_rows``."""
+        return unpack_rows(self.train_rows) if self.train_rows else ()
+
+    @property
+    def trains_embeddings(self) -> bool:
+        return bool(self.train_tokens or self.train_rows)
 
 
 HubModelName: TypeAlias = Annotated[str, Meta(pattern=r"^[A-Za-z0-9][\w.-]*(/[\w.-]+)?\Z", max_length=128)]

@@ -43,15 +43,20 @@ SHARDED_VALUES_MIN = 1 << 25
 
 LARGE_TEXT_BYTES, LARGE_TEXT_BYTES_PER_PARAMETER = 40_000_000, 40
 """About 10 million tokens, or 10 per parameter. Training a pretrained model on less is a fine-tune."""
+ADAPTERS_LARGE_TEXT_BYTES = 10_000_000
+"""Adapters forget less, so they can afford the plan for pretraining sooner."""
 
 
-def is_large_text(text_bytes: int, parameters: int) -> bool:
-    return text_bytes >= min(LARGE_TEXT_BYTES, LARGE_TEXT_BYTES_PER_PARAMETER * parameters)
+def is_large_text(text_bytes: int, parameters: int, *, has_adapters: bool = False) -> bool:
+    least = ADAPTERS_LARGE_TEXT_BYTES if has_adapters else LARGE_TEXT_BYTES
+    return text_bytes >= min(least, LARGE_TEXT_BYTES_PER_PARAMETER * parameters)
 
 
 def is_pretraining(spec: RunSpec) -> bool:
-    """A fine-tune scales its learning rate to the base model's weights, and has another outer step."""
-    trains_all = isinstance(spec.model, HuggingFaceSpec) and spec.lora is None
+    """A fine-tune of all weights scales its learning rate to the base model's, and has another outer step."""
+    if spec.lora:
+        return bool(spec.lora.train_rows) and spec.measures_forgetting
+    trains_all = isinstance(spec.model, HuggingFaceSpec)
     is_continued = trains_all and (spec.adapts_momentum or spec.sends_signs) and not spec.scales_with_weights
     return spec.is_from_scratch or (is_continued and spec.rules.has_pretraining)
 
@@ -60,6 +65,36 @@ def pretraining_outer(*, is_sharded: bool) -> NesterovSpec:
     if is_sharded:
         return msgspec.convert(SHARDED_PRETRAINING["outer"] | {"shards": SHARDS}, NesterovSpec)
     return msgspec.convert(PRETRAINING["outer"], NesterovSpec)
+
+
+def pretraining_context(positions: int | None, *, for_gpus: bool) -> int:
+    context = 2048 if for_gpus else 512
+    return min(context, positions or context)
+
+
+def with_pretraining_held_out(spec: RunSpec, *, for_gpus: bool) -> RunSpec:
+    """A CPU would need an hour to evaluate what a GPU does. A pretrained model is also watched for forgetting."""
+    data = replace(
+        spec.data,
+        held_out_bytes=1 << 20 if for_gpus else 64 << 10,
+        measure_forgetting=UNSET if spec.is_from_scratch else True,
+    )
+    return replace(spec, data=data)
+
+
+def with_step_size(spec: RunSpec, step_tokens: int, tokens: float) -> RunSpec:
+    """Return ``spec`` with steps of about ``step_tokens``, and the warm-up for a run of ``tokens``."""
+    assert isinstance(spec.model, HuggingFaceSpec)
+    context = spec.model.context
+    sequences = max(1, step_tokens // context)
+    batch = min(sequences, max(1, BATCH_TOKENS_MAX // context))
+    accumulate = round(sequences / batch)
+    spec = replace(
+        spec, train=replace(spec.train, batch=batch, accumulate=accumulate if accumulate > 1 else UNSET)
+    )
+    steps = tokens / spec.step_tokens
+    warmup_steps = min(max(round(steps / 100), REFERENCE_WARMUP_STEPS), MEMBERS * REFERENCE_WARMUP_STEPS)
+    return replace(spec, optimizer=replace(spec.optimizer, warmup_steps=warmup_steps))
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -72,31 +107,17 @@ class Pretraining:
     def usual_tokens(self) -> int:
         return TOKENS_PER_PARAMETER * self.parameters
 
-    def context(self, positions: int | None) -> int:
-        context = 2048 if self.for_gpus else 512
-        return min(context, positions or context)
-
     def applied_to(self, spec: RunSpec) -> RunSpec:
-        """Turn a fine-tune of all weights into pretraining. A CPU would need an hour to evaluate what a GPU does."""
-        data = replace(spec.data, held_out_bytes=1 << 20 if self.for_gpus else 64 << 10)
+        """Turn a fine-tune of all weights into pretraining."""
+        spec = with_pretraining_held_out(spec, for_gpus=self.for_gpus)
         outer = pretraining_outer(is_sharded=self.for_gpus and self.parameters >= SHARDED_VALUES_MIN)
-        return self.sized(replace(spec, data=data, outer=outer), self.usual_tokens)
+        return self.sized(replace(spec, outer=outer), self.usual_tokens)
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the step size and the optimizer for a run of ``tokens``. Its steps stay as they are."""
-        assert isinstance(spec.model, HuggingFaceSpec)
-        context = spec.model.context
-        sequences = max(1, self._step_tokens(tokens) // context)
-        batch = min(sequences, max(1, BATCH_TOKENS_MAX // context))
-        accumulate = round(sequences / batch)
-        steps = tokens / (batch * accumulate * context)
-        warmup_steps = min(max(round(steps / 100), REFERENCE_WARMUP_STEPS), MEMBERS * REFERENCE_WARMUP_STEPS)
-        optimizer = self._muon(steps) if spec.model.from_scratch else self._adamw(tokens)
-        return replace(
-            spec,
-            optimizer=replace(optimizer, warmup_steps=warmup_steps),
-            train=replace(spec.train, batch=batch, accumulate=accumulate if accumulate > 1 else UNSET),
-        )
+        spec = with_step_size(spec, self._step_tokens(tokens), tokens)
+        optimizer = self._muon(tokens / spec.step_tokens) if spec.is_from_scratch else self._adamw(tokens)
+        return replace(spec, optimizer=replace(optimizer, warmup_steps=spec.optimizer.warmup_steps))
 
     def _step_tokens(self, tokens: float) -> int:
         """Return a power of two. Even a short run has the steps of the reference, because its members divide them."""

@@ -99,6 +99,9 @@ _ONE_BYTE_ADAPTERS: Table = {
 }
 
 
+TUNING_OUTER: Table = _OUTER | {"scale_with_swarm": True}
+
+
 def _fine_tuning(*, has_adapters: bool) -> Table:
     return _DILOCO | {
         "init": "shared",
@@ -115,7 +118,7 @@ def _fine_tuning(*, has_adapters: bool) -> Table:
             "scale_with_weights": True,
         },
         "train": {"sampling": "disjoint"},
-        "outer": _OUTER | {"scale_with_swarm": True},
+        "outer": TUNING_OUTER,
     }
 
 

@@ -20,6 +20,7 @@ from gossamer.common.errors import Fix, GossamerError, MalformedMessage
 from gossamer.common.schema_errors import explain, with_default_kinds
 from gossamer.common.user_text import UnreadableText, decode_text, parse_toml
 from gossamer.training.spec.models import (
+    ONE_BYTE_RANK_MAX,
     CustomSpec,
     GptSpec,
     HuggingFaceSpec,
@@ -316,7 +317,7 @@ class RunSpec(Section, frozen=True):
 
     @property
     def measures_forgetting(self) -> bool:
-        return isinstance(self.data, TextDataSpec | JsonlDataSpec) and self.data.measure_forgetting is True
+        return not isinstance(self.data, NpzDataSpec) and self.data.measure_forgetting is True
 
     @property
     def shared_sources(self) -> list[tuple[SharedDataSpec, float]]:
@@ -470,7 +471,6 @@ PAIR_BYTES_MAX = 1 << 30
 """Limit on one exchange of ``outer.kind = pairs``, whose vectors are all held in memory."""
 
 ONE_BYTE_PARAMETERS_MAX = 1 << 28
-ONE_BYTE_RANK_MAX = 64
 
 
 def check_one_byte_size(model: ModelSpec) -> None:

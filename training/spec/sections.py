@@ -13,6 +13,7 @@ import math
 from typing import Annotated, Literal, TypeAlias
 
 from msgspec import UNSET, Meta, UnsetType
+from msgspec.structs import replace
 
 from gossamer.training.spec.models import Section
 from gossamer.training.spec.recipe_rules import RecipeNumber
@@ -35,6 +36,10 @@ UpdateWire = Literal["fp32", "bf16", "int8", "e3m0", "nf2", "nf2z", "sign", "top
 class _TextSpec(Section, frozen=True, kw_only=True, tag_field="source"):
     held_out_bytes: Annotated[int, Meta(ge=4096, le=HELD_OUT_BYTES_MAX)] = 256 << 10
     """The most held-out text that one evaluation reads, in bytes. More is slower, but less noisy."""
+    measure_forgetting: Literal[True] | UnsetType = UNSET
+    """The verdict also shows the loss on a small built-in sample of general English text, which is never trained on.
+    Plans for continued pretraining set it. It needs a pretrained model and recipe 6 or later.
+    """
 
 
 class StdlibDataSpec(_TextSpec, frozen=True, kw_only=True, tag="stdlib"):
@@ -63,10 +68,6 @@ class _OwnDataSpec(_TextSpec, frozen=True, kw_only=True):
         Annotated[tuple[MixedSourceSpec, ...], Meta(min_length=1, max_length=SOURCES_MAX - 1)] | UnsetType
     ) = UNSET
     """The sources that are mixed into `data.shared`, as `--mix` writes them. This needs recipe 4 or later."""
-    measure_forgetting: Literal[True] | UnsetType = UNSET
-    """The verdict also shows the loss on a small built-in sample of general English text, which is never trained on.
-    Plans for continued pretraining set it. It needs a pretrained model and recipe 6 or later.
-    """
 
 
 class TextDataSpec(_OwnDataSpec, frozen=True, kw_only=True, tag="text"):
@@ -214,6 +215,15 @@ OptimizerSpec: TypeAlias = AdamWSpec | SgdSpec | MuonSpec | WhitenedSpec
 
 def decay_share_of(optimizer: OptimizerSpec) -> float | None:
     return (optimizer.decay_share or None) if isinstance(optimizer, AdamWSpec | MuonSpec) else None
+
+
+def with_learning_rate(optimizer: OptimizerSpec, learning_rate: float) -> OptimizerSpec:
+    """Return ``optimizer`` with a new learning rate. Muon's AdamW rate is scaled in proportion."""
+    changed = replace(optimizer, learning_rate=learning_rate)
+    if isinstance(changed, MuonSpec):
+        other = changed.adamw_learning_rate * learning_rate / optimizer.learning_rate
+        return replace(changed, adamw_learning_rate=min(1.0, other))
+    return changed
 
 
 RunId = Annotated[str, Meta(pattern=r"^[0-9a-f]{64}\Z")]

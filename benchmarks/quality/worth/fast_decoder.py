@@ -16,7 +16,7 @@ from functools import partial
 from typing import Any
 
 import torch
-from torch import Tensor
+from torch import Tensor, nn
 from torch.nn import functional as F
 from transformers.modeling_outputs import BaseModelOutputWithPast
 
@@ -24,7 +24,7 @@ from gossamer.training.models.adapters.lora import ADAPTER
 
 
 def use_fast_decoder(model: Any) -> None:
-    """Replace the forward pass of a ``GPTNeoXForCausalLM`` that has adapters on all linear layers."""
+    """Replace the forward pass of a ``GPTNeoXForCausalLM`` with adapters on all linear layers or on none."""
     assert model.config.use_parallel_residual
     decoder = model.gpt_neox
     decoder.forward = partial(_decode, decoder)
@@ -74,6 +74,8 @@ def _attend(document_NH3E: Tensor) -> Tensor:
 
 
 def _linear(layer: Any, inputs: Tensor) -> Tensor:
+    if isinstance(layer, nn.Linear):
+        return F.linear(inputs, layer.weight, layer.bias)
     base, a, b = layer.base_layer, layer.lora_A[ADAPTER].weight, layer.lora_B[ADAPTER].weight
     outputs: Tensor = _AdaptedLinear.apply(inputs, base.weight, base.bias, a, b, layer.scaling[ADAPTER])  # type: ignore[no-untyped-call]
     return outputs

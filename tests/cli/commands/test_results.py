@@ -172,7 +172,7 @@ def test_continue_needs_a_checkpoint(gossamer: Gossamer, home: Home) -> None:
 
 
 def test_adamw_rate_scales_with_the_muon_rate() -> None:
-    from gossamer.node.model.continuation import with_learning_rate
+    from gossamer.training.spec.sections import with_learning_rate
 
     before = MuonSpec()
     after = with_learning_rate(before, before.learning_rate / 2)

@@ -14,8 +14,9 @@ from msgspec.structs import replace
 from gossamer.cli.common import CommandContext
 from gossamer.cli.inputs.data_options import DataOptions
 from gossamer.cli.main import main
+from gossamer.node.base import execution_plan
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.planning import context, continued_run, length, step_time
+from gossamer.node.planning import continued_run, length, step_time
 from gossamer.node.planning.length_sample import DOCUMENTS_MAX, LengthSample
 from gossamer.node.planning.request import RunRequest
 from gossamer.training.data.documents import DataError, Text
@@ -126,7 +127,9 @@ def test_continued_run_gets_a_context_for_its_new_data(run, monkeypatch):
 
 def test_memory_limits_the_context(run, monkeypatch):
     write([10, 3000] * 10)
-    monkeypatch.setattr(context, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 32 << 20, False))
+    monkeypatch.setattr(
+        execution_plan, "detect_capabilities", lambda _: DeviceCapabilities("cpu", 32 << 20, False)
+    )
     result = run(NEW)
     assert result["context"] == 512
     assert "memory" in result["long_records"]["remedy"]

@@ -86,7 +86,8 @@ def trained_matrices(
 def count_trained(model: Any, lora: LoraSpec, *, freeze_towers: bool = False) -> int:
     """Return the number of trained parameters in the adapters for ``model``. Raises PretrainedError."""
     matrices = trained_matrices(model, lora, freeze_towers=freeze_towers)
-    deltas = len(lora.train_tokens) * token_deltas.values_per_token(model) if lora.train_tokens else 0
+    tokens = len(lora.row_ids) + len(lora.train_tokens or ())
+    deltas = tokens * token_deltas.values_per_token(model) if tokens else 0
     return sum(rows * columns for _, (rows, columns) in matrices) + deltas
 
 

@@ -29,12 +29,17 @@ class TokenDeltas(nn.Embedding):
     """Row i of ``weight`` belongs to the token ``ids[i]``. Optimizers treat it as any other embedding."""
 
     index: Tensor
+    slots: Tensor
+    """The row of each token of the vocabulary, or -1."""
 
     def __init__(self, ids: Sequence[int], like: Tensor) -> None:
         zeros = torch.zeros(len(ids), like.shape[1], device=like.device)
         super().__init__(len(ids), like.shape[1], _weight=zeros)
         self.ids = list(ids)
         self.register_buffer("index", torch.tensor(ids, device=like.device), persistent=False)
+        slots = torch.full((len(like),), -1, device="cpu")
+        slots[self.ids] = torch.arange(len(ids), device="cpu")
+        self.register_buffer("slots", slots.to(like.device), persistent=False)
 
 
 def supports_deltas(model: Any) -> bool:
@@ -48,7 +53,16 @@ def add_deltas(model: Any, ids: Sequence[int]) -> None:
         raise PretrainedError(
             f"single tokens of {type(model).__name__} cannot be trained",
             why="its embeddings or its output head are not plain layers",
-            fix=["remove model.lora.train_tokens from the run spec", "or train without LoRA"],
+            fix=[
+                "remove train_tokens and train_rows from [model.lora] in the run spec",
+                "or train without LoRA",
+            ],
+        )
+    if max(ids) >= (rows := trainable_rows(model)):
+        raise PretrainedError(
+            f"the run trains the token {max(ids):,}, but the model has only {rows:,}",
+            why="its spec was written for another model",
+            fix="remove model.lora.train_rows from the run spec",
         )
     embeddings, head = model.get_input_embeddings(), model.get_output_embeddings()
     for layer, forward in ((embeddings, _embed), (head, _project)):
@@ -57,6 +71,11 @@ def add_deltas(model: Any, ids: Sequence[int]) -> None:
         layer.__class__ = _subclass(layer.__class__, forward)
     if _is_tied(model):
         head.token_deltas.weight = embeddings.token_deltas.weight
+
+
+def trainable_rows(model: Any) -> int:
+    """Return the number of tokens that have both an embedding and a row of the head."""
+    return min(len(model.get_input_embeddings().weight), len(model.get_output_embeddings().weight))
 
 
 def values_per_token(model: Any) -> int:
@@ -82,7 +101,7 @@ def mergers(model: Any, trained: Mapping[str, Tensor]) -> Iterator[tuple[str, Ca
 
 def add_to_logits(logits: Tensor, hidden: Tensor, index: Tensor, deltas: Tensor) -> Tensor:
     """Add what ``deltas`` contribute to the frozen head's ``logits``, in place."""
-    return logits.index_add_(-1, index, F.linear(hidden.to(deltas.dtype), SCALE * deltas).to(logits.dtype))
+    return logits.index_add_(-1, index, F.linear(SCALE * hidden.to(deltas.dtype), deltas).to(logits.dtype))
 
 
 def _is_tied(model: Any) -> bool:
@@ -99,8 +118,10 @@ def _subclass(base: Any, adjust: Callable[[Any, Tensor, Tensor], Tensor]) -> typ
 
 
 def _embed(layer: Any, tokens: Tensor, frozen: Tensor) -> Tensor:
-    deltas = layer.token_deltas
-    added: Tensor = (tokens[..., None] == deltas.index).to(deltas.weight.dtype) @ (SCALE * deltas.weight)
+    slots = layer.token_deltas.slots[tokens]
+    added: Tensor = (
+        F.embedding(slots.clamp(min=0), layer.token_deltas.weight) * (SCALE * (slots >= 0))[..., None]
+    )
     return frozen + (added * getattr(layer, "embed_scale", 1.0)).to(frozen.dtype)
 
 

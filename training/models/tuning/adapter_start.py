@@ -22,6 +22,10 @@ from gossamer.training.models.loading.embedding_rows import EmbeddingRows
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.token_rows import pack_rows
+
+NAMED_TOKENS_MAX = 32
+"""More trained tokens of the ordinary vocabulary go into ``train_rows``."""
 
 _VARIANTS = (
     "alora_invocation_tokens",
@@ -64,7 +68,7 @@ class AdapterStart:
 
     def lora_spec(self) -> LoraSpec:
         """Return the ``[model.lora]`` section of a run that continues these adapters."""
-        settings, tokenizer = self._settings, self._pretrained.open_tokenizer()
+        settings = self._settings
         layers = {
             key.partition(".lora_A.")[0].rpartition(".")[2] for key in self._stored if ".lora_A." in key
         }
@@ -74,10 +78,8 @@ class AdapterStart:
             "target_modules": ",".join(sorted(layers)),
             "from_adapter": True,
         }
-        if ids := sorted({each for ids in self._token_ids().values() for each in ids}):
-            fields["train_tokens"] = list(map(tokenizer.id_to_token, ids))
         try:
-            section = msgspec.convert(fields, LoraSpec)
+            section = msgspec.convert(fields | self._token_fields(), LoraSpec)
             model = self._skeleton(section, seed=0, freeze_towers=True)
         except msgspec.ValidationError as error:
             raise self._unsupported(str(error)) from error
@@ -91,7 +93,8 @@ class AdapterStart:
         """Return the run's flat initial weights. Layers and tokens that the folder lacks start as in any run."""
         assert isinstance(spec.model, HuggingFaceSpec)
         own, section = self.lora_spec(), spec.model.lora
-        if not section or not set(own.train_tokens or ()) <= set(section.train_tokens or ()):
+        trained_ids = self._pretrained.trained_ids
+        if not section or not set(trained_ids(own)) <= set(trained_ids(section)):
             raise self._other_spec("it has no [model.lora] section with their layers and tokens")
         model = self._skeleton(section, seed=spec.seed, freeze_towers=spec.model.freeze_towers)
         if problem := self._mismatch(model):
@@ -105,7 +108,8 @@ class AdapterStart:
             elif name.endswith(token_deltas.SUFFIX):
                 path, ids = name.removesuffix(token_deltas.SUFFIX), self._ids_of(name)
                 base = EmbeddingRows(self._pretrained.config, self._pretrained.weights_in(self._folder))
-                rows = list(map(token_deltas.trained_rows(model)[path].index, ids))
+                row_of = {each: row for row, each in enumerate(token_deltas.trained_rows(model)[path])}
+                rows = [row_of[each] for each in ids]
                 view[rows] = (stored[...].float() - base.read(path, ids)) / token_deltas.SCALE
             else:
                 view.copy_(stored[...]).mul_(own.alpha / section.alpha if ".lora_B." in name else 1)
@@ -124,6 +128,21 @@ class AdapterStart:
             raise self._unsupported(f"they set {name}, and a run trains only plain LoRA")
         return settings
 
+    def _token_fields(self) -> dict[str, object]:
+        """Return the keys of ``[model.lora]`` that name the trained tokens. Added tokens are always listed by name."""
+        tokenizer = self._pretrained.open_tokenizer()
+        ids = {each for ids in self._token_ids().values() for each in ids}
+        rows = {
+            each for each in ids - tokenizer.get_added_tokens_decoder().keys() if tokenizer.id_to_token(each)
+        }
+        fields: dict[str, object] = {}
+        if len(rows) > NAMED_TOKENS_MAX:
+            fields["train_rows"] = pack_rows(rows)
+            ids -= rows
+        if ids:
+            fields["train_tokens"] = list(map(tokenizer.id_to_token, sorted(ids)))
+        return fields
+
     def _token_ids(self) -> dict[str, list[int]]:
         """Return the trained tokens by the end of their layer's path."""
         indices = self._settings.trainable_token_indices
@@ -137,8 +156,8 @@ class AdapterStart:
     def _skeleton(self, section: LoraSpec, *, seed: int, freeze_towers: bool) -> Any:
         model = huggingface.build(self._pretrained.config, torch.device("meta"))
         lora.add_adapters(model, section, seed=seed, freeze_towers=freeze_towers)
-        if section.train_tokens:
-            token_deltas.add_deltas(model, self._pretrained.token_ids(section.train_tokens))
+        if ids := self._pretrained.trained_ids(section):
+            token_deltas.add_deltas(model, ids)
         return model
 
     def _mismatch(self, model: Any) -> str:

@@ -92,7 +92,7 @@ class TunedModel:
             towers.freeze_untrained(model, freeze_towers=self.spec.freeze_towers)
         else:
             lora.add_adapters(model, self.spec.lora, seed=seed, freeze_towers=self.spec.freeze_towers)
-            if self.spec.lora.train_tokens:
-                token_deltas.add_deltas(model, self.pretrained.token_ids(self.spec.lora.train_tokens))
+            if ids := self.pretrained.trained_ids(self.spec.lora):
+                token_deltas.add_deltas(model, ids)
         take_packed_inputs(model)
         return model

@@ -1,0 +1,41 @@
+"""Counts the tokens in a sample of plain text: which rows are worth training, and how well the tokenizer suits it."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass
+from typing import Any
+
+OCCURRENCES_MIN = 2
+"""A token that the sample has only once may be debris, or a private word."""
+
+
+@dataclass(frozen=True, slots=True)
+class TokenCounts:
+    by_id: Counter[int]
+    text_bytes: int
+    added_ids: frozenset[int]
+    """Special and other added tokens, which ``model.lora.train_tokens`` is for."""
+
+    @classmethod
+    def of(cls, texts: Iterable[str], tokenizer: Any) -> TokenCounts:
+        distinct = list(dict.fromkeys(texts))
+        encoded = tokenizer.encode_batch(distinct, add_special_tokens=False)
+        return cls(
+            Counter(token for each in encoded for token in each.ids),
+            sum(len(text.encode()) for text in distinct),
+            frozenset(tokenizer.get_added_tokens_decoder()),
+        )
+
+    @property
+    def bytes_per_token(self) -> float:
+        return self.text_bytes / max(1, self.by_id.total())
+
+    def frequent_ids(self) -> tuple[int, ...]:
+        """Return the ordinary tokens that recur, the most frequent first."""
+        recurring = (token for token, count in self.by_id.most_common() if count >= OCCURRENCES_MIN)
+        return tuple(token for token in recurring if token not in self.added_ids)
+
+    def share_of(self, ids: Iterable[int]) -> float:
+        return sum(self.by_id[token] for token in ids) / max(1, self.by_id.total())

@@ -1,0 +1,98 @@
+"""The rank, the trained rows and the step size of runs that teach adapters a language or a field from much plain text.
+
+They depend on the model and the data, so they are written into the spec. docs/TEACHING.md gives the reasons.
+"""
+
+from __future__ import annotations
+
+import math
+from dataclasses import dataclass
+
+from msgspec import UNSET
+from msgspec.structs import replace
+
+from gossamer.training.spec.defaults import TOKENS_PER_STEP, adapters_of_rank, fine_tuning_outer
+from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.pretraining import (
+    SHARDED_VALUES_MIN,
+    pretraining_outer,
+    with_pretraining_held_out,
+    with_step_size,
+)
+from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
+
+USUAL_TOKENS = 10**9
+"""The default length, unless an epoch is shorter. One RTX 4090 takes four days for it with an 8B model."""
+
+RANKS = (16, 32, 64, 128)
+"""From the rank of a fine-tune to that for USUAL_TOKENS. An eighth of the text halves the rank."""
+WIDTH_PER_RANK = 16
+VALUES_MAX = 1 << 29
+"""More trained values would leave a card of 24 GB too little room for a model that has so many."""
+
+ROWS_PER_RANK = 64
+"""In an 8B model, the rows then have a fifth as many values as the adapters."""
+
+STEP_TOKENS_MAX = 1 << 15
+
+
+@dataclass(frozen=True, slots=True, kw_only=True)
+class AdapterPretraining:
+    width: int
+    values_per_rank: int
+    values_per_row: int
+    frequent_ids: tuple[int, ...]
+    """The tokens whose rows may be trained, the most frequent first."""
+    for_gpus: bool
+    rank: int | None = None
+    """The user's choice."""
+    rank_max: int = RANKS[-1]
+    """What the founder's memory allows."""
+
+    @property
+    def usual_tokens(self) -> int:
+        return USUAL_TOKENS
+
+    def applied_to(self, spec: RunSpec) -> RunSpec:
+        """Turn a fine-tune with adapters into continued pretraining."""
+        return self.sized(with_pretraining_held_out(spec, for_gpus=self.for_gpus), self.usual_tokens)
+
+    def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
+        """Return ``spec`` with the adapters and the step size for a run of ``tokens``. Its steps stay as they are."""
+        rank = self.rank or self._rank_for(tokens)
+        is_sharded = self.for_gpus and self._values(rank) >= SHARDED_VALUES_MIN
+        outer = pretraining_outer(is_sharded=True) if is_sharded else fine_tuning_outer()
+        assert isinstance(spec.model, HuggingFaceSpec)
+        spec = replace(spec, model=replace(spec.model, lora=self._adapters(rank)), outer=outer)
+        return with_step_size(spec, self._step_tokens(tokens), tokens)
+
+    def _adapters(self, rank: int) -> LoraSpec:
+        rows = self._rows(rank)
+        return replace(adapters_of_rank(rank), train_rows=pack_rows(rows) if rows else UNSET)
+
+    def _rank_for(self, tokens: float) -> int:
+        for_text = _nearest_power_of_two(RANKS[-1] * math.cbrt(tokens / USUAL_TOKENS))
+        most = min(for_text, self.width // WIDTH_PER_RANK, self.rank_max)
+        allowed = (rank for rank in RANKS if rank <= most and self._values(rank) <= VALUES_MAX)
+        return max(allowed, default=RANKS[0])
+
+    def _rows(self, rank: int) -> tuple[int, ...]:
+        return self.frequent_ids[: min(ROWS_PER_RANK * rank, ROWS_MAX)]
+
+    def _values(self, rank: int) -> int:
+        return rank * self.values_per_rank + len(self._rows(rank)) * self.values_per_row
+
+    def _step_tokens(self, tokens: float) -> int:
+        """A run has about as many steps as a step has tokens."""
+        return min(_nearest_power_of_two(math.sqrt(tokens)), STEP_TOKENS_MAX)
+
+
+def with_tuning_steps(spec: RunSpec) -> RunSpec:
+    """Turn continued pretraining back into a fine-tune, with the same adapters and rows."""
+    spec = with_step_size(spec, min(spec.step_tokens, TOKENS_PER_STEP), tokens=0)
+    return replace(spec, data=replace(spec.data, measure_forgetting=UNSET))
+
+
+def _nearest_power_of_two(value: float) -> int:
+    return 1 << max(0, round(math.log2(value)))
