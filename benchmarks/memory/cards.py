@@ -8,7 +8,15 @@ from __future__ import annotations
 import re
 from pathlib import Path
 
-from benchmarks.memory.models import FOUR_BIT, GEMMA_4_E2B, MODELS, SMOLLM2_360M, spec_of, workload_for
+from benchmarks.memory.models import (
+    FOUR_BIT,
+    GEMMA_4_E2B,
+    MODELS,
+    SMOLLM2_360M,
+    continued_pretraining_spec,
+    spec_of,
+    workload_for,
+)
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner.memory_estimate import memory_needed
 from gossamer.training.inner.memory_plan import FitError
@@ -40,6 +48,9 @@ def table() -> str:
     rows["Llama-3.1-70B, 4-bit checkpoint"] = workload_for(largest, spec_of(whitened=True))
     rows["The same with rank 4"] = workload_for(largest, spec_of(rank=4, whitened=True))
     rows["The same with rank 16 and AdamW"] = workload_for(largest, spec_of())
+    for name in ("Qwen3-4B", "Qwen3-8B"):
+        spec = continued_pretraining_spec(MODELS[name])
+        rows[f"{name}, continued pretraining"] = workload_for(MODELS[name], spec)
     cells = [["Model", *(f"{size} GB" for size in SIZES_GB)]]
     cells += [[name, *(_cell(card(size), work) for size in SIZES_GB)] for name, work in rows.items()]
     lines = [f"| {' | '.join(row)} |\n" for row in cells]

@@ -1,19 +1,27 @@
-"""Compares the planner's memory estimates with the peak of the trainer's step, traced on fake tensors.
+"""Compares the planner's memory estimates with the peak of a step and an evaluation, traced on fake tensors.
 
 Each model is traced at full size, with the plans that it gets on several cards. The figures are deterministic.
 
-Usage: ``python -m benchmarks.memory.estimates``
+Usage: ``python -m benchmarks.memory.estimates [--continued-pretraining]``
 """
 
 from __future__ import annotations
 
+import argparse
 import sys
 from dataclasses import replace
 from typing import Any
 
 from benchmarks.memory.cards import GIB, card
-from benchmarks.memory.fake_trace import traced_peak
-from benchmarks.memory.models import FOUR_BIT, MODELS, SMOLLM2_360M, spec_of, workload_for
+from benchmarks.memory.fake_trace import traced_peak, with_one_pass
+from benchmarks.memory.models import (
+    FOUR_BIT,
+    MODELS,
+    SMOLLM2_360M,
+    continued_pretraining_spec,
+    spec_of,
+    workload_for,
+)
 from gossamer.training.inner.memory_estimate import memory_needed
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.spec.run_spec import RunSpec
@@ -29,6 +37,9 @@ CASES: list[tuple[str, dict[str, Any], tuple[int, ...]]] = [
 ]
 """The model, changes to its config, and the sizes of the cards in GB."""
 
+CONTINUED_PRETRAINING = [("Qwen3-8B", 24), ("Qwen3-4B", 12)]
+"""The models whose adapters and trained rows read a billion tokens, and the sizes of their cards in GB."""
+
 
 def compare(name: str, config: dict[str, Any], spec: RunSpec, size_gb: int) -> bool:
     """Print the estimate and the traced peak, and return whether their ratio is within bounds."""
@@ -37,7 +48,8 @@ def compare(name: str, config: dict[str, Any], spec: RunSpec, size_gb: int) -> b
     plan = plan_memory(machine, work)
     estimate = memory_needed(machine, work, plan)
     # The device holds the same tensors wherever the layers come from.
-    traced = traced_peak(config, spec, replace(plan, stream_from=plan.stream_from and "disk"))
+    from_disk = replace(plan, stream_from=plan.stream_from and "disk")
+    traced = traced_peak(config, with_one_pass(spec, plan), from_disk)
     is_met = RATIO_MIN <= estimate / traced <= RATIO_MAX
     form = f"{plan.base_dtype}, {f'from {plan.stream_from}' if plan.stream_from else 'resident'}"
     print(
@@ -48,13 +60,31 @@ def compare(name: str, config: dict[str, Any], spec: RunSpec, size_gb: int) -> b
     return is_met
 
 
-def main() -> int:
+def compare_fine_tunes() -> list[bool]:
     results = [
         compare(name, MODELS[name] | changes, spec_of(whitened=True), size)
         for name, changes, sizes in CASES
         for size in sizes
     ]
     results.append(compare("SmolLM2-360M", SMOLLM2_360M, spec_of(context=2048, batch=8, rank=None), 12))
+    return results
+
+
+def compare_continued_pretraining() -> list[bool]:
+    print("Continued pretraining on a billion tokens:")
+    return [
+        compare(name, MODELS[name], continued_pretraining_spec(MODELS[name]), size)
+        for name, size in CONTINUED_PRETRAINING
+    ]
+
+
+def main() -> int:
+    parser = argparse.ArgumentParser(description=__doc__)
+    parser.add_argument(
+        "--continued-pretraining", action="store_true", help="trace only continued pretraining"
+    )
+    results = [] if parser.parse_args().continued_pretraining else compare_fine_tunes()
+    results += compare_continued_pretraining()
     return 0 if all(results) else 1
 
 

@@ -17,6 +17,7 @@ from unittest import mock
 
 import torch
 from msgspec import UNSET
+from msgspec.structs import replace
 from torch import Tensor, nn
 from torch._subclasses.fake_tensor import FakeTensorMode
 from torch.utils._python_dispatch import TorchDispatchMode
@@ -27,7 +28,7 @@ from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
-from gossamer.training.models.adapters import lora
+from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.models.definition.host_tables import lookup_tables
 from gossamer.training.models.formats.four_bit import Linear4bit
 from gossamer.training.models.forward import packed_attention
@@ -50,6 +51,12 @@ class _MemoryCounter(TorchDispatchMode):
     def __torch_dispatch__(self, operator: Any, types: Any, args: Any = (), kwargs: Any = None) -> Any:
         if operator is torch.ops.aten._local_scalar_dense.default:
             return True  # No value affects the memory of a step, so any one will do.
+        # In inference mode, composite operators arrive whole, which would hide their temporary tensors.
+        if torch.is_inference_mode_enabled() and operator.namespace == "aten":
+            with self:
+                result = operator.decompose(*args, **(kwargs or {}))
+            if result is not NotImplemented:
+                return result
         result = operator(*args, **(kwargs or {}))
         for tensor in tree_leaves(result):
             if isinstance(tensor, Tensor) and tensor.device == CPU:
@@ -95,7 +102,7 @@ class _ImmediateExecutor:
 def traced_peak(
     config: dict[str, Any], spec: RunSpec, plan: MemoryPlan, observer: TorchDispatchMode | None = None
 ) -> int:
-    """Return the peak bytes on the device in one step, including the weights and the optimizer.
+    """Return the peak bytes on the device in a step and in the evaluation of a merge, with weights and optimizer.
 
     A streamed plan must stream from disk, because here the host and the device are one. ``observer`` sees the
     operators of the step.
@@ -103,21 +110,34 @@ def traced_peak(
     assert isinstance(spec.model, HuggingFaceSpec)
     assert plan.stream_from != "ram"
     model = _meta_model(config, spec.model, plan)
+    # With deltas, embeddings no longer count as plain lookups.
+    tables = {table.weight for table in lookup_tables(model)}
+    if spec.lora and spec.lora.row_ids:
+        token_deltas.add_deltas(model, spec.lora.row_ids)
+    take_packed_inputs(model)
     with _without_values(), FakeTensorMode(allow_non_fake_inputs=True), _MemoryCounter() as counter:
-        _make_fake(model, plan)
+        _make_fake(model, plan, tables)
         tokens = torch.zeros(spec.train.batch, spec.model.context, dtype=torch.int64)
         task: Any = SimpleNamespace(
             model=model,
             batch=lambda _: (PackedInputs(tokens, tokens), tokens),
             batch_tokens=tokens.numel(),
             sequences=None,
+            held_out=lambda _: [(PackedInputs(tokens[:1], tokens[:1]), tokens[:1])],
+            held_out_bytes=1,
             device=torch.device("cpu"),
         )
         trainer = Trainer(spec, task, plan, run=b"", peer="")
         counter.peak = counter.current
         with observer or contextlib.nullcontext():
             trainer.run_slice(1)
+        trainer.evaluate(torch.empty(trainer.layout.total))
     return counter.peak
+
+
+def with_one_pass(spec: RunSpec, plan: MemoryPlan) -> RunSpec:
+    """Shorten a step to the sequences that pass through the layers together. Its peak memory stays the same."""
+    return replace(spec, train=replace(spec.train, batch=plan.pass_rows or plan.rows, accumulate=UNSET))
 
 
 @contextlib.contextmanager
@@ -142,14 +162,13 @@ def _meta_model(config: dict[str, Any], spec: HuggingFaceSpec, plan: MemoryPlan)
             model.set_submodule(path, Linear4bit(layer, None))
     if spec.lora is not UNSET:
         lora.add_adapters(model, spec.lora, seed=0)
-    take_packed_inputs(model)
     return model
 
 
-def _make_fake(model: Any, plan: MemoryPlan) -> None:
+def _make_fake(model: Any, plan: MemoryPlan, tables: set[Tensor]) -> None:
     """Give ``model`` fake tensors, and the results of the probes that need real values."""
     deferred = set(model.get_submodule(LAYERS_PATH).parameters() if plan.stream_from else ())
-    deferred |= {table.weight for table in lookup_tables(model)}  # A GPU leaves frozen ones in host memory.
+    deferred |= tables  # A GPU leaves frozen ones in host memory.
 
     def fake(like: Tensor) -> Tensor:
         if like in deferred and not like.requires_grad:
@@ -167,8 +186,12 @@ def _make_fake(model: Any, plan: MemoryPlan) -> None:
     head = model.get_output_embeddings()
     model.forward.packs = True
     model.forward.isolates_documents = lambda: True
+    trained = getattr(head, "token_deltas", None)
     model.forward.output_head = OutputHead(
-        head.weight, head.bias, cap=getattr(model.config, "final_logit_softcapping", None)
+        head.weight,
+        head.bias,
+        cap=getattr(model.config, "final_logit_softcapping", None),
+        deltas=trained and (trained.index, trained.weight),
     )
     if plan.stream_from:
         reader: Any = _FakeReader()

@@ -3,15 +3,25 @@
 from __future__ import annotations
 
 import json
+import math
+from collections import Counter
 from typing import Any
 
 from msgspec import UNSET
+from msgspec.structs import replace
 
+from gossamer.node.planning.pretraining import adapter_pretraining
+from gossamer.node.planning.token_counts import OCCURRENCES_MIN, TokenCounts
 from gossamer.training.inner.workload import Workload, workload_of
+from gossamer.training.models.huggingface import inspect_config
+from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
+from gossamer.training.spec.defaults import fine_tuning_run
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
+from gossamer.training.spec.pretraining import pretraining_context
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, TextDataSpec, TrainSpec, WhitenedSpec
+from gossamer.training.spec.token_rows import ROWS_MAX
 
 
 def _config(
@@ -108,6 +118,23 @@ def spec_of(
         data=TextDataSpec(),
         train=TrainSpec(batch=batch, accumulate=accumulate),
     )
+
+
+def continued_pretraining_spec(config: dict[str, Any], tokens: int = USUAL_TOKENS) -> RunSpec:
+    """Return the run with adapters that is planned for one member with a GPU and ``tokens`` of plain text.
+
+    The text is assumed to have enough distinct tokens for all trained rows, and no founder's memory limits the rank.
+    """
+    info = inspect_config(json.dumps(config), context=1)
+    model = HuggingFaceSpec(context=pretraining_context(info.positions, for_gpus=True), lora=LoraSpec())
+    tuning = fine_tuning_run(
+        "memory", model=model, source="text", parameters=info.parameters, accelerated=True
+    )
+    occurrences = Counter(dict.fromkeys(range(ROWS_MAX), OCCURRENCES_MIN))
+    counts = TokenCounts(occurrences, text_bytes=0, added_ids=frozenset())
+    rules = adapter_pretraining(info, counts, for_gpus=True)
+    spec = rules.sized(rules.applied_to(tuning), tokens)
+    return replace(spec, train=replace(spec.train, steps=math.ceil(tokens / spec.step_tokens)))
 
 
 def workload_for(config: dict[str, Any], spec: RunSpec) -> Workload:

@@ -5,7 +5,7 @@ The rates are assumptions, and caches and the cost of launching kernels are igno
 spec is the one that ``gossamer train new`` writes for GPUs, and the plan is the planner's. The trace has the
 CPU's operators and autocast rules, and each row is one document. The figures are deterministic.
 
-Usage: ``python -m benchmarks.throughput.roofline [--plain] [--tokens 512]``
+Usage: ``python -m benchmarks.throughput.roofline [--plain] [--tokens 512 | --continued-pretraining]``
 """
 
 from __future__ import annotations
@@ -24,14 +24,14 @@ from torch.utils._python_dispatch import TorchDispatchMode
 from torch.utils._pytree import tree_leaves
 
 from benchmarks.memory import cards
-from benchmarks.memory.fake_trace import traced_peak
-from benchmarks.memory.models import MODELS, workload_for
+from benchmarks.memory.fake_trace import traced_peak, with_one_pass
+from benchmarks.memory.models import MODELS, continued_pretraining_spec, workload_for
 from gossamer.training.inner.optimizers import Whitened, build_optimizer
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.whitening import REFRESH_STEPS
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.models import huggingface
-from gossamer.training.models.adapters import lora
+from gossamer.training.models.adapters import lora, token_deltas
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.run_spec import RunSpec
@@ -58,6 +58,7 @@ class Card:
 RTX_4090 = Card("RTX 4090", 24, 165e12, 1008e9, 82.6e12)
 RTX_3060 = Card("RTX 3060", 12, 25.5e12, 360e9, 12.7e12)
 CASES = [(name, card) for card in (RTX_4090, RTX_3060) for name in ("Llama-3.1-8B", "Qwen3-8B")]
+CONTINUED_PRETRAINING = [("Qwen3-8B", RTX_4090), ("Qwen3-4B", RTX_3060)]
 
 
 class Roofline(TorchDispatchMode):
@@ -119,6 +120,8 @@ def optimizer_cost(config: dict[str, Any], spec: RunSpec, card: Card) -> tuple[f
     assert spec.lora is not None
     model = huggingface.build(json.dumps(config), torch.device("meta"))
     lora.add_adapters(model, spec.lora, seed=0)
+    if spec.lora.row_ids:
+        token_deltas.add_deltas(model, spec.lora.row_ids)
     layout = ParameterLayout.of(model, 1)
     with FakeTensorMode():
         optimizer = build_optimizer(
@@ -131,12 +134,17 @@ def optimizer_cost(config: dict[str, Any], spec: RunSpec, card: Card) -> tuple[f
     return sum(roofline.seconds.values()) / REFRESH_STEPS, roofline.kernels // REFRESH_STEPS
 
 
-def estimate(config: dict[str, Any], card: Card, preferences: Preferences, tokens: int) -> str:
-    spec, roofline = default_spec(tokens), Roofline(card)
+def estimate(config: dict[str, Any], card: Card, preferences: Preferences, spec: RunSpec) -> str:
+    """Trace one pass, and multiply. That counts the clipping of the gradient too often, which costs about 1%."""
+    roofline = Roofline(card)
     work = workload_for(config, spec)
     plan = plan_memory(cards.card(card.size_gb), work, preferences)
+    one_pass = with_one_pass(spec, plan)
     with mock.patch.object(Whitened, "take_step"):  # Its first step costs more than an average one.
-        peak = traced_peak(config, spec, plan, roofline)
+        peak = traced_peak(config, one_pass, plan, roofline)
+    passes = work.step_rows / one_pass.train.batch
+    roofline.seconds = {kind: passes * seconds for kind, seconds in roofline.seconds.items()}
+    roofline.kernels = round(passes * roofline.kernels)
     model_s = sum(roofline.seconds.values())
     optimizer_s, optimizer_kernels = optimizer_cost(config, spec, card)
     roofline.seconds["optimizer"] = optimizer_s
@@ -157,14 +165,20 @@ def estimate(config: dict[str, Any], card: Card, preferences: Preferences, token
 def main() -> None:
     parser = argparse.ArgumentParser(description=__doc__)
     parser.add_argument("--plain", action="store_true", help="estimate the step without fast paths")
-    parser.add_argument("--tokens", type=int, default=512, help="tokens per step")
+    job = parser.add_mutually_exclusive_group()
+    job.add_argument("--tokens", type=int, default=512, help="tokens per step")
+    job.add_argument(
+        "--continued-pretraining",
+        action="store_true",
+        help="estimate the plan for a billion tokens of plain text",
+    )
     arguments = parser.parse_args()
     preferences = Preferences(fast_paths=not arguments.plain)
-    for name, card in CASES:
-        print(
-            f"{name} on an {card.name}: {estimate(MODELS[name], card, preferences, arguments.tokens)}",
-            flush=True,
-        )
+    is_pretraining = arguments.continued_pretraining
+    for name, card in CONTINUED_PRETRAINING if is_pretraining else CASES:
+        config = MODELS[name]
+        spec = continued_pretraining_spec(config) if is_pretraining else default_spec(arguments.tokens)
+        print(f"{name} on an {card.name}: {estimate(config, card, preferences, spec)}", flush=True)
 
 
 if __name__ == "__main__":

@@ -21,6 +21,8 @@ MXFP4_BYTES = 0.5 + 1 / 32
 
 TRAINED_BYTES = 16
 """Bytes per trainable parameter: fp32 weight, gradient and two optimizer states."""
+STATE_BYTES = 8
+"""The part of that for the two states."""
 
 FORWARD_ONLY_BYTES = 8
 """The same without gradients: the adapters, and the subspace that they are computed from."""
@@ -35,6 +37,9 @@ SHARED_BUFFER_BYTES = 4
 
 LOGIT_BYTES, CAPPED_LOGIT_BYTES = 12, 16
 """Peak bytes per logit: its log-probability, two gradients and any soft-capped value, all in fp32."""
+
+ROW_COPY_BYTES, ROW_GRADIENT_BYTES = 2, 8
+"""Bytes per value in the head's trained rows: a 16-bit copy, and after the logits are freed also its gradients."""
 
 SAVED_SCORE_BYTES, TEMPORARY_SCORE_BYTES = 6, 8
 """Bytes per head, query and key under eager attention."""
@@ -61,6 +66,8 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
         FORWARD_ONLY_BYTES if plan.forward_only else TRAINED_BYTES
     )
     weights += 4 * (workload.extra_state - sum(map(math.prod, workload.orthogonalized)))
+    if not plan.forward_only:
+        weights -= round(STATE_BYTES * workload.trained * (1 - workload.state_share))
     step = _weight_copies(workload, plan) + _activation_bytes(machine, workload, plan)
     step = max(step, muon.temporary_bytes(workload.orthogonalized))
     if machine.shares_system_memory:
@@ -69,7 +76,7 @@ def memory_needed(machine: DeviceCapabilities, workload: Workload, plan: MemoryP
         ):  # The self-test holds a third layer. A GPU would refuse that, but a system swaps.
             step = max(step, _layer_sizes(workload, plan)[0]) + _staging_bytes(machine, workload, plan)
         return weights + step + host_memory_needed(workload, plan)
-    return weights + max(step, 4 * workload.trained)  # Evaluating a merge copies its weights to the device.
+    return weights + max(step, _evaluation_bytes(machine, workload, plan))
 
 
 def host_memory_needed(workload: Workload, plan: MemoryPlan) -> int:
@@ -175,6 +182,17 @@ def _activation_bytes(machine: DeviceCapabilities, workload: Workload, plan: Mem
     return kept + max(saved + temporary, plan.stored_layers * saved + max(temporary, loss))
 
 
+def _evaluation_bytes(machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan) -> int:
+    """Evaluating a merge copies its weights to the device. With adapters, one sequence's activations count too."""
+    weights = 4 * workload.trained
+    if not workload.frozen:
+        return weights
+    _, temporary = _layer_bytes_per_token(machine, workload, plan)
+    logits = _logit_bytes(workload, workload.context, is_trained=False)
+    loss = workload.context * workload.width * OUTSIDE_LAYERS_BYTES + logits
+    return weights + max(workload.context * temporary, loss)
+
+
 def _layer_bytes_per_token(
     machine: DeviceCapabilities, workload: Workload, plan: MemoryPlan
 ) -> tuple[int, int]:
@@ -199,7 +217,14 @@ def _layer_bytes_per_token(
 
 
 def _loss_bytes(workload: Workload, tokens: int) -> int:
-    chunk = min(tokens, chunk_tokens(workload.vocabulary, is_trained=not workload.frozen))
-    logits = chunk * workload.vocabulary * (CAPPED_LOGIT_BYTES if workload.caps_logits else LOGIT_BYTES)
+    logits = _logit_bytes(workload, tokens, is_trained=not workload.frozen)
+    if workload.frozen:
+        values = workload.trained_head_values
+        return max(logits + ROW_COPY_BYTES * values, ROW_GRADIENT_BYTES * values)
     # The gradients of a trained head and of the embeddings are written in full before they are accumulated.
-    return logits if workload.frozen else max(logits, 8 * workload.vocabulary * workload.width)
+    return max(logits, 8 * workload.vocabulary * workload.width)
+
+
+def _logit_bytes(workload: Workload, tokens: int, *, is_trained: bool) -> int:
+    chunk = min(tokens, chunk_tokens(workload.vocabulary, is_trained=is_trained))
+    return chunk * workload.vocabulary * (CAPPED_LOGIT_BYTES if workload.caps_logits else LOGIT_BYTES)

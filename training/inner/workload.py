@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import json
+import math
 from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, replace
 from typing import Any
@@ -79,6 +80,10 @@ class Workload:
     """Trainable parameters: all of them, or only the adapters'."""
     extra_state: int = 0
     """The optimizer's fp32 values beyond two for each trainable parameter."""
+    state_share: float = 1.0
+    """The share of those two values that it uses. At a high rank, whitening keeps little more than one."""
+    trained_head_values: int = 0
+    """The values in the trained rows of a frozen output head."""
     active: int
     """The parameters that a token is multiplied with. A mixture of experts uses few of its own."""
     largest_matrix: int
@@ -149,6 +154,9 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         )
         for is_fused in (False, True)
     )
+    trained = info.trained(model.lora, freeze_towers=model.freeze_towers)
+    whitened = _whitened_matrices(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else []
+    trained_rows = len(model.lora.row_ids) + len(model.lora.train_tokens or ()) if model.lora else 0
     return Workload(
         layers=tuple(_count_layers(skeleton, quantized, fields.get("quantization_config") or {})),
         other=_count((each for each in skeleton.parameters() if each not in in_layers), quantized),
@@ -156,8 +164,10 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
         towers=_count(unused_parameters(skeleton), quantized),
         orthogonalized=_muon_matrices(skeleton, model) if uses_muon else (),
         has_recurrence=any(isinstance(each, nn.Conv1d) for layer in layers for each in layer.modules()),
-        trained=info.trained(model.lora, freeze_towers=model.freeze_towers),
-        extra_state=_whitening_state(skeleton, model) if isinstance(spec.optimizer, WhitenedSpec) else 0,
+        trained=trained,
+        extra_state=extra_state(whitened),
+        state_share=_state_share(whitened, trained),
+        trained_head_values=trained_rows * info.width,
         active=sum(_active_parameters(layer, routed) for layer in layers) + info.vocabulary * info.width,
         largest_matrix=max((weight.numel() for weight in quantized), default=0),
         activations=activations,
@@ -179,10 +189,17 @@ def workload_of(spec: RunSpec, config: str | None = None) -> Workload | None:
     )
 
 
-def _whitening_state(skeleton: Any, model: HuggingFaceSpec) -> int:
+def _whitened_matrices(skeleton: Any, model: HuggingFaceSpec) -> list[AdapterMatrix]:
     assert model.lora is not UNSET
     matrices = lora.trained_matrices(skeleton, model.lora, freeze_towers=model.freeze_towers)
-    return extra_state(AdapterMatrix(*matrix) for matrix in matrices)
+    return [AdapterMatrix(*matrix) for matrix in matrices]
+
+
+def _state_share(whitened: Collection[AdapterMatrix], trained: int) -> float:
+    """The parameters that are not ``whitened`` have AdamW's state."""
+    state = sum(math.prod(shape) for each in whitened for shape in each.state_shapes.values())
+    others = trained - sum(math.prod(each.shape) for each in whitened)
+    return min(1.0, (state + 2 * others) / (2 * trained))
 
 
 def _muon_matrices(skeleton: Any, model: HuggingFaceSpec) -> tuple[tuple[int, ...], ...]:

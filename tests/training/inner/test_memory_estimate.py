@@ -6,19 +6,23 @@ import dataclasses
 
 import pytest
 import torch
+from msgspec import UNSET
 from msgspec.structs import replace
 from torch.utils.flop_counter import FlopCounterMode
 
 from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
-from benchmarks.memory.models import MODELS, spec_of, workload_for
+from benchmarks.memory.models import MODELS, continued_pretraining_spec, spec_of, workload_for
 from gossamer.training.inner import muon
 from gossamer.training.inner.memory_estimate import memory_needed
 from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.step_cost import step_cost
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.sections import MuonSpec
+from gossamer.training.spec.models import LoraSpec
+from gossamer.training.spec.sections import AdamWSpec, MuonSpec, WhitenedSpec
+from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
 from tests.training.families import FAMILIES
 
 BF16 = MemoryPlan("bf16", "bf16", rows=2)
@@ -41,6 +45,36 @@ def test_estimate_is_slightly_above_the_traced_peak(name, rank, plan, ratio_max)
     config, spec = MODELS[name] | {"num_hidden_layers": 2}, spec_of(rank=rank, whitened=rank is not None)
     estimate = memory_needed(cards.card(24), workload_for(config, spec), plan)
     assert 1 <= estimate / traced_peak(config, spec, plan) <= ratio_max
+
+
+@pytest.mark.sweep
+@pytest.mark.parametrize(
+    ("name", "rank", "rows", "optimizer", "plan"),
+    [
+        pytest.param("Qwen3-8B", 1024, 0, AdamWSpec(), STREAMED, id="evaluation"),
+        pytest.param("Qwen3-4B", 16, ROWS_MAX, AdamWSpec(), STREAMED, id="trained rows"),
+        pytest.param("Qwen3-0.6B", 512, 8192, WhitenedSpec(), BF16, id="whitening"),
+    ],
+)
+def test_estimate_covers_large_adapters_and_trained_rows(name, rank, rows, optimizer, plan):
+    config, spec = MODELS[name] | {"num_hidden_layers": 3}, spec_of(whitened=True)
+    lora = LoraSpec(rank=rank, train_rows=pack_rows(range(rows)) if rows else UNSET)
+    spec = replace(spec, model=replace(spec.model, lora=lora), optimizer=optimizer)
+    estimate = memory_needed(cards.card(24), workload_for(config, spec), plan)
+    assert 1 <= estimate / traced_peak(config, spec, plan) <= 1.1
+
+
+@pytest.mark.parametrize(("name", "size_gb"), [("Qwen3-8B", 24), ("Qwen3-4B", 12)])
+def test_continued_pretraining_on_a_billion_tokens_stays_resident(name, size_gb):
+    spec = continued_pretraining_spec(MODELS[name], tokens=10**9)
+    assert (spec.lora.rank, len(spec.lora.row_ids), spec.model.context) == (128, 8192, 2048)
+    assert plan_memory(cards.card(size_gb), workload_for(MODELS[name], spec)).stream_from is None
+
+
+def test_an_8b_model_can_join_continued_pretraining_with_11_gib_free():
+    work = workload_for(MODELS["Qwen3-8B"], continued_pretraining_spec(MODELS["Qwen3-8B"]))
+    machine = dataclasses.replace(cards.card(12), memory=11 * cards.GIB)
+    assert plan_memory(machine, work).stream_from == "ram"
 
 
 def test_towers_are_counted_but_not_as_layers(tmp_path):
