@@ -13,6 +13,7 @@ Invariants:
 
 from __future__ import annotations
 
+import gc
 import math
 from collections import deque
 from collections.abc import Callable, Iterator, Sequence
@@ -371,7 +372,8 @@ class Trainer:
         except (RuntimeError, MemoryError) as error:
             if not is_out_of_memory(error):
                 raise
-            return "its self-test ran out of memory"
+        gc.collect()  # Reference cycles hold the trial's tensors, and the next step needs their memory.
+        return "its self-test ran out of memory"
 
     def _trial(self) -> list[Tensor]:
         """Return the loss of a fixed micro-batch of every size that a step has, and a sample of their gradient."""

@@ -124,13 +124,14 @@ def test_only_long_runs_are_compiled(tmp_path, monkeypatch):
     monkeypatch.setattr(speed, "operations_per_s", lambda *_: 1e9)
     monkeypatch.setattr(speed, "operator_s", lambda _: 0.0)
 
-    def compiles(steps, **settings):
-        return compiling.wants_compilation(NodeConfig(**settings), work, FP32, torch.device("cpu"), steps)
+    def compiles(steps, plan=FP32, **settings):
+        return compiling.wants_compilation(NodeConfig(**settings), work, plan, torch.device("cpu"), steps)
 
     assert not compiles(1e9), "the model is tiny"
     monkeypatch.setattr(compiling, "PARAMETERS_MIN", 0)
     assert compiles(1e9)
     assert not compiles(100)
+    assert not compiles(1e9, MemoryPlan("nf4", None, rows=1))
     assert not compiles(1e9, compile=False)
     assert not compiles(1e9, fast_paths=False)
     assert compiles(100, compile=True)
