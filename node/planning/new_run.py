@@ -164,7 +164,7 @@ def _plan_pretraining(
     ):
         faster = faster_model(tune.spec, tune.work, length.duration_s, config)
     model = model_facts(tune, request, data, config)
-    teaching = tune.counts and teaching_facts(tune.spec, tune.model.pretrained, tune.counts)
+    teaching = teaching_facts(tune.spec, tune.model.pretrained, tune.counts) if tune.counts else None
     return Plan(
         length, context=tune.context, model=model, sizing=tune.sizing, faster=faster, teaching=teaching
     )

@@ -29,7 +29,7 @@ NARROW_FACTOR_MAX = 2.0
 ROW_FACTOR = 25.0
 """The factor for trained rows per unit of their root mean square, at ROW_WIDTH."""
 ROW_WIDTH = 512
-LOGIT_FACTOR = 2000.0
+LOGIT_FACTOR = 1500.0
 """Limits that factor times the norm of the head's input, and with it how far one step can move a logit."""
 
 

@@ -23,7 +23,7 @@ from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
 
 USUAL_TOKENS = 10**9
-"""The default length, unless an epoch is shorter. One RTX 4090 takes four days for it with an 8B model."""
+"""The default length, unless an epoch is shorter. One RTX 4090 takes five days for it with an 8B model."""
 
 RANKS = (16, 32, 64, 128)
 """From the rank of a fine-tune to that for USUAL_TOKENS. An eighth of the text halves the rank."""

@@ -17,7 +17,7 @@ from gossamer.training.spec.defaults import fine_tuning_run
 from tests.devices.runs import make_run, relative_error
 from tests.gossip.world import MemoryDisk
 from tests.node.downloads.hub_mock import COMMIT, NAME, open_hub
-from tests.training.models.altered_models import TOKENS, forget_end
+from tests.training.models.altered_models import END, TOKENS, forget_end
 from tests.training.tiny_models import edit_json
 
 
@@ -114,3 +114,10 @@ def test_other_adapters_are_refused_with_advice(run, tmp_path, change, advice):
     with pytest.raises(PretrainedError) as refused:
         new_spec(tmp_path)
     assert advice in refused.value.fix
+
+
+def test_many_trained_tokens_become_rows(run, tmp_path):
+    rows = list(range(1, 200, 2))
+    expected = save_adapter(run, tmp_path, trainable_token_indices=[*rows, END])
+    lora = check_start(run, tmp_path, expected).lora
+    assert (list(lora.row_ids), lora.train_tokens) == (rows, ("<|im_end|>",))

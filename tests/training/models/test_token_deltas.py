@@ -21,6 +21,8 @@ from gossamer.training.models.tuning import tuned_checkpoint
 from gossamer.training.publish.model_folder import write_model
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
+from gossamer.training.spec.sections import AdamWSpec
+from gossamer.training.spec.token_rows import pack_rows
 from tests.devices.runs import LORA, SPEC, make_run, relative_error
 from tests.training import streamed_runs
 from tests.training.families import FAMILIES
@@ -140,11 +142,13 @@ def check_exports(run, folder):
     return task, weights, models["merged"]
 
 
-def test_exports_compute_what_was_trained(run, tmp_path, monkeypatch):
+@pytest.mark.parametrize("has_rows", [False, True])
+def test_exports_compute_what_was_trained(run, tmp_path, monkeypatch, has_rows):
     import gguf
 
     from gossamer.training.publish.gguf.export import write_gguf
 
+    run = with_rows(run) if has_rows else run
     monkeypatch.setattr(tuned_checkpoint, "BLOCK_VALUES", 1000)
     task, weights, merged = check_exports(run, tmp_path)
     write_gguf(tmp_path / "model.gguf", task, weights, name="tuned")
@@ -156,3 +160,43 @@ def test_exports_compute_what_was_trained(run, tmp_path, monkeypatch):
 @pytest.mark.parametrize("family", ["Gemma 3", "Qwen3.5"])
 def test_scaled_and_nested_embeddings_are_exported(tmp_path, family):
     check_exports(with_tokens(streamed_runs.make_run(tmp_path, FAMILIES[family]), "b", "a"), tmp_path)
+
+
+ROWS = range(1, 200, 2)
+
+
+def with_rows(run, ids=ROWS):
+    lora = structs.replace(run.spec.model.lora, train_rows=pack_rows(ids))
+    optimizer = AdamWSpec(learning_rate=2e-4, warmup_steps=0, weight_decay=0, scale_with_weights=True)
+    model = structs.replace(run.spec.model, lora=lora)
+    return replace(run, spec=structs.replace(run.spec, recipe=LATEST, model=model, optimizer=optimizer))
+
+
+def test_only_the_listed_rows_are_trained(run):
+    trainer = with_rows(run).trainer("cpu")
+    assert trainer.layout.total == workload_of(trainer.spec, trainer.task.pretrained.config).trained
+    embeddings, tokens = trainer.task.model.get_input_embeddings(), torch.arange(END + 1)
+    before = embeddings(tokens).detach()
+    trainer.write(torch.ones(trainer.layout.total))
+    assert tokens[(embeddings(tokens) != before).any(1)].tolist() == [*ROWS, END]
+
+
+def test_rows_of_the_head_learn_more_slowly_if_its_input_is_large(tmp_path_factory):
+    def first_update(gain):
+        run = make_run(
+            tmp_path_factory.mktemp("run"),
+            change_model=lambda model: model.model.norm.weight.data.fill_(gain),
+        )
+        trainer = with_rows(run).trainer("cpu")
+        trainer.run_slice(1)
+        return [float(each.abs().max()) for name, each in trained_weights(trainer).items() if "token" in name]
+
+    (embeddings, head), (same, slower) = first_update(1000), first_update(4000)
+    assert (same, slower) == pytest.approx((embeddings, head / 4), rel=0.01)
+
+
+def test_rows_that_the_model_lacks_or_that_are_listed_twice_are_refused(run):
+    with pytest.raises(PretrainedError, match="100,000"):
+        with_rows(run, [100_000]).trainer("cpu")
+    with pytest.raises(PretrainedError, match="listed twice"):
+        with_rows(run, [END]).trainer("cpu")

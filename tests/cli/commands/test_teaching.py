@@ -1,0 +1,101 @@
+"""Much plain text gives adapters the plan for continued pretraining, and other data keeps the plan of a fine-tune."""
+
+import json
+from pathlib import Path
+
+import pytest
+from msgspec import UNSET
+from tokenizers import Tokenizer
+
+from gossamer.cli.exit_codes import ExitCode
+from gossamer.training.spec.models import LoraSpec
+from gossamer.training.spec.pretraining import is_pretraining
+from gossamer.training.spec.sections import AdamWSpec
+from tests.cli.commands.new_models import INPUTS, planned, write_notes
+from tests.cli.commands.new_models import starts as starts
+
+MUCH = 40_000
+"""Lines of notes, which have over 40 bytes for each parameter of the tiny model."""
+
+
+def shown_rows(gossamer, *options):
+    shown = gossamer("train", "new", "shown.toml", *INPUTS, "--lora", *options).out
+    return {line[:8].strip(): line[9:] for line in shown.splitlines()}
+
+
+def test_one_command_trains_the_rows_that_the_text_uses_for_one_epoch(gossamer, starts):
+    write_notes(MUCH)
+    assert gossamer("run", *INPUTS, "--share-data").code == ExitCode.OK
+    spec, tokenizer = starts[0].spec, Tokenizer.from_file("model/tokenizer.json")
+    assert set(spec.lora.row_ids) >= set(tokenizer.encode("file 1234567890 line 1\n").ids)
+    assert tokenizer.token_to_id("z") not in spec.lora.row_ids
+    assert (is_pretraining(spec), spec.measures_forgetting, spec.shared_data.epochs) == (True, True, 1)
+    assert 0.5 < spec.train.steps / spec.step_tokens < 2
+
+
+@pytest.mark.system
+def test_little_text_and_many_conversations_keep_the_plan_of_a_fine_tune(gossamer, starts):
+    little, _ = planned(gossamer, "--lora")
+    chats = ({"question": f"file {number}", "answer": f"line {number} " * 20} for number in range(5000))
+    Path("chats.jsonl").write_text("\n".join(map(json.dumps, chats)))
+    done = gossamer("run", "--model=model", "--data=chats.jsonl", "--device=cpu")
+    assert done.code == ExitCode.OK, done.err
+    for spec in (little, starts[0].spec):
+        assert (spec.lora, spec.measures_forgetting, spec.train.accumulate) == (LoraSpec(), False, UNSET)
+
+
+def test_the_plan_says_what_is_trained_and_what_is_forgotten(gossamer):
+    write_notes(MUCH)
+    rows = shown_rows(gossamer, "--share-data")
+    assert "rank 16" in rows["trains"]
+    assert "100% of the text" in rows["trains"]
+    assert "--mix 90,10" in rows["forgets"]
+    assert "tokenizer suits this text badly" in rows["note"]
+    assert {"time", "needs", "traffic", "text"} <= rows.keys()
+
+
+def test_a_mixture_needs_no_advice_on_forgetting(gossamer):
+    write_notes(MUCH)
+    Path("general.txt").write_text("".join(f"It rained on day {day}.\n" for day in range(3000)))
+    rows = shown_rows(gossamer, "--share-data", "--data=general.txt", "--mix=90,10")
+    assert "trains" in rows
+    assert "forgets" not in rows
+
+
+def test_a_public_run_keeps_the_rows(gossamer):
+    write_notes(MUCH)
+    spec, facts = planned(gossamer, "--lora", "--share-data", "--public")
+    assert (type(spec.optimizer), len(spec.lora.row_ids)) == (AdamWSpec, facts["trained_rows"])
+    assert facts["trained_rows"] > 0
+
+
+@pytest.mark.parametrize("lines", [3000, MUCH])
+def test_the_rank_and_the_rate_can_be_given(gossamer, lines):
+    write_notes(lines)
+    spec, _ = planned(gossamer, "--rank=4", "--learning-rate=5e-4")
+    assert (spec.lora.rank, spec.lora.alpha, spec.optimizer.learning_rate) == (4, 16, 5e-4)
+
+
+def test_another_rank_is_another_run(gossamer, starts):
+    for options in (["--rank=4"], [], ["--rank=8"], ["--rank=8", "--learning-rate=1e-3"]):
+        assert gossamer("run", *INPUTS, *options).code == ExitCode.OK
+    first, resumed, wider, faster = (start.spec for start in starts)
+    assert first == resumed
+    assert (wider.lora.rank, faster.optimizer.learning_rate) == (8, 1e-3)
+
+
+@pytest.mark.parametrize(
+    ("options", "told"),
+    [
+        ("--rank=8 --full", "leave out --rank"),
+        ("--rank=0", "equal to 1"),
+        ("--rank=128 --one-byte", "--rank 64"),
+        ("--learning-rate=1e-3 --one-byte", "leave out --learning-rate"),
+        ("--learning-rate=0", "such as 2e-4"),
+        ("--learning-rate=nan", "such as 2e-4"),
+    ],
+)
+def test_impossible_options_are_usage_errors(gossamer, options, told):
+    done = gossamer("train", "new", "run.toml", *INPUTS, *options.split())
+    assert done.code == ExitCode.USAGE
+    assert told in " ".join(done.err.split())
