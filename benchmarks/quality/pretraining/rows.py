@@ -42,6 +42,17 @@ class _AsTimed:
         """Nothing changes during the run."""
 
 
+def stored_cycle(swarm: Swarm, spec: RunSpec, file: Path) -> Cycle:
+    """Look the cycle up in ``file``, or else measure and store it."""
+    conditions = swarm, spec.train, spec.exchange, spec.merge, spec.outer.wire, spec.model_shards
+    key = blake3(repr(conditions).encode()).hexdigest()
+    store = ResultStore(file, _StoredCycle)
+    if (stored := store.get(key)) is None:
+        print(f"timing the merges of {len(swarm.members)} nodes", file=sys.stderr, flush=True)
+        stored = store.add(_StoredCycle(key=key, cycle=measure_cycle(swarm, spec)))
+    return stored.cycle
+
+
 def _key(conditions: object, spec: RunSpec) -> str:
     return blake3(repr(conditions).encode() + canonical_bytes(spec)).hexdigest()
 
@@ -66,13 +77,7 @@ class Row:
         spec = self.swarm.real_spec()
         if self.times_tiny_steps:
             spec = with_shared_data(self.spec(0), spec.shared_data)  # The stand-in has data for one epoch.
-        conditions = self.swarm, spec.train, spec.exchange, spec.merge, spec.outer.wire, spec.model_shards
-        key = blake3(repr(conditions).encode()).hexdigest()
-        store = ResultStore(file, _StoredCycle)
-        if (stored := store.get(key)) is None:
-            print(f"timing the merges of {len(self.swarm.members)} nodes", file=sys.stderr, flush=True)
-            stored = store.add(_StoredCycle(key=key, cycle=measure_cycle(self.swarm, spec)))
-        return stored.cycle
+        return stored_cycle(self.swarm, spec, file)
 
     def outcome(self, name: str, seed: int, file: Path) -> Outcome:
         spec = self.spec(seed)

@@ -1,0 +1,185 @@
+"""Measure how many machines a swarm is worth when it teaches an 8B model a language.
+
+    python -m benchmarks.quality.language.swarms [--members 4 16] [--seed N] [--set KEY=VALUE ...]
+
+Production nodes merge at the size and the pace of the plan for a billion tokens. A replay then trains pythia-14m at
+the measured times, with as many steps and rotations as the real job, and about as many tokens per trained value.
+Results are stored by their specs, so an interrupted run resumes. After changing the code, pass a new file to --kept.
+"""
+
+from __future__ import annotations
+
+import argparse
+from collections.abc import Sequence
+from dataclasses import dataclass
+from functools import cache
+from pathlib import Path
+
+from blake3 import blake3
+from msgspec.structs import replace
+
+from benchmarks.memory.models import MODELS, continued_pretraining_spec, workload_for
+from benchmarks.merge.real_size.cases import ONE_EPOCH
+from benchmarks.quality.language.job import Job
+from benchmarks.quality.lockstep import with_overrides
+from benchmarks.quality.pretraining.replay import Replay
+from benchmarks.quality.pretraining.rows import stored_cycle
+from benchmarks.quality.pretraining.swarms import Member, Swarm
+from benchmarks.quality.pretraining.timing import Cycle
+from benchmarks.quality.worth.__main__ import set_up_trials
+from benchmarks.quality.worth.store import Outcome, Trials
+from benchmarks.sim.experiments import as_markdown
+from gossamer.netsim.run.worth import descend, with_learning_rate, worth_of
+from gossamer.node.planning.epoch import Epoch
+from gossamer.node.planning.length import Length
+from gossamer.node.planning.shared_data import with_shared_data
+from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
+from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
+
+KEPT = Path("benchmarks/results/language-swarms.jsonl")
+REAL_MODEL = MODELS["Qwen3-8B"]
+REAL_TOKENS_PER_S = 2410
+"""An RTX 4090, by ``python -m benchmarks.throughput.roofline --continued-pretraining``."""
+ALONE_S = USUAL_TOKENS / REAL_TOKENS_PER_S
+
+STEP_TOKENS = 16
+RANK = 4
+"""The same share of pythia-14m's width as rank 128 is of an 8B model's."""
+TUNING_SEED = 1
+LENGTHS = (0.35, 0.6, 1.0, 1.5, 2.25)
+"""Of the single machine's runs, as multiples of the default."""
+
+
+@cache
+def real_spec() -> RunSpec:
+    spec = with_shared_data(continued_pretraining_spec(REAL_MODEL), replace(ONE_EPOCH, swarm_epochs_max=4.0))
+    return Length(spec, 1, Epoch(0), None).with_steps(USUAL_TOKENS // spec.step_tokens).spec
+
+
+class TeachingSwarm(Swarm):
+    def real_spec(self) -> RunSpec:
+        return real_spec()
+
+
+def swarm_of(members: int) -> Swarm:
+    millions = round(workload_for(REAL_MODEL, real_spec()).trained / 1e6)
+    return TeachingSwarm((Member(),) * members, millions=millions, alone_s=ALONE_S)
+
+
+def small_job() -> Job:
+    return Job("EleutherAI/pythia-14m", "de", real_spec().train.steps * STEP_TOKENS, context=STEP_TOKENS)
+
+
+def small_spec(seed: int) -> RunSpec:
+    """Return the real job's spec, with the small model and steps of one sequence."""
+    real, small = real_spec(), small_job().adapters(RANK)
+    return replace(
+        real,
+        seed=seed,
+        model=small.model,
+        data=replace(small.data, shared=real.shared_data),
+        train=replace(small.train, steps=real.train.steps, batch=1),
+    )
+
+
+@dataclass(frozen=True, slots=True)
+class Alone:
+    """One machine, with multiples of the small spec's length, batch and learning rate."""
+
+    length: float
+    batch: int
+    rate: float
+
+    def loss(self, trials: Trials, seed: int) -> float:
+        spec = small_spec(seed)
+        changes = [
+            f"train.steps={round(self.length * spec.train.steps / self.batch)}",
+            f"train.batch={self.batch}",
+            f"optimizer.warmup_steps={max(10, spec.optimizer.warmup_steps // self.batch)}",
+        ]
+        spec = with_learning_rate(with_overrides(spec, changes), self.rate * spec.optimizer.learning_rate)
+
+        def run() -> Outcome:
+            trainer = small_job().trainer(spec)
+            trainer.run_slice(spec.train.steps)
+            return Outcome(loss=trainer.evaluate())
+
+        return trials.outcome(_key(spec), f"{self}, seed {seed}", run).loss
+
+
+def tuned_machine(trials: Trials) -> Alone:
+    """Double and halve the batch, and then the rate, until that no longer helps."""
+    batch = 2 ** descend(lambda power: Alone(1.0, 2**power, 1.0).loss(trials, TUNING_SEED), 4, range(8))
+    rate = 2.0 ** descend(
+        lambda power: Alone(1.0, batch, 2.0**power).loss(trials, TUNING_SEED), 0, range(-4, 5)
+    )
+    return Alone(1.0, batch, rate)
+
+
+def curve_around(loss: float, tuned: Alone, trials: Trials, seed: int) -> dict[float, float]:
+    """Return the single machine's loss by its time, from the default length to the other side of ``loss``."""
+    curve = {ALONE_S: tuned.loss(trials, seed)}
+    is_ahead = curve[ALONE_S] < loss
+    others = [length for length in LENGTHS if length != 1 and (length < 1) == is_ahead]
+    for length in sorted(others, reverse=is_ahead):
+        curve[length * ALONE_S] = Alone(length, tuned.batch, tuned.rate).loss(trials, seed)
+        if (curve[length * ALONE_S] < loss) != is_ahead:
+            break
+    return curve
+
+
+def replay(swarm: Swarm, cycle: Cycle, spec: RunSpec) -> Outcome:
+    trainers = [small_job().trainer(spec) for _ in swarm.members]
+    for trainer in trainers:
+        trainer.reader = trainers[0].reader  # No two members then read the same sequence.
+    return Replay(swarm, cycle, trainers).run()
+
+
+def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> tuple[Cycle, Outcome]:
+    swarm = swarm_of(members)
+    cycle = stored_cycle(swarm, real_spec(), file)
+    return cycle, Trials(file).outcome(_key(spec, cycle), description, lambda: replay(swarm, cycle, spec))
+
+
+def _key(spec: RunSpec, *conditions: object) -> str:
+    return blake3(canonical_bytes(spec) + repr(conditions).encode()).hexdigest()
+
+
+def main(argv: Sequence[str] | None = None) -> None:
+    parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawTextHelpFormatter)
+    parser.add_argument("--members", nargs="+", type=int, default=(4, 16), metavar="N")
+    parser.add_argument("--seed", type=int, default=11, help="no default was chosen on 11")
+    parser.add_argument(
+        "--set", nargs="+", default=[], metavar="KEY=VALUE", help="the swarm's keys to change"
+    )
+    parser.add_argument("--kept", type=Path, default=KEPT)
+    arguments = parser.parse_args(argv)
+    set_up_trials()
+    spec, trials = with_overrides(small_spec(arguments.seed), arguments.set), Trials(arguments.kept)
+    rows = [["Members", "Hours", "Loss", "Worth", "Steps per rotation", "Rotations", "GB sent", "Rejected"]]
+    alone: dict[float, float] = {}
+    for members in arguments.members:
+        description = ", ".join([f"{members} members", *arguments.set, f"seed {spec.seed}"])
+        cycle, outcome = swarm_outcome(members, spec, arguments.kept, description)
+        alone |= curve_around(outcome.loss, tuned_machine(trials), trials, spec.seed)
+        rotation_s = spec.model_shards * cycle.interval_s
+        rows.append(
+            [
+                str(members),
+                f"{outcome.time_s / 3600:.1f}",
+                f"{outcome.loss:.3f}",
+                worth_of(outcome.loss, outcome.time_s, alone).text(1),
+                f"{rotation_s * cycle.busy_share * spec.train.steps / ALONE_S:.1f}",
+                f"{outcome.merges // spec.model_shards:,}",
+                f"{outcome.bytes_per_member / 1e9:.0f}",
+                f"{outcome.rejected_share:.2%}",
+            ]
+        )
+    rows += [
+        ["1", f"{time_s / 3600:.1f}", f"{loss:.3f}", *[""] * 5] for time_s, loss in sorted(alone.items())
+    ]
+    print(f"{as_markdown(rows)}\n\n{tuned_machine(trials)}")
+
+
+if __name__ == "__main__":
+    main()
