@@ -14,7 +14,6 @@ import transformers
 import trio
 
 from gossamer.training.data.shards.documents import READ_WHOLE_BYTES_MAX
-from gossamer.training.spec.recipe import SHARDED_PRETRAINING
 from gossamer.training.spec.run_spec import load_run_spec
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
 from tests.process.readme_steps import logged, output, write_chats
@@ -54,7 +53,7 @@ def write_spec(file):
     )
     spec = tomllib.loads(file.read_text())
     spec["train"]["batch"] = 1
-    spec["outer"] = SHARDED_PRETRAINING["outer"] | {"shards": 4}
+    spec["outer"] = {"wire": "sign", "shards": 4}
     spec["exchange"] = {"every_steps": 5}
     file.write_text(tomli_w.dumps(spec))
 

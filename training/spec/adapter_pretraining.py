@@ -15,10 +15,11 @@ from gossamer.training.spec.defaults import TOKENS_PER_STEP, adapters_of_rank, f
 from gossamer.training.spec.models import HuggingFaceSpec, LoraSpec
 from gossamer.training.spec.pretraining import (
     SHARDED_VALUES_MIN,
-    pretraining_outer,
+    SHARDS,
     with_pretraining_held_out,
     with_step_size,
 )
+from gossamer.training.spec.recipe import ADAPTERS_RATE
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
 
@@ -35,6 +36,9 @@ ROWS_PER_RANK = 64
 """In an 8B model, the rows then have a fifth as many values as the adapters."""
 
 STEP_TOKENS_MAX = 1 << 15
+
+SHARDED_RATE = 3e-4
+"""A swarm that sends signs gains from a higher rate, and one machine does as well with it."""
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)
@@ -55,16 +59,23 @@ class AdapterPretraining:
         return USUAL_TOKENS
 
     def applied_to(self, spec: RunSpec) -> RunSpec:
-        """Turn a fine-tune with adapters into continued pretraining."""
-        return self.sized(with_pretraining_held_out(spec, for_gpus=self.for_gpus), self.usual_tokens)
+        """Turn a fine-tune into continued pretraining. Until it is ``sized``, its steps are short enough to time."""
+        sized = self.sized(with_pretraining_held_out(spec, for_gpus=self.for_gpus), self.usual_tokens)
+        return replace(sized, train=spec.train)
 
     def sized(self, spec: RunSpec, tokens: float) -> RunSpec:
         """Return ``spec`` with the adapters and the step size for a run of ``tokens``. Its steps stay as they are."""
         rank = self.rank or self._rank_for(tokens)
-        is_sharded = self.for_gpus and self._values(rank) >= SHARDED_VALUES_MIN
-        outer = pretraining_outer(is_sharded=True) if is_sharded else fine_tuning_outer()
+        outer, rate = fine_tuning_outer(), ADAPTERS_RATE
+        if self.for_gpus and self._values(rank) >= SHARDED_VALUES_MIN:
+            outer, rate = replace(outer, wire="sign", shards=SHARDS), SHARDED_RATE
         assert isinstance(spec.model, HuggingFaceSpec)
-        spec = replace(spec, model=replace(spec.model, lora=self._adapters(rank)), outer=outer)
+        spec = replace(
+            spec,
+            model=replace(spec.model, lora=self._adapters(rank)),
+            optimizer=replace(spec.optimizer, learning_rate=rate),
+            outer=outer,
+        )
         return with_step_size(spec, self._step_tokens(tokens), tokens)
 
     def _adapters(self, rank: int) -> LoraSpec:

@@ -34,7 +34,8 @@ from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
-from gossamer.training.spec.run_spec import RunSpec, canonical_bytes
+from gossamer.training.spec.recipe import ADAPTERS_RATE
+from gossamer.training.spec.run_spec import RunSpec
 
 KEPT = Path("benchmarks/results/language-swarms.jsonl")
 REAL_MODEL = MODELS["Qwen3-8B"]
@@ -84,7 +85,7 @@ def small_spec(seed: int) -> RunSpec:
 
 @dataclass(frozen=True, slots=True)
 class Alone:
-    """One machine, with multiples of the small spec's length, batch and learning rate."""
+    """One machine, with multiples of the small spec's length and batch, and of the usual rate of adapters."""
 
     length: float
     batch: int
@@ -97,14 +98,16 @@ class Alone:
             f"train.batch={self.batch}",
             f"optimizer.warmup_steps={max(10, spec.optimizer.warmup_steps // self.batch)}",
         ]
-        spec = with_learning_rate(with_overrides(spec, changes), self.rate * spec.optimizer.learning_rate)
+        spec = with_learning_rate(with_overrides(spec, changes), self.rate * ADAPTERS_RATE)
 
         def run() -> Outcome:
             trainer = small_job().trainer(spec)
             trainer.run_slice(spec.train.steps)
             return Outcome(loss=trainer.evaluate())
 
-        return trials.outcome(_key(spec), f"{self}, seed {seed}", run).loss
+        return trials.outcome(
+            _key(spec.model, spec.optimizer, spec.train, seed), f"{self}, seed {seed}", run
+        ).loss
 
 
 def tuned_machine(trials: Trials) -> Alone:
@@ -141,8 +144,8 @@ def swarm_outcome(members: int, spec: RunSpec, file: Path, description: str) -> 
     return cycle, Trials(file).outcome(_key(spec, cycle), description, lambda: replay(swarm, cycle, spec))
 
 
-def _key(spec: RunSpec, *conditions: object) -> str:
-    return blake3(canonical_bytes(spec) + repr(conditions).encode()).hexdigest()
+def _key(*conditions: object) -> str:
+    return blake3(repr(conditions).encode()).hexdigest()
 
 
 def main(argv: Sequence[str] | None = None) -> None:

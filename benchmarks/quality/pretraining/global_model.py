@@ -101,7 +101,10 @@ class GlobalModel:
         self._states[partition] = optimizer.apply(state, codec.decode(total.data, count))
         judged = average.judgement
         return Verdict(
-            judged.agreements, judged.too_long, judged.opposed, average.correction.dispersion or UNSET
+            agreements=judged.agreements,
+            too_long=judged.too_long,
+            opposed=judged.opposed,
+            dispersion=average.correction.dispersion or UNSET,
         )
 
     def _commit(self, contributions: list[SignedContribution], verdicts: list[Verdict]) -> MergeRecord:
@@ -130,7 +133,9 @@ class GlobalModel:
             roster=[RosterEntry(peer, self.height) for peer in self._roster],
             absent=[],
             participants_total=0,
-            review=Review(verdicts, [], self._standings, 0, 0),
+            review=Review(
+                verdicts=verdicts, signatures=[], standings=self._standings, rollback_height=0, restores=0
+            ),
             dispersion=round(statistics.median(dispersions)) if dispersions else UNSET,
         )
         self._stage = self.recipe.outer.stage_after(record)

@@ -44,6 +44,13 @@ def test_little_text_and_many_conversations_keep_the_plan_of_a_fine_tune(gossame
         assert (spec.lora, spec.measures_forgetting, spec.train.accumulate) == (LoraSpec(), False, UNSET)
 
 
+def test_a_short_time_gets_small_steps(gossamer):
+    write_notes(MUCH)
+    spec, facts = planned(gossamer, "--lora", "--for=100s")
+    assert facts["duration_s"] == pytest.approx(100, rel=0.02)
+    assert spec.step_tokens <= 256
+
+
 def test_the_plan_says_what_is_trained_and_what_is_forgotten(gossamer):
     write_notes(MUCH)
     rows = shown_rows(gossamer, "--share-data")
