@@ -12,7 +12,7 @@ from gossamer.node.base import execution_plan
 from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
-from gossamer.node.planning import context, continued_run, length, process
+from gossamer.node.planning import continued_run, length, process
 from gossamer.node.planning.step_time import LocalModel
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.models.pretrained import Pretrained
@@ -104,7 +104,7 @@ def test_settings_reach_the_reader_and_the_memory_planner(plan, home, monkeypatc
     threads = []
     monkeypatch.setattr(torch, "set_num_threads", threads.append)
     readers, plans = spy(monkeypatch, UserData, "__init__"), spy(monkeypatch, execution_plan, "plan_memory")
-    devices = [spy(monkeypatch, module, "detect_capabilities") for module in (context, execution_plan)]
+    devices = spy(monkeypatch, execution_plan, "detect_capabilities")
 
     result = plan(command, *options)
 
@@ -115,7 +115,7 @@ def test_settings_reach_the_reader_and_the_memory_planner(plan, home, monkeypatc
         if data.path.name == "rows.jsonl"
     }
     assert read == {(WITH_FLAGS["columns"], True)}
-    assert {str(device) for calls in devices for (device,) in calls} == {"cpu:0"}
+    assert {str(device) for (device,) in devices} == {"cpu:0"}
     assert {(machine.memory, machine.host_memory) for machine, _, _ in plans} == {(700 << 20, 800 << 20)}
     for _, _, preferences in plans:
         assert {key: getattr(preferences, key) for key in PREFERENCES} == PREFERENCES

@@ -54,7 +54,13 @@ def test_every_option_is_repeated_in_the_command_for_the_real_run():
     def parse(common, options: NewRunOptions):
         parsed.append(options)
 
-    values = {"--sized-for": "cpu", "--size": "1234567", "--for": "90m", "--held-out": "0"}
+    values = {
+        "--sized-for": "cpu",
+        "--size": "1234567",
+        "--for": "90m",
+        "--held-out": "0",
+        "--learning-rate": "0.001",
+    }
     for option in typer.main.get_command(app).params:
         if option.rich_help_panel != "Global options":
             (flag,) = option.opts
