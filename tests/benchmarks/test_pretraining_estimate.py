@@ -4,9 +4,9 @@ from pathlib import Path
 
 import pytest
 
-from benchmarks.memory.models import MODELS, workload_for
+from benchmarks.quality.language.swarms import ALONE_S
 from benchmarks.throughput import pretraining_estimate as estimate
-from benchmarks.throughput.roofline import RTX_4090, default_spec
+from benchmarks.throughput.roofline import RTX_4090
 
 ROOT = Path(__file__).parents[2]
 
@@ -20,9 +20,7 @@ def test_the_readme_has_the_same_times():
     readme = (ROOT / "README.md").read_text("utf-8")
     for size in estimate.SIZES[:2]:
         assert f"| {estimate.duration_text(estimate.SizedRun.of(size).work, RTX_4090)} |" in readme
-    adapters = workload_for(MODELS["Llama-3.1-8B"], default_spec(512))
-    days = 1e9 / estimate.estimated_speed(adapters, RTX_4090, is_compiled=False) / 86_400
-    assert f"a billion tokens | {days:.0f} days |" in readme
+    assert f"a billion tokens | {ALONE_S / 86_400:.0f} days |" in readme
 
 
 def test_the_estimate_agrees_with_the_trace():

@@ -208,6 +208,8 @@ def _facts(card: ModelCard, model: HuggingFaceSpec, base: BaseModel) -> Iterator
     yield from _origin(model, base)
     if model.lora is not UNSET:
         yield "Adapters", f"rank {model.lora.rank}, alpha {model.lora.alpha:g}"
+        if rows := model.lora.row_ids:
+            yield "Trained embeddings", f"{len(rows):,} frequent tokens"
     yield "Run", f"{_escaped(card.run)}, {_escaped(card.run_id)}"
     yield "Data of all members" if card.shared else "Data of the exporting member", _escaped(card.data)
     if card.shared and card.shared.revision:
