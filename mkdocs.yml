@@ -43,6 +43,7 @@ nav:
       - Status: STATUS.md
   - Guides:
       - Fine-tuning: FINE-TUNING.md
+      - Teaching a language: TEACHING.md
       - Pretraining: PRETRAINING.md
       - Data: DATA.md
       - Joining: JOINING.md

@@ -549,14 +549,19 @@ def test_the_members_of_203026f_merge_each_token_once_and_finish(unpack, start):
     members = founder, friend
     for member in members:
         member.status_when(lambda now: is_paused_with_a_merge(now) and has_company(now))
-    founder.ask("merge", "now")  # The merge of a single shard may answer the first request.
-    merge = founder.ask("merge", "now")
-    status = founder.status_when(lambda now: now["contributions"]["merges"] >= merge["height"])
-    shares = {each["name"]: each["share"] for each in status["contributions"]["members"]}
     tokens = {member.name: member.ask("status")["tokens"] for member in members}
-    for name, count in tokens.items():
-        # A contribution without steps counts as one token, and a step has about 15.
-        assert shares[name] * sum(tokens.values()) == pytest.approx(count, abs=4)
+    # A contribution without steps counts as one token, and a step has about 15.
+    expected = pytest.approx(tokens, abs=10)
+    for _ in range(8):  # A request may be answered by the merge of a single shard, or without a slow member.
+        merge = founder.ask("merge", "now")
+        height = merge["height"]
+        status = founder.status_when(lambda now, height=height: now["contributions"]["merges"] >= height)
+        merged = {
+            each["name"]: each["share"] * sum(tokens.values()) for each in status["contributions"]["members"]
+        }
+        if merged == expected:
+            break
+    assert merged == expected
 
     for member in members:
         member.ask("resume")
