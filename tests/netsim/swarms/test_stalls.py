@@ -190,7 +190,13 @@ def test_home_with_a_record_but_not_its_weights_merges_again():
     run(script, replace(FRIENDS, recipe=3))
 
 
-def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal():
+SICK_OWNER = pytest.mark.xfail(
+    strict=False, reason="two members have no majority against a ruined owner of the sum"
+)
+
+
+@pytest.mark.parametrize("seed", [FRIENDS.seed, pytest.param(2, marks=SICK_OWNER)])
+def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal(seed):
     async def script(world):
         healthy, sick = await world.start_all()
         await until(lambda: height(world, 1) == 3, 90)
@@ -200,8 +206,7 @@ def test_member_with_ruined_weights_returns_to_the_global_ones_after_one_refusal
         assert progress.merges_missed == 1
         await until(lambda: contributors(healthy) == 2, 60)
 
-    # Two members have no majority, so the healthy one must own the sum. That depends on the run id.
-    run(script, replace(FRIENDS, recipe=5), checked=False)
+    run(script, replace(FRIENDS, recipe=5, seed=seed), checked=False)
 
 
 def test_hung_volunteer_does_not_join_the_electorate_that_replaces_the_only_voter():
