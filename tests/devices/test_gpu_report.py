@@ -6,12 +6,11 @@ from functools import partial
 import torch
 
 from benchmarks.quality.untrained_model import Shape
-from benchmarks.throughput import gpu_report, on_device, random_llama, rival, streaming
+from benchmarks.throughput import gpu_report, on_device, pretraining_estimate, random_llama, rival, streaming
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from benchmarks.throughput.rival_job import Measurement
 from gossamer.training.devices.unused_gpu import UnusedGpu
 from gossamer.training.spec import defaults
-from gossamer.training.spec.pretraining import Pretraining
 from tests.devices.stand_in import NAME
 
 
@@ -49,7 +48,7 @@ def test_the_report_names_failed_tests_and_compares_the_speed(stand_in, tmp_path
         (streaming, "fine_tuning_run", partial(defaults.fine_tuning_run, gpu_tokens=256)),
         (gpu_report, "PRETRAINING_SIZES", (2_000_000_000, 30_000)),
         (SizedRun, "of", partial(SizedRun.of, tokens=512)),
-        (Pretraining, "context", lambda *_: 64),
+        (pretraining_estimate, "pretraining_context", lambda *_, **__: 64),
         (torch, "compile", lambda function, **_: function),  # Inductor has no code for the stand-in.
         (on_device, "WARM_UP_STEPS", 0),
         (on_device, "TEXT_BYTES", 1 << 16),

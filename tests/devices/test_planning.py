@@ -40,7 +40,7 @@ def test_a_first_run_lasts_as_long_as_asked(stand_in, lora_run, tmp_path, monkey
         plan = plan_run(RunRequest(**names, length=LengthRequest(time_s=RUN_S)), config, lambda _: None)
     assert plan.length.step.is_timed
     assert stand_in.allocated <= allocated + 1024, "the timed model is freed"
-    assert plan.length.step_tokens > TOKENS_PER_STEP / 2, "a smaller step would take just as long"
+    assert plan.spec.step_tokens > TOKENS_PER_STEP / 2, "a smaller step would take just as long"
     assert estimate.seconds > plan.length.step.seconds / 5
 
     spec = trio.run(spec_based_on, plan.spec, lora_run.base)
