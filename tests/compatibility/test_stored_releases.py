@@ -551,7 +551,7 @@ def test_the_members_of_203026f_merge_each_token_once_and_finish(unpack, start):
         member.status_when(lambda now: is_paused_with_a_merge(now) and has_company(now))
     tokens = {member.name: member.ask("status")["tokens"] for member in members}
     # A contribution without steps counts as one token, and a step has about 15.
-    expected = pytest.approx(tokens, abs=10)
+    expected = pytest.approx(tokens, abs=4)
     for _ in range(8):  # A request may be answered by the merge of a single shard, or without a slow member.
         merge = founder.ask("merge", "now")
         height = merge["height"]

@@ -1,11 +1,18 @@
-"""Sample chats for the README's commands, and readers of those commands' output."""
+"""Members and sample chats for the README's commands, and readers of those commands' output."""
 
 import json
 from pathlib import Path
 
 import trio
 
+from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, gossamer
+
+
+def member(name):
+    node = SingleNode(Path.cwd(), name)
+    node.home.config_file.write_text("lan = false\nupnp = false\n")
+    return node
 
 
 async def logged(node, event):

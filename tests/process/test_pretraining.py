@@ -28,8 +28,7 @@ from gossamer.node.result.examples import read_examples
 from gossamer.node.runs.past_runs import past_runs
 from gossamer.training.data.shards.documents import READ_WHOLE_BYTES_MAX
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
-from tests.process.readme_steps import logged, output, write_chats
-from tests.process.single_node import SingleNode
+from tests.process.readme_steps import logged, member, output, write_chats
 from tests.process.swarm import WAIT_S_MAX, gossamer, merged_together, until
 from tests.training.publish.gguf_models import save_model
 
@@ -56,12 +55,6 @@ def parquet_file(texts):
     rows = [{"text": text, "raw": rng.randbytes(READ_WHOLE_BYTES_MAX // (FILES * ROWS))} for text in texts]
     pyarrow.parquet.write_table(pyarrow.Table.from_pylist(rows), out, row_group_size=500)
     return out.getvalue()
-
-
-def member(name):
-    node = SingleNode(Path.cwd(), name)
-    node.home.config_file.write_text("lan = false\nupnp = false\n")
-    return node
 
 
 def write_spec(file):

@@ -16,8 +16,7 @@ import trio
 from gossamer.training.data.shards.documents import READ_WHOLE_BYTES_MAX
 from gossamer.training.spec.run_spec import load_run_spec
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
-from tests.process.readme_steps import logged, output, write_chats
-from tests.process.single_node import SingleNode
+from tests.process.readme_steps import logged, member, output, write_chats
 from tests.process.swarm import WAIT_S_MAX, merged_together, until
 from tests.training.tiny_models import CHATML, save_model
 
@@ -37,12 +36,6 @@ HELD_OUT = texts(40, 8, seed=0)
 
 def json_lines(documents):
     return "".join(json.dumps({"text": text}) + "\n" for text in documents).encode()
-
-
-def member(name):
-    node = SingleNode(Path.cwd(), name)
-    node.home.config_file.write_text("lan = false\nupnp = false\n")
-    return node
 
 
 def write_spec(file):
