@@ -11,8 +11,8 @@ from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
-from gossamer.node.persistent_state import NodeState
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.state.persistent_state import NodeState
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.program_handle import ProgramHandle

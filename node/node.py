@@ -1,6 +1,6 @@
 """Node: a training member. It opens the root nursery, in which all of the node's tasks run.
 
-A node holds a contact (``node.contact``) for discovery and gossip, and a mode (``node.mode``) that trains and
+A node holds a contact (``node.peers.contact``) for discovery and gossip, and a mode (``node.mode``) that trains and
 shares the results. The node itself provides what every mode needs: heartbeats, blobs, the training speed and
 loss, and the startup and shutdown order.
 
@@ -29,18 +29,18 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import PAUSED, is_paused
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.block_list import BlockList
-from gossamer.node.checkpoints import Checkpoints
-from gossamer.node.contact import Contact, Membership
-from gossamer.node.loss_monitor import LossMonitor
+from gossamer.node.estimates.time_remaining import Forecast, SwarmSpeeds
+from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.mode import Mode
-from gossamer.node.pause import Pause
-from gossamer.node.persistent_state import NodeState
+from gossamer.node.peers.block_list import BlockList
+from gossamer.node.peers.contact import Contact, Membership
+from gossamer.node.progress.loss_monitor import LossMonitor
+from gossamer.node.progress.pause import Pause
+from gossamer.node.progress.step_speed import SpeedSmoother
 from gossamer.node.runtime import NodeOptions, Runtime
-from gossamer.node.step_speed import SpeedSmoother
-from gossamer.node.time_remaining import Forecast, SwarmSpeeds
+from gossamer.node.state.checkpoints import Checkpoints
+from gossamer.node.state.persistent_state import NodeState
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.write_budget import WriteBudget
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.one_byte.learner import ProbeLearner
 from gossamer.training.spec.run_spec import RunSpec

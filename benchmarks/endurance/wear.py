@@ -21,10 +21,10 @@ from msgspec.structs import replace
 
 from benchmarks.merge import stub_trainer
 from benchmarks.merge.duration import StubNode, swarm_of
-from gossamer.node.write_budget import BEST_MERGES_SHARE, DAILY_BYTES_MIN, DAY_S
+from gossamer.node.estimates.write_budget import BEST_MERGES_SHARE, DAILY_BYTES_MIN, DAY_S
 from gossamer.training.spec.defaults import default_run
 from gossamer.training.spec.models import GptSpec
-from gossamer.training.spec.recipe import merge_steps
+from gossamer.training.spec.recommended import merge_steps
 from gossamer.training.spec.run_spec import RunSpec
 
 ADAPTERS = GptSpec(layers=9, width=640, heads=10, context=64)

@@ -18,8 +18,8 @@ from benchmarks.memory.models import (
     workload_for,
 )
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import memory_needed
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_estimate import memory_needed
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.workload import Workload
 

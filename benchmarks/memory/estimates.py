@@ -22,7 +22,7 @@ from benchmarks.memory.models import (
     spec_of,
     workload_for,
 )
-from gossamer.training.inner.memory_estimate import memory_needed
+from gossamer.training.inner.memory.memory_estimate import memory_needed
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.spec.run_spec import RunSpec
 

@@ -25,7 +25,7 @@ from torch.utils._pytree import tree_leaves
 
 from gossamer.training.devices import agreement
 from gossamer.training.inner.execution import streaming_of
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
 from gossamer.training.models.adapters import lora, token_deltas

@@ -10,7 +10,7 @@ from unittest import mock
 import torch
 from torch import Tensor
 
-from gossamer.training.inner import memory_estimate
+from gossamer.training.inner.memory import memory_estimate
 from gossamer.training.inner.trainer import Trainer
 
 VARIABLE = "STUB_STATE_OFF_HOST"

@@ -32,7 +32,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.torch_builds import find_gpus
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.models.huggingface import first_line
 

@@ -33,7 +33,7 @@ from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import micro_batches
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.precision import HALF_DTYPES
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained

@@ -30,7 +30,7 @@ from benchmarks.throughput.random_llama import SMOLLM2_135M, write_llama, write_
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.heap import keep_freed_memory, use_large_pages
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import member_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.recipe_rules import LATEST

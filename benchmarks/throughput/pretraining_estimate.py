@@ -22,7 +22,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.model_sizes import member_needs
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner import muon
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.step_cost import ATTENDED_SHARE, step_cost
 from gossamer.training.inner.workload import Workload

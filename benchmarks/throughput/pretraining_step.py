@@ -23,8 +23,8 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.speed import median_s
-from gossamer.training.inner.memory_estimate import memory_needed
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_estimate import memory_needed
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
 from gossamer.training.inner.trainer import Trainer

@@ -7,7 +7,7 @@ from pathlib import Path
 from benchmarks.throughput.rival_job import WARM_UP_STEPS, Job
 from gossamer.node.heap import keep_freed_memory
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import parse_run_spec

@@ -31,7 +31,7 @@ from gossamer.node.base.execution_plan import plan_execution
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.models.streaming.loading import stream_of

@@ -40,7 +40,7 @@ class _SelfTestOutput(msgspec.Struct):
 async def check_accelerator(context: CheckContext) -> Sequence[Finding]:
     """Compare a matrix product and its gradients on the device with an fp64 reference from the CPU."""
     device = context.config.device
-    query = ModuleQuery("gossamer.training.inner.self_test", _SelfTestOutput, (device,))
+    query = ModuleQuery("gossamer.training.inner.checks.self_test", _SelfTestOutput, (device,))
     try:
         with trio.move_on_after(TEST_S_MAX):
             outcome = await query.ask_async(trio.run_process)

@@ -260,8 +260,8 @@ def _is_goodbye(register: SignedRegister) -> bool:
 async def _known_peers(context: CheckContext) -> list[PeerInfo]:
     """Return the peers to dial: first those from the command line, then those in the run's address book."""
     from gossamer.gossip.discovery.address_book import AddressBook
-    from gossamer.node.contact import parse_bootstrap
     from gossamer.node.home.disk import LocalDisk
+    from gossamer.node.peers.contact import parse_bootstrap
 
     peers = parse_bootstrap(context.bootstrap, DIAL_LIMITS)
     folder = None if context.run is None else context.home.run_folder(context.run)

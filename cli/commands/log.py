@@ -53,7 +53,7 @@ def log_verify(common: CommandContext, run: RunningRun = None) -> None:
         f" {'damaged' if result.damaged else 'intact'}",
     )
     if not (result.counts_alike and result.comes_back):
-        from gossamer.node.checkpoints import FOLDER
+        from gossamer.node.state.checkpoints import FOLDER
 
         checkpoints = common.home.run_folder(common.home.last_run()) / FOLDER
         raise RecordsDiffer(

@@ -17,9 +17,9 @@ from gossamer.cli.views.status import one_line
 from gossamer.cli.views.swarms import SwarmPreview, preview_text
 from gossamer.common.errors import GossamerError, PeerUnreachable
 from gossamer.common.formatting import format_bytes
+from gossamer.node.estimates.member_needs import Footprint, MemberNeeds
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.member_needs import Footprint, MemberNeeds
 from gossamer.training.spec.models import describe_model
 from gossamer.training.spec.sections import StdlibDataSpec
 
@@ -104,7 +104,7 @@ def _preview(
     run: bytes, spec: RunSpec, visit: Visit, about: str, footprint: Footprint | None = None
 ) -> SwarmPreview:
     from gossamer.gossip.discovery.messages import FINISHED, TRAINING, WAITING
-    from gossamer.node.data_text import data_text
+    from gossamer.node.shared_data.data_text import data_text
     from gossamer.training.spec.defaults import is_for_strangers
 
     shared = spec.shared_data

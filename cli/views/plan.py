@@ -10,7 +10,7 @@ import msgspec
 from gossamer.cli.views.status import parameters_text
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.common.system import shell
-from gossamer.node.data_text import forgetting_remedy, share_text, shared_text
+from gossamer.node.estimates.time_remaining import sequences_per_step
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
@@ -18,7 +18,7 @@ from gossamer.node.planning.plan import ModelFacts, Plan, TeachingFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
-from gossamer.node.time_remaining import sequences_per_step
+from gossamer.node.shared_data.data_text import forgetting_remedy, share_text, shared_text
 from gossamer.training.data.parsing.columns import Columns
 from gossamer.training.one_byte.subspace import BASIS_CODEC
 from gossamer.training.spec.models import CustomSpec, GptSpec, MlpSpec

@@ -11,8 +11,8 @@ from rich.text import Text
 
 from gossamer.cli.views.status import one_line, plain_table, short
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
+from gossamer.node.estimates.member_needs import resources_text, traffic_limit_text
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.member_needs import resources_text, traffic_limit_text
 from gossamer.node.status import steps_text
 
 if TYPE_CHECKING:

@@ -123,7 +123,7 @@ class Heartbeat(GossipMessage, frozen=True, kw_only=True):
     leaving: bool
     """True if the member is shutting down gracefully."""
     probes_or_departure: Count = msgspec.field(name="records")
-    """Read and write this and ``stop_or_idle`` through ``node.heartbeat_fields.Signals``."""
+    """Read and write this and ``stop_or_idle`` through ``node.peers.heartbeat_fields.Signals``."""
     vector: Digest
     """The digest of the version vector of the applied probes. Empty in gossip mode."""
     state: Digest

@@ -14,7 +14,7 @@ from gossamer.gossip.merge.timeouts import ABSENT_PERIODS_CONFIRMED
 from gossamer.gossip.messages import GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
 from gossamer.netsim.checkers.order import damaged_under
-from gossamer.node.heartbeat_fields import Signals
+from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.weights.mode import WeightsNode
 
 

@@ -9,11 +9,11 @@ import trio
 from blake3 import blake3
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, is_fault_free
-from gossamer.node.checkpoints import FOLDER, NAME, Checkpoint
+from gossamer.node.estimates.write_sizes import checkpoint_writes
 from gossamer.node.node import STOP_TIMEOUT_S
+from gossamer.node.state.checkpoints import FOLDER, NAME, Checkpoint
 from gossamer.node.weights.checkpointer import SHARE_MAX
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.write_sizes import checkpoint_writes
 
 HISTORY_MAX = 4
 """The number of checkpoints tracked per machine, which is more than a node retains."""

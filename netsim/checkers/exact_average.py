@@ -27,7 +27,7 @@ from gossamer.netsim.checkers.contributions import (
     split_partitions,
 )
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.weights.merging.host import Adoption
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.outer.partitions import Partitions

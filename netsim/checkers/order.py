@@ -18,9 +18,9 @@ from gossamer.gossip.merge.rules.record import MergeRound, electorate
 from gossamer.gossip.merge.timeouts import ABSENT_PERIODS
 from gossamer.gossip.messages import BlobRef, GossipMessage
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView, short_hash
-from gossamer.node.persistent_state import PATH as NODE_STATE
+from gossamer.node.estimates.write_sizes import WRITTEN_EVERY_MAX
+from gossamer.node.state.persistent_state import PATH as NODE_STATE
 from gossamer.node.weights.mode import WeightsNode
-from gossamer.node.write_sizes import WRITTEN_EVERY_MAX
 from gossamer.p2p.transport import PeerId
 
 ROUNDS_TRACKED = 32

@@ -6,7 +6,7 @@ from collections.abc import Callable
 from typing import Any
 
 from gossamer.netsim.checkers.base import BaseChecker, MachineView, ReportFailure, WorldView
-from gossamer.node.block_list import BY_OPERATOR
+from gossamer.node.peers.block_list import BY_OPERATOR
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.p2p.transport import PeerId
 

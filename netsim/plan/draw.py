@@ -22,8 +22,8 @@ from gossamer.netsim.plan.shifts import QuietPeriod, Shift, draw_day, is_idle, q
 from gossamer.netsim.scenario import Fault, Range, Scenario
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.links import LinkModel
-from gossamer.training.spec.recipe import recipe_defaults
 from gossamer.training.spec.recipe_rules import RecipeNumber, rules_of
+from gossamer.training.spec.recommended import recipe_defaults
 from gossamer.training.spec.sections import Init, MergeSpec, NesterovSpec, OuterSpec
 
 

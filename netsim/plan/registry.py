@@ -19,7 +19,7 @@ from msgspec.structs import replace
 from gossamer.common.errors import GossamerError
 from gossamer.common.schema_errors import explain, fields_of, nearest, with_default_kinds
 from gossamer.netsim.scenario import Scenario
-from gossamer.training.spec.recipe import Table, recipe_defaults, with_recipe
+from gossamer.training.spec.recommended import Table, recipe_defaults, with_recipe
 
 SCENARIO_BYTES_MAX = 256 << 10
 

@@ -18,8 +18,8 @@ from gossamer.netsim.world.determinism import SimClock, deterministic_scheduling
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.costs import Costs
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.training.inner.learner import SliceReport
 from gossamer.training.inner.trainer import Trainer

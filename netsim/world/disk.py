@@ -29,7 +29,7 @@ from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.common.system.files import FileInUse
 from gossamer.common.system.names import are_distinct, is_portable_path
 from gossamer.gossip.disk import PartReader
-from gossamer.node.storage_needs import AUTOMATIC_QUOTA_PER_VALUE, QUOTA_BYTES_MIN
+from gossamer.node.estimates.storage_needs import AUTOMATIC_QUOTA_PER_VALUE, QUOTA_BYTES_MIN
 
 _Listing = list[tuple[str, int]]
 OperationHook = Callable[[int, str, str], None]

@@ -29,13 +29,13 @@ from gossamer.node.costs import Costs
 from gossamer.node.factory import build_node
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.deferred_deletes import DeferredDeletes
-from gossamer.node.hours import Hours
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.one_byte.gradients import TrainerGradients
-from gossamer.node.pause import starts_paused
-from gossamer.node.persistent_state import NodeState, begin_incarnation
+from gossamer.node.progress.hours import Hours
+from gossamer.node.progress.pause import starts_paused
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.state.persistent_state import NodeState, begin_incarnation
 from gossamer.node.trainer.link import TrainerGone
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from gossamer.node.weights.supervisor import supervise

@@ -16,7 +16,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.planner import Preferences, plan_memory
 from gossamer.training.inner.precision import HALF_DTYPES
 from gossamer.training.inner.step_cost import StepCost, describe_cost, disk_too_slow, is_itemized, step_cost

@@ -12,8 +12,8 @@ import msgspec
 
 from gossamer.common.errors import GossamerError
 from gossamer.common.processes import ModuleQuery, NoAnswer
+from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.member_needs import Footprint
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, canonical_bytes, spec_from_bytes
 

@@ -2,10 +2,10 @@
 
 from __future__ import annotations
 
-from gossamer.node.member_needs import Footprint
+from gossamer.node.estimates.member_needs import Footprint
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed, swarm_bytes
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, swarm_bytes
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import MEMORY_SHARE
 from gossamer.training.inner.workload import Workload
 from gossamer.training.spec.run_spec import RunSpec

@@ -23,6 +23,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.curve.history import BestMerge, Curve, Measurement
 from gossamer.node.curve.measuring import TimeBudget, is_point_due, measurement_of
 from gossamer.node.curve.storage import best_of, read_best, read_curve, write_best, write_curve
+from gossamer.node.estimates.write_budget import WriteBudget
+from gossamer.node.estimates.write_sizes import best_merge_writes
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.runtime import Runtime
 from gossamer.node.status import MergeReport
@@ -30,8 +32,6 @@ from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.trainer.link import TrainerPaused
 from gossamer.node.trainer.protocol import SampleFacts
-from gossamer.node.write_budget import WriteBudget
-from gossamer.node.write_sizes import best_merge_writes
 from gossamer.training.outer.state import ModelOuterState
 
 log = structlog.get_logger()

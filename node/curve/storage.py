@@ -15,7 +15,7 @@ from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.node.curve.history import CURVE_FILE, BestMerge, Curve
-from gossamer.node.weight_files import WeightFiles
+from gossamer.node.state.weight_files import WeightFiles
 
 FOLDER = "best"
 _WEIGHTS = WeightFiles(FOLDER)

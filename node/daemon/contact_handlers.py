@@ -6,7 +6,6 @@ import abc
 from collections.abc import Callable
 from typing import Any
 
-from gossamer.node.contact import LocalPeer
 from gossamer.node.daemon.context import wall_time_s
 from gossamer.node.daemon.control.replies import list_adverts, make_advert, make_invite, show_spec
 from gossamer.node.daemon.control.socket import (
@@ -19,6 +18,7 @@ from gossamer.node.daemon.control.socket import (
     MakeInvite,
     Stop,
 )
+from gossamer.node.peers.contact import LocalPeer
 from gossamer.node.status import NodeStatus
 
 

@@ -38,7 +38,7 @@ from gossamer.node.model.export_request import Export
 from gossamer.node.model.requests import MeasureLoss, WriteExport, evaluation_reply
 from gossamer.node.model.results import with_result
 from gossamer.node.node import Node
-from gossamer.node.pause import check_pausable, check_trains
+from gossamer.node.progress.pause import check_pausable, check_trains
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,

@@ -12,11 +12,11 @@ from gossamer.node.base.footprints import training_footprint
 from gossamer.node.daemon.context import DaemonContext
 from gossamer.node.daemon.monitoring.logs import announce
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.estimates.member_needs import Footprint, MemberNeeds, traffic_limit_text
+from gossamer.node.estimates.traffic import Traffic
+from gossamer.node.estimates.write_budget import DAY_S
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.member_needs import Footprint, MemberNeeds, traffic_limit_text
 from gossamer.node.runs.run_options import OPTIONS_FILE
-from gossamer.node.traffic import Traffic
-from gossamer.node.write_budget import DAY_S
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained

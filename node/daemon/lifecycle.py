@@ -11,7 +11,6 @@ import trio
 
 from gossamer.common.system.signals import STOP_SIGNALS, on_hangup
 from gossamer.gossip.discovery.connection_manager import ConnectionManager
-from gossamer.node.contact import Contact, LocalPeer
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import DaemonContext, LanPeers, open_daemon_context, wall_time_s
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
@@ -25,6 +24,7 @@ from gossamer.node.daemon.public_run import public_run
 from gossamer.node.daemon.startup import Startup
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
+from gossamer.node.peers.contact import Contact, LocalPeer
 from gossamer.node.runs.run_options import OPTIONS_FILE
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.run_spec import RunSpec

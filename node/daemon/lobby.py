@@ -25,8 +25,8 @@ from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.presence.poller import PresencePoller
 from gossamer.gossip.presence.start_gate import GateState, StartGate
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.socket import Start
+from gossamer.node.peers.contact import Contact
 from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, WaitStatus
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 

@@ -17,7 +17,6 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.buffers import use_scratch_folder
 from gossamer.gossip.presence.start_gate import StartGate
 from gossamer.node.compute import ThreadCompute
-from gossamer.node.contact import parse_bootstrap
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.socket import GetStatus
@@ -37,24 +36,25 @@ from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.daemon.training_setup import Training, open_training
 from gossamer.node.downloads.progress import log_download
+from gossamer.node.estimates.storage_needs import initial_quota, size_storage
 from gossamer.node.factory import build_node
 from gossamer.node.heap import keep_freed_memory, trim_heap
 from gossamer.node.history.run_history import read_history
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.startup_marker import remove_startup_marker
-from gossamer.node.hours import Hours
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
 from gossamer.node.one_byte.adapter_mode import AdapterMode
-from gossamer.node.pause import check_standby, check_trains, starts_paused
-from gossamer.node.persistent_state import begin_incarnation
+from gossamer.node.peers.contact import parse_bootstrap
+from gossamer.node.progress.hours import Hours
+from gossamer.node.progress.pause import check_standby, check_trains, starts_paused
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
 from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.state.persistent_state import begin_incarnation
 from gossamer.node.status import NodeStatus, phase_text
-from gossamer.node.storage_needs import initial_quota, size_storage
 from gossamer.node.weights.drivers import ProgramDriver
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.supervisor import supervise

@@ -14,7 +14,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Attach
 from gossamer.node.daemon.monitoring.progress_log import progress_text
 from gossamer.node.home.folder import AlreadyRunning
-from gossamer.node.pause import check_trains
+from gossamer.node.progress.pause import check_trains
 from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.channel import Channel, ChannelListener
 from gossamer.node.trainer.link import TrainerLink

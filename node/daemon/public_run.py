@@ -16,8 +16,8 @@ from gossamer.gossip.discovery.dht.known_nodes import KnownNodes
 from gossamer.gossip.discovery.public.bootstrap import IF_SILENT, resolve_bootstrap_peers
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient, is_global_address
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, key_of_run
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.context import DaemonContext
+from gossamer.node.peers.contact import Contact
 from gossamer.p2p.libp2p.transport import Libp2pTransport
 from gossamer.p2p.transport import PeerInfo
 

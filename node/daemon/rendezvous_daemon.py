@@ -10,7 +10,6 @@ import trio
 from msgspec.structs import replace
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.contact_handlers import ContactHandlers
 from gossamer.node.daemon.context import AGENT, DaemonContext, wall_time_s
 from gossamer.node.daemon.control.replies import describe_contact, describe_member
@@ -18,7 +17,8 @@ from gossamer.node.daemon.control.socket import METHODS, Handler
 from gossamer.node.daemon.lifecycle import run_daemon, serve_daemon, start_daemon
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.params import Params
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.node.status import NodeStatus
 

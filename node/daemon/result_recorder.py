@@ -15,10 +15,10 @@ from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Weights
 from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
 from gossamer.node.node import Node
+from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.result.comparison import compare
 from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result

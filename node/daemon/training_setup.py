@@ -28,9 +28,7 @@ from gossamer.node.base.base import files_ref, start_ref, weights_ref
 from gossamer.node.base.base_location import remember_base
 from gossamer.node.base.base_source import BaseSource
 from gossamer.node.base.footprints import keeping_footprint
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.compute import Compute
-from gossamer.node.contact import parse_bootstrap
 from gossamer.node.daemon.context import AGENT, DaemonContext
 from gossamer.node.daemon.join_costs import is_first_join, log_costs, log_costs_without_trainer
 from gossamer.node.daemon.model_access import (
@@ -43,16 +41,18 @@ from gossamer.node.daemon.model_access import (
 from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.downloads.providers import BaseProviders
-from gossamer.node.member_needs import Footprint
+from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.model.layouts import facts_without_model, fetch_layout, read_layout, store_layout
 from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import rate_limiter_for
 from gossamer.node.one_byte.gradients import TrainerGradients
+from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.runs.subspace_files import own_subspace
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.node.shared_data.source import DataSource, names_data_set, warn_of_unused_data
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.trainer.building import check_data, data_location, warn_of_unused_gpu
 from gossamer.node.trainer.builtin_handle import BuiltinHandle, MirroredReader
 from gossamer.node.trainer.link import Link, TrainerPaused
@@ -139,7 +139,7 @@ async def open_training(
 
 
 class TrainerLauncher:
-    """Implements ``node.supervision.Launcher`` with real processes."""
+    """Implements ``node.trainer.supervision.Launcher`` with real processes."""
 
     def __init__(self, context: DaemonContext, source: BaseSource, process: TrainerProcess | None) -> None:
         self._context = context

@@ -14,8 +14,8 @@ from gossamer.gossip.presence.names import member_label
 from gossamer.gossip.stored_file import SEALED_JSON, StoredFile
 from gossamer.node.history.loss_curves import LossCurve, add_loss, losses_in
 from gossamer.node.history.tally import MEMBERS_MAX, MemberTally, MergeCounter
+from gossamer.node.rules.weighting import weighting_of
 from gossamer.node.status import Contributions, MemberContribution, NodeStatus
-from gossamer.node.weighting import weighting_of
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.schedules import Schedule
 

@@ -14,8 +14,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
 from gossamer.node.mode import Provenance
+from gossamer.node.state.weight_files import WeightFiles
 from gossamer.node.status import KeptBranch
-from gossamer.node.weight_files import WeightFiles
 
 KEPT_MAX = 4
 """The newest branch is kept, and of the others those with the most of this node's tokens."""

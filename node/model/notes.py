@@ -7,8 +7,8 @@ import importlib.metadata
 import structlog
 
 from gossamer.gossip.disk import Disk
-from gossamer.node import checkpoints
 from gossamer.node.model.requests import ModelFacts
+from gossamer.node.state import checkpoints
 from gossamer.training.models.definition.extras import TRANSFORMERS, is_newer
 from gossamer.training.tokens.special_tokens import token_list
 

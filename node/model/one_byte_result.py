@@ -11,12 +11,12 @@ from gossamer.gossip.blobs.manifests import BlobMissing
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.curve.history import Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.curve.storage import read_curve
 from gossamer.node.mode import Provenance, WeightsKind
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.one_byte.adapter_learner import read_checkpoint, state_hash
 from gossamer.training.one_byte.coordinates import padded_size, values_of

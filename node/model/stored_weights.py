@@ -21,13 +21,13 @@ from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.curve.storage import best_of, read_best, read_curve
 from gossamer.node.mode import Provenance, WeightsKind
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
 from gossamer.node.model.unmerged import far_behind
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.model_hash import model_hash

@@ -21,9 +21,6 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import KEEPING, PAUSED, is_paused
 from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.node.base.base import start_ref
-from gossamer.node.finish_requests import already_finished
-from gossamer.node.heartbeat_fields import is_keeper
-from gossamer.node.loss_monitor import merged_problem
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
 from gossamer.node.node import Node
@@ -33,9 +30,12 @@ from gossamer.node.one_byte.link_pace import LinkPace
 from gossamer.node.one_byte.mode import ONE_BYTE_PACE, POLL_S, OneByteMode, has_steps_left
 from gossamer.node.one_byte.probe_keeper import CHECKPOINT_S
 from gossamer.node.one_byte.progress import SPLIT_S_MAX, RunProgress
+from gossamer.node.peers.heartbeat_fields import is_keeper
+from gossamer.node.progress.finish_requests import already_finished
+from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus
-from gossamer.node.supervision import Attach, Launcher, keep_trainer_running
 from gossamer.node.trainer.link import Link
+from gossamer.node.trainer.supervision import Attach, Launcher, keep_trainer_running
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.one_byte.adapter_learner import AdapterLearner, StepLimits

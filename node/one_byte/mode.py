@@ -24,15 +24,16 @@ from gossamer.gossip.probes.author import ProbeAuthor
 from gossamer.gossip.probes.batches import LogRules
 from gossamer.gossip.probes.broadcast import LogBroadcast
 from gossamer.node.base.base import files_ref, weights_ref
-from gossamer.node.heartbeat_fields import Signals
+from gossamer.node.estimates.time_remaining import until_all_reach
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.loss_monitor import advice
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.initial import read_initial
 from gossamer.node.model.one_byte_result import check_kind
 from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import ProbeSnapshots
+from gossamer.node.peers.heartbeat_fields import Signals
+from gossamer.node.progress.loss_monitor import advice
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -43,7 +44,6 @@ from gossamer.node.status import (
     PeerStatus,
     ProbeStatus,
 )
-from gossamer.node.time_remaining import until_all_reach
 from gossamer.p2p.transport import PeerId
 from gossamer.training.models.formats.base_weights import base_from_bytes
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeLearner

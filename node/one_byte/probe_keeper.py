@@ -24,12 +24,12 @@ from gossamer.gossip.probes.archive import ProbeArchive
 from gossamer.gossip.probes.batches import LogRules, ProbeBatch
 from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import SettledLog, Settlement
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.folder import runtime_fix_for
 from gossamer.node.mode import Weights
 from gossamer.node.one_byte.applied_probes import AppliedProbes
 from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.status import LogVerification
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.one_byte.learner import ProbeLearner, ProbeResult

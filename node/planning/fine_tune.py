@@ -33,7 +33,7 @@ from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import TOKENS_MIN, Sizing, assumed_tokens, measured_tokens
 from gossamer.node.planning.token_counts import TokenCounts
 from gossamer.training.data.documents import DataError, RefusedDocument
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.rate_rules import tuning_rate
 from gossamer.training.inner.trainer import unused_gpu
 from gossamer.training.inner.workload import Workload, workload_of

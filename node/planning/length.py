@@ -14,19 +14,19 @@ from msgspec import UNSET
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import rough_duration
 from gossamer.node.downloads import hub
+from gossamer.node.estimates.time_remaining import evaluation_steps, sequences_per_step
 from gossamer.node.home.config import SMALL_DATA_EPOCHS, NodeConfig
 from gossamer.node.planning.epoch import Epoch, measure_epoch
 from gossamer.node.planning.request import STEPS_MAX, LengthRequest
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.node.planning.step_time import BRIEF, LocalModel, StepTime, effort_for, step_time
-from gossamer.node.time_remaining import evaluation_steps, sequences_per_step
 from gossamer.node.trainer.protocol import Failure
 from gossamer.training.data.documents import DataError
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe import MERGE_STEPS_MIN, merge_steps
+from gossamer.training.spec.recommended import MERGE_STEPS_MIN, merge_steps
 from gossamer.training.spec.run_spec import RunSpec, SpecError
 from gossamer.training.spec.schedules import Schedule
 from gossamer.training.spec.sections import NpzDataSpec, StdlibDataSpec

@@ -10,11 +10,11 @@ from typing import Any
 
 from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.base.footprints import training_footprint
+from gossamer.node.estimates.member_needs import MemberNeeds
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.member_needs import MemberNeeds
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.models.definition.pretrained_config import PretrainedError
 from gossamer.training.models.sized_model import shape_for

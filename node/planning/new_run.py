@@ -8,6 +8,7 @@ from pathlib import Path
 
 import msgspec
 
+from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.data_files import (
     DataSummary,
@@ -35,7 +36,6 @@ from gossamer.node.planning.shared_data import DataToShare
 from gossamer.node.planning.shared_machine import check_room
 from gossamer.node.planning.step_time import LocalModel
 from gossamer.node.planning.text_checks import text_warnings
-from gossamer.node.traffic import Traffic
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.spec import defaults
 from gossamer.training.spec.models import MlpSpec

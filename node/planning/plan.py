@@ -5,13 +5,13 @@ from __future__ import annotations
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from gossamer.node.member_needs import MemberNeeds
+from gossamer.node.estimates.member_needs import MemberNeeds
+from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.model_sizes import FasterModel
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.text_checks import PlanWarning
-from gossamer.node.traffic import Traffic
 from gossamer.training.devices.unused_gpu import UnusedGpu
 from gossamer.training.spec.run_spec import RunSpec
 

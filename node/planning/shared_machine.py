@@ -13,7 +13,7 @@ from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices.capabilities import DeviceCapabilities, detect_capabilities
 from gossamer.training.devices.placement import NODE_RAM_BYTES, measure_gpus, place_nodes, ram_share
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.planner import KEEPER_REMEDY, LAST_REMEDY
 from gossamer.training.inner.workload import Workload
 from gossamer.training.spec.run_spec import RunSpec

@@ -13,7 +13,7 @@ from gossamer.node.downloads.hub_data import HubName
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec, MlpSpec
 from gossamer.training.spec.pretraining import is_pretraining
-from gossamer.training.spec.recipe import Table
+from gossamer.training.spec.recommended import Table
 from gossamer.training.spec.run_spec import (
     RunSpec,
     SpecError,

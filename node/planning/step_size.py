@@ -15,7 +15,7 @@ from gossamer.node.planning.step_time import SIZING, LocalModel, step_times
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.workload import Workload
 from gossamer.training.spec.defaults import TOKENS_PER_STEP
 from gossamer.training.spec.run_spec import RunSpec

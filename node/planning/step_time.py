@@ -29,7 +29,7 @@ from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.speed import TIMED_CALLS_MIN, median_s
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.step_cost import is_itemized
 from gossamer.training.inner.tasks import TaskData, load_data
 from gossamer.training.inner.trainer import Trainer

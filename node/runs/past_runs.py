@@ -16,8 +16,8 @@ from msgspec import UNSET
 
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.gossip.merge.history.chain import RECORDS
-from gossamer.node.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.node.home.folder import BASE_FOLDER, SPEC_FILE, Home
+from gossamer.node.state.checkpoints import FOLDER, checkpoint_step_of
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.run_spec import RunSpec, SpecError, run_id, spec_from_bytes
 

@@ -11,17 +11,17 @@ from dataclasses import dataclass
 from gossamer.common.limits import Limits
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.history.run_history import RunHistory, read_history
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.node.result.comparison import Comparison
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements, read_measurements
 from gossamer.node.runs.past_runs import PastRun
+from gossamer.node.state.checkpoints import Checkpoint
+from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import RunResult
 from gossamer.training.spec.schedules import Schedule
 

@@ -10,9 +10,9 @@ import msgspec
 from safetensors import SafetensorError, safe_open
 
 from gossamer.common.system.files import replace, unlimited_path
-from gossamer.node.checkpoints import FOLDER
 from gossamer.node.home.folder import Home
 from gossamer.node.runs.past_runs import continued_run, past_runs
+from gossamer.node.state.checkpoints import FOLDER
 from gossamer.training.data.held_out_pin import INHERITED, PREFIX
 from gossamer.training.data.sharing import ReadingState, SharedReader
 from gossamer.training.spec.run_spec import RunSpec, run_id

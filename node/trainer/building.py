@@ -16,9 +16,9 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.base.footprints import training_footprint
 from gossamer.node.downloads.hub_streams import locate
+from gossamer.node.estimates.member_needs import Footprint
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.member_needs import Footprint
 from gossamer.node.runs.trained_precision import remember_precision
 from gossamer.node.runs.unfinished import continue_reading, inherit_data_notes
 from gossamer.node.shared_data.location import shared_location
@@ -37,7 +37,7 @@ from gossamer.training.data.shards.sample import DataSample
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.data_parallel import LeadingTrainer, RankError
 from gossamer.training.inner.language_task import LanguageTask, source_of
-from gossamer.training.inner.memory_plan import MemoryPlan, smaller_weights_remedy
+from gossamer.training.inner.memory.memory_plan import MemoryPlan, smaller_weights_remedy
 from gossamer.training.inner.tasks import (
     Task,
     data_digest,

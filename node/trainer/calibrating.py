@@ -28,7 +28,7 @@ from gossamer.node.trainer.other_ranks import use_device
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.allocator import empty_cache
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import smaller_weights_remedy
+from gossamer.training.inner.memory.memory_plan import smaller_weights_remedy
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.calibration import calibrate
 from gossamer.training.one_byte.subspace_trainer import SubspaceTrainer

@@ -13,7 +13,7 @@ from gossamer.common.system import shell
 from gossamer.node.base.execution_plan import measure_cost
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices.compiler import compiler_obstacle
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import Workload
 

@@ -14,7 +14,7 @@ from gossamer.training.devices.process_group import START_S
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.several import candidate_devices, common_capabilities, is_busy
 from gossamer.training.inner.data_parallel import ReduceOrder, StepOrder, useful_ranks
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.spec.sections import TrainSpec
 
 Planner = Callable[[DeviceCapabilities | None], MemoryPlan | None]

@@ -31,7 +31,7 @@ from gossamer.training.inner.data_parallel import (
     StepOrder,
     cannot_communicate,
 )
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 
 COMMAND = [*module_command("gossamer.node.trainer.main"), "--follower"]
 JOIN_S = 120.0

@@ -7,12 +7,12 @@ from pathlib import Path
 import structlog
 
 from gossamer.node.base.execution_plan import plan_execution
-from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.runs.trained_precision import trained_precision
+from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.spec.run_spec import RunSpec
 
 log = structlog.get_logger()

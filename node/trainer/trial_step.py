@@ -24,7 +24,7 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.capabilities import detect_capabilities
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models import huggingface
 from gossamer.training.models.pretrained import TOKENIZER, Pretrained

@@ -13,11 +13,11 @@ import trio
 
 from gossamer.common.buffers import release_unused
 from gossamer.common.size_policy import LARGE_STATE_BYTES
-from gossamer.node.checkpoints import Checkpoint, Checkpoints
+from gossamer.node.estimates.write_budget import CHECKPOINT_S_MIN, WriteBudget
+from gossamer.node.estimates.write_sizes import checkpoint_writes
 from gossamer.node.home.folder import runtime_fix_for
+from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.write_budget import CHECKPOINT_S_MIN, WriteBudget
-from gossamer.node.write_sizes import checkpoint_writes
 from gossamer.training.inner.learner import WeightsUnavailable
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.outer.state import state_bytes

@@ -13,9 +13,9 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import is_paused
-from gossamer.node.heartbeat_fields import Signals
-from gossamer.node.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.node import STOP_TIMEOUT_S
+from gossamer.node.peers.heartbeat_fields import Signals
+from gossamer.node.progress.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.status import MergeReport, NodeStatus
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.program_handle import ProgramHandle

@@ -30,16 +30,16 @@ from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
-from gossamer.node.daily_costs import DailyCosts
-from gossamer.node.data_sharing import DataSharing
-from gossamer.node.heartbeat_fields import Signals
+from gossamer.node.estimates.daily_costs import DailyCosts
 from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.unmerged import far_behind
 from gossamer.node.node import Node
-from gossamer.node.persistent_state import NodeState, NodeStateStore
-from gossamer.node.recipe import Recipe
+from gossamer.node.peers.heartbeat_fields import Signals
+from gossamer.node.progress.data_sharing import DataSharing
+from gossamer.node.rules.recipe import Recipe
+from gossamer.node.state.persistent_state import NodeState, NodeStateStore
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,

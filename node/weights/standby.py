@@ -23,9 +23,9 @@ from gossamer.gossip.membership.states import STALE
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.history.rivals import Rivals
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.heartbeat_fields import Standby, is_keeper
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.peers.heartbeat_fields import Standby, is_keeper
 from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.pacing.schedule import NodeSchedule
 from gossamer.node.weights.volunteering import Volunteering

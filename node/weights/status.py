@@ -13,9 +13,14 @@ from msgspec.structs import replace
 from gossamer.common.formatting import duration
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.heartbeat_fields import is_keeper
+from gossamer.node.estimates.time_remaining import (
+    evaluation_steps,
+    steps_skipped,
+    until_half_reach,
+    until_last_point,
+)
+from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.status import NodeStatus, PeerStatus
-from gossamer.node.time_remaining import evaluation_steps, steps_skipped, until_half_reach, until_last_point
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 

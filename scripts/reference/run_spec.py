@@ -11,8 +11,8 @@ from msgspec import inspect as schema
 from gossamer.node.planning.new_run import STEPS_MIN
 from gossamer.node.planning.step_size import TOKENS_MIN
 from gossamer.training.spec import defaults
-from gossamer.training.spec.recipe import Table, with_recipe
 from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.recommended import Table, with_recipe
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.shared_data import MixedSourceSpec, SharedDataSpec
 from scripts.reference.rendering import (

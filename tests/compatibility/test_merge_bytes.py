@@ -33,7 +33,7 @@ from gossamer.gossip.merge.rules.standings import next_standings
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
 from gossamer.node.costs import Costs
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.weights.merging.values import MergeValues, PendingContribution, SumInputs
 from gossamer.training import kernels
 from gossamer.training.layout import ParameterLayout

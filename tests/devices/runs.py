@@ -14,7 +14,7 @@ from gossamer.node.base.base import spec_based_on
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import streaming_of
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained

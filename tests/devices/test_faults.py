@@ -14,9 +14,9 @@ from gossamer.training.devices import allocator
 from gossamer.training.devices.agreement import sample
 from gossamer.training.devices.selection import DeviceError
 from gossamer.training.inner import loss, whitening
-from gossamer.training.inner.device_check import check_optimizer
-from gossamer.training.inner.memory_plan import FitError
-from gossamer.training.inner.self_test import self_test
+from gossamer.training.inner.checks.device_check import check_optimizer
+from gossamer.training.inner.checks.self_test import self_test
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.models.forward import grouped_attention, head_product
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, SgdSpec, WhitenedSpec

@@ -6,7 +6,7 @@ import torch
 from gossamer.cli.checks.accelerator import ERROR_MAX
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.devices.selection import resolve_device
-from gossamer.training.inner.self_test import self_test
+from gossamer.training.inner.checks.self_test import self_test
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.forward.packed_inputs import packs_documents
 from gossamer.training.spec.run_spec import parse_run_spec, run_id

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from gossamer.loop.pacing import Pacing
 from gossamer.loop.step_times import Bursts, StepTimes
-from gossamer.node.heartbeat_fields import Standby
+from gossamer.node.peers.heartbeat_fields import Standby
 from gossamer.node.trainer.protocol import MemberPosition
 from gossamer.node.weights.programs.others import Overruns, entry_step, member_steps
 from tests.loop.heartbeats import beat

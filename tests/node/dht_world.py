@@ -17,9 +17,9 @@ from gossamer.gossip.discovery.dht.routing_table import distance, peer_key
 from gossamer.gossip.discovery.messages import DHT_PROTOCOL, DhtContact, Find, FindReply, Provide
 from gossamer.gossip.messages import Ack
 from gossamer.netsim.world.network import SimNetwork, address_of
-from gossamer.node.contact import Contact
-from gossamer.node.joining import SpecFetcher
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.joining import SpecFetcher
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.flow import FlowStream
 from gossamer.p2p.identity.keys import Identity, Signer

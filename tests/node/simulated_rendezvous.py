@@ -10,8 +10,8 @@ import trio
 
 from gossamer.common.background import open_service_nursery
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.contact import Contact
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 
 

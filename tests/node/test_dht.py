@@ -28,7 +28,7 @@ from gossamer.gossip.discovery.transient_connections import INBOUND_TRANSIENT_MA
 from gossamer.netsim.world.network import address_of, open_sim_network
 from gossamer.netsim.world.world import ed25519_signer
 from gossamer.node.daemon.control.replies import list_adverts
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.p2p.identity.advert import read_advert
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.streams.rpc import call, serve_calls

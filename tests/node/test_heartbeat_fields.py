@@ -12,7 +12,7 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.membership.envelopes import OfferResult
 from gossamer.gossip.membership.messages import DataClaim, MergePace
 from gossamer.gossip.membership.register_table import RegisterTable
-from gossamer.node.heartbeat_fields import Signals, is_allowed_in
+from gossamer.node.peers.heartbeat_fields import Signals, is_allowed_in
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.spec.sections import OneByteSpec
 from tests.gossip.world import IDENTITIES, RUN, heartbeat

@@ -12,8 +12,8 @@ from hypothesis import strategies as st
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.hours import Hours
-from gossamer.node.pause import CLOCK_POLL_S, FILE, RETRY_S, Pause, check_standby, starts_paused
+from gossamer.node.progress.hours import Hours
+from gossamer.node.progress.pause import CLOCK_POLL_S, FILE, RETRY_S, Pause, check_standby, starts_paused
 from gossamer.training.spec.run_spec import parse_run_spec
 
 HOUR = 3600

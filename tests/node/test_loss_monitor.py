@@ -8,7 +8,7 @@ from collections.abc import Iterable
 
 import pytest
 
-from gossamer.node.loss_monitor import LossMonitor, loss_of_guessing, merged_problem
+from gossamer.node.progress.loss_monitor import LossMonitor, loss_of_guessing, merged_problem
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec
 from tests.netsim.world.text_runs import SPEC

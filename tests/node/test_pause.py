@@ -6,7 +6,7 @@ import trio
 
 from gossamer.common.errors import GossamerError
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.pause import check_pausable
+from gossamer.node.progress.pause import check_pausable
 from gossamer.node.trainer.link import TrainerPaused
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import SPEC, merging_every

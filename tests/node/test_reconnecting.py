@@ -13,8 +13,8 @@ from gossamer.common.background import open_service_nursery
 from gossamer.common.limits import DEFAULT_LIMITS, Limits
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.world import ed25519_signer
-from gossamer.node.contact import Contact
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from tests.gossip.world import MemoryDisk, heartbeat
 from tests.node.dht_world import bootstrap_address, spec_named

@@ -2,7 +2,7 @@
 
 import pytest
 
-from gossamer.node.step_speed import SpeedSmoother
+from gossamer.node.progress.step_speed import SpeedSmoother
 
 
 def step_time_after(*durations_s):

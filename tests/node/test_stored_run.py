@@ -9,13 +9,13 @@ from gossamer.common.errors import GossamerError
 from gossamer.gossip.blobs.manifests import FOLDER as BLOBS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import open_world
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.model.stored_weights import stored_weights
 from gossamer.node.result.storage import Measurements
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.serialization import read_safetensors
 from gossamer.training.spec.recipe_rules import LATEST

@@ -9,8 +9,8 @@ from gossamer.common.formatting import rough_duration
 from gossamer.netsim.learners.quadratic import Quadratic
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.describe import describe
+from gossamer.node.estimates.time_remaining import SAMPLES_PER_RUN, SpeedMeter
 from gossamer.node.model.requests import ModelFacts
-from gossamer.node.time_remaining import SAMPLES_PER_RUN, SpeedMeter
 from gossamer.node.trainer.evaluator import PIECE_STEPS
 from gossamer.training.spec.run_spec import parse_run_spec
 from gossamer.training.spec.schedules import Schedule

@@ -7,7 +7,7 @@ from huggingface_hub import constants
 from gossamer.node.daemon import trainer_process
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.starting.base_model import inspecting_trainer, resolve_base_model
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.models import huggingface
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec

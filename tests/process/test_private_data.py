@@ -11,8 +11,8 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.common.errors import GossamerError
 from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs.manifests import Blob
-from gossamer.node.contact import parse_bootstrap
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.shared_data.pinning import pin_files, select_files
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.transport import open_libp2p

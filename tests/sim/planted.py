@@ -43,8 +43,8 @@ from gossamer.gossip.merge.rules import record as merge_record
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.gossip.messages import BlobRef
-from gossamer.node import persistent_state
-from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.state import persistent_state
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.merging import adoption
 from gossamer.node.weights.merging import values as merge_values

@@ -15,12 +15,12 @@ from torch import Tensor, nn
 from gossamer.common.out_of_memory import is_out_of_memory
 from gossamer.training.data.batches.windows import Batch
 from gossamer.training.devices.agreement import reason_of
+from gossamer.training.inner.checks.device_check import check_embeddings
+from gossamer.training.inner.checks.head_check import check_head
 from gossamer.training.inner.compilation import Compilation
-from gossamer.training.inner.device_check import check_embeddings
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches, rows_in, storing_layers
 from gossamer.training.inner.fast_paths import use_fast_paths
-from gossamer.training.inner.head_check import check_head
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.precision import MixedPrecision
 from gossamer.training.models.streaming.layer_stream import using_weights
 from gossamer.training.models.streaming.loading import stream_of

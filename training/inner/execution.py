@@ -11,7 +11,7 @@ from torch import nn
 from torch.utils.checkpoint import checkpoint
 
 from gossamer.training.data.batches.windows import Batch
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.models.forward.packed_inputs import PackedInputs
 from gossamer.training.models.streaming.layer_stream import Streaming
 

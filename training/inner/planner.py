@@ -12,8 +12,8 @@ from dataclasses import dataclass, replace
 from typing import Literal
 
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
-from gossamer.training.inner.memory_plan import (
+from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed
+from gossamer.training.inner.memory.memory_plan import (
     BF16_REMEDY,
     FOUR_BIT_REMEDY,
     FitError,

@@ -12,7 +12,7 @@ from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field, replace
 
 from gossamer.training.spec.pretraining import CONTINUED_RATE_BY_WIDTH
-from gossamer.training.spec.recipe import FULL_TUNING_RATE
+from gossamer.training.spec.recommended import FULL_TUNING_RATE
 from gossamer.training.spec.run_spec import RunSpec
 
 RATE_FACTOR_MAX = 12.0

@@ -7,8 +7,8 @@ from dataclasses import dataclass
 
 from gossamer.training.inner import muon
 from gossamer.training.inner.loss import chunk_tokens
-from gossamer.training.inner.memory_estimate import has_bf16_stream, streamed_bytes
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan
+from gossamer.training.inner.memory.memory_estimate import has_bf16_stream, streamed_bytes
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan
 from gossamer.training.inner.workload import Workload
 
 PRODUCT_SHARE = 0.6

@@ -28,7 +28,7 @@ from gossamer.training.data.splits.overlap import NO_OVERLAP, Overlap
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.execution import streaming_of
 from gossamer.training.inner.language_task import LanguageTask, first_rows, source_of
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.models.builtin.gpt import GPT
 from gossamer.training.models.builtin.mlp import MLP
 from gossamer.training.models.pretrained import Pretrained

@@ -39,7 +39,7 @@ from gossamer.training.devices.capabilities import gpu_multiplies_bf16
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.unused_gpu import UnusedGpu, find_unused_gpu
 from gossamer.training.inner.batch_runner import BatchRunner
-from gossamer.training.inner.device_check import check_optimizer
+from gossamer.training.inner.checks.device_check import check_optimizer
 from gossamer.training.inner.document_losses import DocumentLosses, HeldOutScorer
 from gossamer.training.inner.dropped_steps import DroppedSteps
 from gossamer.training.inner.evaluation import held_out_accuracy, held_out_loss, held_out_sample
@@ -47,7 +47,7 @@ from gossamer.training.inner.execution import micro_batches, rows_in
 from gossamer.training.inner.lazy_copy import COPY_BLOCK, PendingCopies
 from gossamer.training.inner.learner import HeldOutSample, SliceReport, Snapshot, UpdateReport, check_values
 from gossamer.training.inner.loss import accumulate_gradient, logit_chunks, summed_loss
-from gossamer.training.inner.memory_plan import MemoryPlan, out_of_memory_remedy
+from gossamer.training.inner.memory.memory_plan import MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.open_step import OpenStep, OpenUpdate
 from gossamer.training.inner.optimizers import build_optimizer, rate_in_run, step_in_parts
 from gossamer.training.inner.precision import HALF_DTYPES, SCALE_MAX, SCALE_MIN, MixedPrecision

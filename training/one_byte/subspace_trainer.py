@@ -15,7 +15,7 @@ from gossamer.training.data.batches.windows import Batch
 from gossamer.training.data.sharing import ReadingState
 from gossamer.training.devices.allocator import trim_cache
 from gossamer.training.inner.loss import logit_chunks, summed_loss
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.open_step import OpenStep
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.one_byte.subspace import Subspace, adapted_layers

@@ -19,7 +19,7 @@ from gossamer.training.spec.pretraining import (
     with_pretraining_held_out,
     with_step_size,
 )
-from gossamer.training.spec.recipe import ADAPTERS_RATE
+from gossamer.training.spec.recommended import ADAPTERS_RATE
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.token_rows import ROWS_MAX, pack_rows
 

@@ -9,8 +9,8 @@ import msgspec
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import CustomSpec, HuggingFaceSpec, LoraSpec, MlpSpec
-from gossamer.training.spec.recipe import MERGE_STEPS_MIN, TUNING_OUTER, recipe_defaults, with_defaults
 from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.recommended import MERGE_STEPS_MIN, TUNING_OUTER, recipe_defaults, with_defaults
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec, spec_from_fields
 from gossamer.training.spec.sections import AdamWSpec, NesterovSpec, WhitenedSpec
 

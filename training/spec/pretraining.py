@@ -13,7 +13,7 @@ from msgspec import UNSET
 from msgspec.structs import replace
 
 from gossamer.training.spec.models import HuggingFaceSpec
-from gossamer.training.spec.recipe import LINEAR_DECAY, PRETRAINING, SHARDED_PRETRAINING
+from gossamer.training.spec.recommended import LINEAR_DECAY, PRETRAINING, SHARDED_PRETRAINING
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec, NesterovSpec
 

@@ -29,7 +29,6 @@ from gossamer.training.spec.models import (
     ModelSpec,
     Section,
 )
-from gossamer.training.spec.recipe import Table, with_recipe
 from gossamer.training.spec.recipe_rules import (
     LATEST,
     RecipeNumber,
@@ -37,6 +36,7 @@ from gossamer.training.spec.recipe_rules import (
     is_from_later_release,
     rules_of,
 )
+from gossamer.training.spec.recommended import Table, with_recipe
 from gossamer.training.spec.sections import (
     AdamWSpec,
     DataSpec,

@@ -13,7 +13,7 @@ from benchmarks.merge.crowd.history import Commit, History, Member
 from gossamer.common import cbor
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.standings import rejected_by
-from gossamer.node.weighting import weighting_of
+from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.outer.swarm_scaling import effective_contributors
 from gossamer.training.spec.run_spec import RunSpec
 

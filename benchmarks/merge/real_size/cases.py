@@ -14,7 +14,7 @@ from gossamer.netsim.plan.jobs import ONE_EPOCH, WIDTH
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec
 from gossamer.training.spec.pretraining import SHARDS, Pretraining
-from gossamer.training.spec.recipe import merge_steps
+from gossamer.training.spec.recommended import merge_steps
 from gossamer.training.spec.run_spec import RunSpec
 
 MILLIONS = 362

@@ -12,9 +12,9 @@ from gossamer.netsim.checkers.base import Hook
 from gossamer.netsim.world.patching import replace_function
 from gossamer.netsim.world.trainer import trainer_of
 from gossamer.netsim.world.world import current_machine_name
+from gossamer.node.estimates.write_sizes import written_every
 from gossamer.node.trainer.protocol import Command, OnRange, Peek, Write
 from gossamer.node.weights.defense import rollback
-from gossamer.node.write_sizes import written_every
 from gossamer.training.outer import model_hash
 from gossamer.training.outer.averaging import weights_hash
 

@@ -22,7 +22,7 @@ from gossamer.node.planning.length import with_warmup_for
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.inner.evaluation import held_out_loss
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import Task, build_task, init_generator, load_data
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.huggingface import inspect_config

@@ -34,7 +34,7 @@ from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length
 from gossamer.node.planning.shared_data import with_shared_data
 from gossamer.training.spec.adapter_pretraining import USUAL_TOKENS
-from gossamer.training.spec.recipe import ADAPTERS_RATE
+from gossamer.training.spec.recommended import ADAPTERS_RATE
 from gossamer.training.spec.run_spec import RunSpec
 
 KEPT = Path("benchmarks/results/language-swarms.jsonl")

@@ -22,7 +22,7 @@ from gossamer.gossip.merge.messages import (
 )
 from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.merge.rules.standings import next_standings, rejected_by
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.training.codecs.closing import codec_for, codecs_by_precision
 from gossamer.training.codecs.streaming import EncodedValues, encode_difference
 from gossamer.training.layout import ParameterLayout

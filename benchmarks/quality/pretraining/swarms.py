@@ -17,7 +17,7 @@ from gossamer.node.planning.new_run import plan_run
 from gossamer.node.planning.request import RunRequest
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.pretraining import TOKENS_PER_PARAMETER
-from gossamer.training.spec.recipe import merge_steps
+from gossamer.training.spec.recommended import merge_steps
 from gossamer.training.spec.run_spec import RunSpec, spec_from_fields
 
 REAL_TOKENS_PER_S = 40_900

@@ -29,9 +29,9 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.netsim.world.patching import replace_method
 from gossamer.netsim.world.world import SimMachine, World
-from gossamer.node.contact import Allowance
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.network.daily_budget import DAY_S, WARN_SHARE
+from gossamer.node.peers.contact import Allowance
 from gossamer.training.outer.state import merge_partitions
 from gossamer.training.spec.run_spec import RunSpec, run_id
 

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from gossamer.common.errors import AddressError
 from gossamer.gossip.discovery.own_addresses import OwnAddresses
 from gossamer.gossip.membership.members import Member
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.invites import (
     audience_of,
     choose_addresses,
@@ -20,6 +19,7 @@ from gossamer.node.daemon.control.invites import (
     parse_public_address,
 )
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
+from gossamer.node.peers.contact import Contact
 from gossamer.node.status import EMPTY_STATUS, NodeStatus, PeerStatus
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey

@@ -22,7 +22,7 @@ from msgspec import Meta
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.contact import Allowance, Contact
+from gossamer.node.peers.contact import Allowance, Contact
 
 DAY_S = 86_400
 POLL_S = 2.0

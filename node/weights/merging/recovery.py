@@ -12,7 +12,7 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.gossip.messages import BlobRef
-from gossamer.node.write_sizes import written_every
+from gossamer.node.estimates.write_sizes import written_every
 
 
 class RecoveryState:

@@ -21,9 +21,9 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, updates_retained
 from gossamer.gossip.messages import BlobRef
+from gossamer.node.estimates.write_sizes import replayed_max
 from gossamer.node.weights.merging.recovery import RecoveryState
 from gossamer.node.weights.merging.values import MergeValues
-from gossamer.node.write_sizes import replayed_max
 from gossamer.training.outer.mixing import RejectedValues
 from gossamer.training.outer.state import ModelOuterState
 

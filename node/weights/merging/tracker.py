@@ -22,11 +22,11 @@ from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.paxos.waiting import alone_wait_text
 from gossamer.gossip.merge.rules.record import has_sums, included_members
 from gossamer.gossip.notifier import ChangeNotifier
-from gossamer.node.checkpoints import Checkpoint
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.persistent_state import NodeStateStore
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
+from gossamer.node.state.checkpoints import Checkpoint
+from gossamer.node.state.persistent_state import NodeStateStore
 from gossamer.node.status import MergeReport, WeightsDownload
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle

@@ -25,7 +25,7 @@ from gossamer.gossip.merge.rules.blob_sizes import Precision
 from gossamer.gossip.merge.rules.standings import Trust
 from gossamer.gossip.messages import BlobRef
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.merging.outlier_streaks import OutlierStreaks
 from gossamer.p2p.transport import PeerId

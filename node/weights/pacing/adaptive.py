@@ -23,10 +23,10 @@ from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX, Heartbeat,
 from gossamer.gossip.membership.states import BEHIND
 from gossamer.gossip.merge.merger import Merger
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
-from gossamer.node.contact import Allowance
-from gossamer.node.data_sharing import readings_of
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.peers.contact import Allowance
+from gossamer.node.progress.data_sharing import readings_of
 from gossamer.node.status import PaceStatus
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.node.weights.pacing.delay_warnings import DelayWarnings

@@ -6,10 +6,10 @@ import structlog
 
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.node.daily_costs import paces_merges_by_writes
+from gossamer.node.estimates.daily_costs import paces_merges_by_writes
+from gossamer.node.estimates.write_budget import WriteBudget
+from gossamer.node.estimates.write_sizes import merge_writes
 from gossamer.node.weights.pacing.intervals import INTERVAL_S_PER_MEMBER, SwarmPace
-from gossamer.node.write_budget import WriteBudget
-from gossamer.node.write_sizes import merge_writes
 from gossamer.training.spec.run_spec import RunSpec
 
 TOLERATED_SHARE = 0.75

@@ -16,8 +16,8 @@ from typing import NamedTuple
 from gossamer.gossip.merge.history.chain import MergeChain
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import MergeRound
-from gossamer.node.time_remaining import sequences_per_step
-from gossamer.node.weighting import weighting_of
+from gossamer.node.estimates.time_remaining import sequences_per_step
+from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.outer.unequal_steps import LEAD_AMONG_STRANGERS
 from gossamer.training.spec.run_spec import RunSpec
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape, Precision
-from gossamer.node.contact import Allowance
+from gossamer.node.peers.contact import Allowance
 from gossamer.node.status import PaceLimit
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId

@@ -6,9 +6,9 @@ import trio
 
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import BEHIND, STUCK, is_paused
+from gossamer.node.estimates.time_remaining import Heartbeats
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
-from gossamer.node.time_remaining import Heartbeats
 from gossamer.p2p.transport import PeerId
 
 

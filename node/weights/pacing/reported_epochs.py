@@ -14,8 +14,8 @@ from __future__ import annotations
 import statistics
 from collections.abc import Collection, Iterable
 
-from gossamer.node.readings import Reading
-from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.progress.readings import Reading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 

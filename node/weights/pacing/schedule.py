@@ -13,7 +13,7 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import NamedTuple
 
-from gossamer.node.deadline import Deadline
+from gossamer.node.progress.deadline import Deadline
 from gossamer.training.spec.schedules import is_final_point
 
 POINT_COST_SHARE = 0.75

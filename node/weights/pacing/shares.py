@@ -18,8 +18,8 @@ from typing import NamedTuple
 import msgspec
 
 from gossamer.common.limits import DEFAULT_LIMITS
-from gossamer.node.readings import Reading, sequences_read
-from gossamer.node.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.estimates.time_remaining import STEPS_PER_S_MIN, sequences_per_step
+from gossamer.node.progress.readings import Reading, sequences_read
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import EPOCHS_RATIO_MAX

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Sequence
 from msgspec import UNSET
 
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.heartbeat_fields import Signals, is_keeper
+from gossamer.node.peers.heartbeat_fields import Signals, is_keeper
 from gossamer.node.trainer.protocol import OVERRUN_STEPS, MemberPosition, MemberStep
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import OPEN_ENDED, RunSpec

@@ -18,7 +18,7 @@ from gossamer.common.background import in_thread
 from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, pluralize
 from gossamer.gossip.membership.messages import Heartbeat
-from gossamer.node.heartbeat_fields import Signals
+from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import (

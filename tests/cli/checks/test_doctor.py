@@ -37,7 +37,7 @@ from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.identity.swarm_key import SwarmKey
 from gossamer.p2p.libp2p.transport import open_libp2p
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.self_test import self_test
+from gossamer.training.inner.checks.self_test import self_test
 from tests.cli.checks.subjects import NOW_S, run_check, subject_of
 from tests.cli.fake_node import FakeNode, status_of
 

@@ -9,11 +9,11 @@ import trio
 
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.base.base import pack_model, spec_based_on
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.downloads.files import ModelFolder
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE, Home
-from gossamer.node.persistent_state import STATE_FILE, NodeState
+from gossamer.node.state.checkpoints import Checkpoints
+from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.language_task import LanguageTask

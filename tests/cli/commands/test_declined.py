@@ -21,16 +21,16 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.network import open_sim_network
 from gossamer.netsim.world.trainer import SimTrainer
-from gossamer.node.contact import Contact
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.control.socket import Handler
 from gossamer.node.daemon.handlers import NodeHandlers
 from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
 from gossamer.node.factory import build_node
 from gossamer.node.home.folder import Home
-from gossamer.node.persistent_state import begin_incarnation
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import NodeOptions, Runtime
+from gossamer.node.state.persistent_state import begin_incarnation
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.cli import fake_node

@@ -15,17 +15,17 @@ from safetensors.torch import load_file
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.node.base.base import pack_model
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.downloads.files import ModelFolder
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.runs import trained_data
 from gossamer.node.runs.unfinished import continue_reading
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.rate_rules import tuning_rate
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.pretrained import Pretrained
-from gossamer.training.spec.recipe import FULL_TUNING_RATE
 from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.recommended import FULL_TUNING_RATE
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from gossamer.training.tokens.run_rules import with_run_rules
 from tests.cli.commands.new_models import CONFIG, INPUTS, planned

@@ -9,11 +9,11 @@ import trio
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.node.base import execution_plan
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.planning import continued_run, length, process
 from gossamer.node.planning.step_time import LocalModel
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.data.loading.user_data import UserData
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.recipe_rules import LATEST

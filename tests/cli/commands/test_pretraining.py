@@ -10,9 +10,9 @@ import trio
 from safetensors.torch import load_file
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.planning import new_run
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import run_id

@@ -12,12 +12,12 @@ from msgspec.structs import replace
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.downloads import hub
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.planning import continued_run, process
 from gossamer.node.planning.process import plan_in_subprocess
 from gossamer.node.starting import base_model, preparing
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec

@@ -7,10 +7,10 @@ import trio
 from structlog.testing import capture_logs
 
 from gossamer.cli.exit_codes import ExitCode
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.planning.step_time import StepTime
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.trainer.building import build_trainer
 from gossamer.node.trainer.protocol import Prepare
 from gossamer.training.inner.optimizers import learning_rate

@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from gossamer.cli.commands import chat, dashboard, data, launch
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.common.errors import GossamerError
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.daemon.context import open_daemon_context
 from gossamer.node.daemon.dashboard import stored_run
 from gossamer.node.daemon.node_start import NodeStart
@@ -20,7 +19,8 @@ from gossamer.node.history.run_history import HISTORY_FILE, RunHistory
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
-from gossamer.node.persistent_state import STATE_FILE, NodeState
+from gossamer.node.state.checkpoints import Checkpoints
+from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.spec.run_spec import canonical_bytes, parse_run_spec, run_id
 from tests.cli import fake_node

@@ -10,12 +10,12 @@ import trio
 
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.gossip.blobs.store import BlobStore
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import SPEC_FILE
 from gossamer.node.planning.step_time import StepTime
 from gossamer.node.shared_data.source import DataSource
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.trainer.building import data_location
 from gossamer.training.inner.tasks import load_data
 from gossamer.training.inner.trainer import Trainer

@@ -11,8 +11,8 @@ from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.shared_machine import check_node_count, with_shares
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed
+from gossamer.training.inner.memory.memory_plan import FitError
 
 RAM = 28 * GIB
 CPU = DeviceCapabilities("cpu", RAM, fast_bf16=True, host_memory=RAM)

@@ -13,11 +13,11 @@ from gossamer.common.errors import IdentityError
 from gossamer.common.private_file import create_private, read_private
 from gossamer.common.system import access, files, locks
 from gossamer.common.system.names import are_distinct, is_portable_name, is_portable_path
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.downloads.hub_data import HubName
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import AlreadyRunning, Home
 from gossamer.node.home.startup_marker import StartupInfo, StartupMarker, read_startup_marker
+from gossamer.node.state.checkpoints import Checkpoints
 
 EVERY_BYTE = bytes(range(256)) + b"\r\n\n"
 LARGE = EVERY_BYTE * (MAPPED_FILE_BYTES_MIN // len(EVERY_BYTE) + 1)

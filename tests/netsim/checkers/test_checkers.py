@@ -16,9 +16,9 @@ from gossamer.netsim.checkers.disks import LAG_S_MAX
 from gossamer.netsim.checkers.swarm import COMMIT_S, OFF_S
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.world import World
-from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.node import STOP_TIMEOUT_S
-from gossamer.node.persistent_state import PATH as NODE_STATE
+from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
+from gossamer.node.state.persistent_state import PATH as NODE_STATE
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec, PhaseSpec, ScheduleSpec
 from tests.netsim import checked_world

@@ -8,11 +8,11 @@ import pytest
 import trio
 
 from gossamer.gossip.probes.archive import BASE
-from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
-from gossamer.node.checkpoints import checkpoint_step_of
 from gossamer.node.costs import Costs
 from gossamer.node.node import Node
 from gossamer.node.one_byte.mode import OneByteMode
+from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
+from gossamer.node.state.checkpoints import checkpoint_step_of
 from gossamer.training.spec.run_spec import parse_run_spec, spec_as_toml
 from tests.netsim.one_byte.swarms import SNAPPING, all_finish, nodes, world
 

@@ -5,7 +5,7 @@ import pytest
 from gossamer.netsim.plan.registry import load_scenario
 from gossamer.netsim.run import runner
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.checkpoints import FOLDER
+from gossamer.node.state.checkpoints import FOLDER
 
 
 def test_nodes_survive_kills_although_deletions_are_refused(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -7,8 +7,8 @@ import dataclasses
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.contact import Allowance
 from gossamer.node.home.config import UPLINK_SHARE
+from gossamer.node.peers.contact import Allowance
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.swarms.adaptive_runs import (

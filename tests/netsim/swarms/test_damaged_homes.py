@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from gossamer.netsim.world.world import World
-from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
+from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
 from tests.netsim.checked_world import simulate
 

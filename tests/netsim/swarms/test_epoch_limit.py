@@ -16,15 +16,15 @@ from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.network import HOME_LINK, open_sim_network
 from gossamer.netsim.world.world import World
 from gossamer.node.costs import Costs
-from gossamer.node.readings import Reading
+from gossamer.node.progress.readings import Reading
 from gossamer.node.weights.pacing.reported_epochs import ReportedEpochs
 from gossamer.node.weights.status import remaining_s
 from gossamer.training.data.sharing import SharedReader
 from gossamer.training.inner.optimizers import learning_rate
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.pretraining import pretraining_outer
-from gossamer.training.spec.recipe import LINEAR_DECAY
 from gossamer.training.spec.recipe_rules import LATEST
+from gossamer.training.spec.recommended import LINEAR_DECAY
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 from gossamer.training.spec.shared_data import EXTRA_READING_POWER
 from tests.conftest import deterministic_run

@@ -8,8 +8,8 @@ from benchmarks.merge.latency import LATENCY_S, Case, measure
 from gossamer.gossip.blobs.manifests import FOLDER
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED, UPDATES_RETAINED_MAX
 from gossamer.netsim.learners.quadratic import QuadraticProblem
+from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.weights.drivers import SLICE_S
-from gossamer.node.write_sizes import WRITTEN_EVERY
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate
 from tests.netsim.world.text_runs import until

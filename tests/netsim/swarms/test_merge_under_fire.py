@@ -271,7 +271,7 @@ def test_merges_survive_faults() -> None:
 
 @pytest.mark.timeout(600)
 def test_large_model_merges_survive_faults(monkeypatch: pytest.MonkeyPatch) -> None:
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.estimates.write_sizes.LARGE_STATE_BYTES", 1)
     run_trials(range(12, 14))
 
 

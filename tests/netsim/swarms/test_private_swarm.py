@@ -10,10 +10,10 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.reputation import NOT_ALLOWED
 from gossamer.netsim.world.world import World
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.control.replies import make_advert, make_invite
 from gossamer.node.daemon.control.socket import MakeAdvert, MakeInvite
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.invite import Invite
 from gossamer.p2p.identity.swarm_key import SwarmKey

@@ -13,7 +13,7 @@ from gossamer.netsim.world.adversaries import drifting
 from gossamer.netsim.world.determinism import sim_clock
 from gossamer.netsim.world.forgery import override
 from gossamer.netsim.world.world import stub_signer
-from gossamer.node.joining import SpecFetcher
+from gossamer.node.peers.joining import SpecFetcher
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.training.spec.defaults import for_strangers
 from gossamer.training.spec.run_spec import run_id

@@ -12,9 +12,9 @@ from gossamer.common.limits import DEFAULT_LIMITS
 from gossamer.gossip.blobs import manifests, store
 from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.netsim.world.world import World
-from gossamer.node.checkpoints import FOLDER
 from gossamer.node.costs import Costs
 from gossamer.node.node import rate_limiter_for
+from gossamer.node.state.checkpoints import FOLDER
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.gossip.merge.waiting import wait_adopted
 from tests.netsim import checked_world

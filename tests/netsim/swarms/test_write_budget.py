@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.write_budget import DAY_S, WriteBudget
+from gossamer.node.estimates.write_budget import DAY_S, WriteBudget
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.netsim.checked_world import simulate

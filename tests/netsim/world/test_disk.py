@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from gossamer.gossip.disk import Disk
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.checkpoints import Checkpoints
+from gossamer.node.state.checkpoints import Checkpoints
 
 OLD, NEW = b"old bytes", b"the new ones"
 

@@ -16,7 +16,7 @@ from gossamer.netsim.plan.validation import check_scenario
 from gossamer.netsim.run.runner import run_seed
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.scaled_blobs import ScaledDownload, ScaledStore, scaled_blob
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.training.outer.state import merge_partitions
 from tests.netsim.checked_world import SPEC, caught, simulate
 

@@ -11,9 +11,9 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES
 from gossamer.gossip.membership.members import SUSPECT_S_MIN
 from gossamer.gossip.messages import BlobRef
 from gossamer.netsim.world.world import open_world
-from gossamer.node.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.daemon.control.describe import describe
 from gossamer.node.model.requests import ModelFacts
+from gossamer.node.state.checkpoints import FOLDER as CHECKPOINTS
 from gossamer.node.weights.exchanges.plugin import exchanges_of
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.batches.corpus import Corpus

@@ -14,8 +14,8 @@ from gossamer.gossip.blobs.store import BlobStore
 from gossamer.netsim.world.network import LinkModel, open_sim_network
 from gossamer.node.base.base import files_ref, weights_ref
 from gossamer.node.base.base_source import BaseSource
-from gossamer.node.contact import parse_bootstrap
 from gossamer.node.downloads.providers import BaseProviders
+from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.p2p.transport import Transport
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec

@@ -13,7 +13,7 @@ from gossamer.node.base.execution_plan import plan_execution, plan_for_founder
 from gossamer.node.home.config import NodeConfig
 from gossamer.training.devices import speed
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 

@@ -5,9 +5,9 @@ from msgspec.structs import replace
 
 from gossamer.gossip.discovery.messages import Overview
 from gossamer.node.daemon.join_costs import traffic_rows
+from gossamer.node.estimates.member_needs import Footprint, MemberNeeds
+from gossamer.node.estimates.traffic import Traffic
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.member_needs import Footprint, MemberNeeds
-from gossamer.node.traffic import Traffic
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import parse_run_spec
 

@@ -16,11 +16,11 @@ from gossamer.gossip.discovery.dht.known_nodes import KnownNodes
 from gossamer.gossip.discovery.public.bootstrap import resolve_bootstrap_peers
 from gossamer.gossip.discovery.public.dht_client import PublicDhtClient
 from gossamer.gossip.discovery.public.runs import PUBLIC_RUNS, key_of_run
-from gossamer.node.contact import Contact
 from gossamer.node.daemon import public_run
 from gossamer.node.daemon.public_run import PublicRun
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.libp2p.protocols.binary_addresses import pack_address

@@ -33,7 +33,7 @@ from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.p2p.identity.keys import Identity
 from gossamer.p2p.transport import PeerId
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id
 from tests.training.exports import export_safetensors

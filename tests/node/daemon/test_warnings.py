@@ -25,11 +25,11 @@ from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.netsim.world.attackers import ATTACKERS
 from gossamer.netsim.world.determinism import SimClock
 from gossamer.netsim.world.world import World, open_world
-from gossamer.node.contact import Contact
 from gossamer.node.costs import Costs
 from gossamer.node.daemon.rendezvous_daemon import RendezvousHandlers
 from gossamer.node.node import Node
-from gossamer.node.rendezvous import Rendezvous
+from gossamer.node.peers.contact import Contact
+from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from gossamer.node.status import NodeStatus
 from gossamer.node.weights.mode import WeightsMode, WeightsNode

@@ -8,7 +8,7 @@ from gossamer.gossip.merge.rules.standings import no_standing
 from gossamer.gossip.merge.rules.weighting import Weighting
 from gossamer.node.history import tally
 from gossamer.node.history.tally import MergeCounter
-from gossamer.node.weighting import weighting_of
+from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.spec.defaults import default_run
 from tests.gossip.merge.rules.records import PEERS
 from tests.node.history.chains import RETAINED, branch, new_chain

@@ -17,11 +17,11 @@ from trio.testing import MockClock
 
 from gossamer.common.size_policy import SizePolicy
 from gossamer.netsim.world.disk import SimDisk
-from gossamer.node.checkpoints import FOLDER, Checkpoints
+from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
+from gossamer.node.state.checkpoints import FOLDER, Checkpoints
+from gossamer.node.state.persistent_state import PATH, STATE_FILE, NodeState, begin_incarnation
 from gossamer.node.weights.checkpointer import Checkpointer
-from gossamer.node.write_budget import WriteBudget
 
 
 @pytest.fixture

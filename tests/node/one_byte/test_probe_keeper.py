@@ -21,13 +21,13 @@ from gossamer.gossip.probes.logs import WAITING_PER_LOG_MAX
 from gossamer.netsim.world.compute import SimCompute
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.signer import StubSigner, machine_peer, world_key
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.compute import Compute, ThreadCompute
 from gossamer.node.costs import Costs
 from gossamer.node.one_byte.applied_probes import AppliedProbes
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.spec.run_spec import parse_run_spec, run_id
 
 SPEC = parse_run_spec('name = "kept"\ninit = "shared"\n[one_byte]\nstep_size = 1e-3\n')

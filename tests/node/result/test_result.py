@@ -12,12 +12,12 @@ from gossamer.node.history.tally import MemberTally, MergeCounter
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.mode import Provenance
 from gossamer.node.model.results import with_result
-from gossamer.node.persistent_state import STATE_FILE, NodeState
 from gossamer.node.result.comparison import Comparison, compare
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import COMPARISONS_MAX, Measurements
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
+from gossamer.node.state.persistent_state import STATE_FILE, NodeState
 from gossamer.training.inner.document_losses import DocumentLosses
 from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.run_spec import spec_from_fields

@@ -8,7 +8,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.node.curve.history import CURVE_FILE
 from gossamer.node.curve.storage import FOLDER, read_best, read_curve
-from gossamer.node.write_budget import BEST_MERGES_SHARE
+from gossamer.node.estimates.write_budget import BEST_MERGES_SHARE
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.world.text_runs import finished, until

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 
 from gossamer.gossip.membership.messages import MERGE_INTERVAL_S_MAX
-from gossamer.node.contact import Allowance
 from gossamer.node.daemon.network.daily_budget import DAY_S, DayBudget
+from gossamer.node.peers.contact import Allowance
 from gossamer.node.weights.pacing.intervals import MemberPace, MergeTraffic, SwarmPace, own_interval
 from gossamer.node.weights.pacing.schedule import MemberProgress
 

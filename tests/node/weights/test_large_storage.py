@@ -14,8 +14,8 @@ from gossamer.gossip.blobs.messages import CHUNK_BYTES, MANIFEST_BYTES_MAX, Mani
 from gossamer.gossip.blobs.store import BlobStore
 from gossamer.gossip.membership.messages import ProbeSnapshot, SnapshotVote
 from gossamer.gossip.messages import BLOB_BYTES_MAX, BlobRef
-from gossamer.node.checkpoints import Checkpoints
 from gossamer.node.home.disk import LocalDisk
+from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.outer.state import decode_state
 from gossamer.training.spec.models import PARAMETERS_MAX
 from gossamer.training.spec.run_spec import SpecError, parse_run_spec

@@ -36,12 +36,12 @@ from gossamer.gossip.reputation import PeerReputation
 from gossamer.netsim.world.disk import SimDisk
 from gossamer.netsim.world.trainer import SimTrainer
 from gossamer.node.costs import Costs
+from gossamer.node.estimates.write_sizes import WRITTEN_EVERY
 from gossamer.node.model import stored_weights
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.weights.merging.downloaded import UPDATES_MAX
 from gossamer.node.weights.merging.host import ADOPTIONS_WAITING_MAX, NodeMergeHost
 from gossamer.node.weights.merging.values import CACHED_SUMS_MAX, MergeValues, SumInputs
-from gossamer.node.write_sizes import WRITTEN_EVERY
 from gossamer.training.codecs.normal import NF2
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
@@ -381,7 +381,7 @@ async def test_previous_state_is_freed_once_the_next_is_computed(autojump_clock)
 
 
 async def test_large_merge_without_its_update_is_written_in_full(monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.estimates.write_sizes.LARGE_STATE_BYTES", 1)
     disk, head = SimDisk(), GENESIS
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9), disk=disk)
     for height in (1, 2):
@@ -482,7 +482,7 @@ async def test_results_lost_in_a_power_cut_are_recomputed(autojump_clock):
 
 @pytest.mark.parametrize("merges", [1, 2, WRITTEN_EVERY, WRITTEN_EVERY + 1, 2 * WRITTEN_EVERY])
 async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.estimates.write_sizes.LARGE_STATE_BYTES", 1)
     updates, disk = OuterOptimizer(FP32, 0.7, 0.9), SimDisk()
     node = Node(1.0, updates=updates, disk=disk)
     head, known, results = GENESIS, {}, []
@@ -515,7 +515,7 @@ async def test_few_large_merges_are_written_but_all_are_recoverable(merges, monk
 
 
 async def test_large_result_stays_pinned_while_a_peer_fetches_it(monkeypatch, autojump_clock):
-    monkeypatch.setattr("gossamer.node.write_sizes.LARGE_STATE_BYTES", 1)
+    monkeypatch.setattr("gossamer.node.estimates.write_sizes.LARGE_STATE_BYTES", 1)
     node = Node(1.0, updates=OuterOptimizer(FP32, 0.7, 0.9))
     first = await merge_without_us(node, GENESIS, 1, global_weights=0.5)
     await adopt_left_out(node, first)

@@ -3,7 +3,7 @@
 import msgspec
 import pytest
 
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.node.weights.merging import tracker
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli.fake_node import MERGE

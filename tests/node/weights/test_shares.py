@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from gossamer.gossip.membership.messages import DataClaim
-from gossamer.node.readings import Reading
+from gossamer.node.progress.readings import Reading
 from gossamer.node.weights.pacing.schedule import MemberProgress
 from gossamer.node.weights.pacing.shares import CAUTION, KnownShares, SharePace, shares_of
 from gossamer.training.spec.defaults import for_strangers

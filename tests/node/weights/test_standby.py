@@ -7,7 +7,7 @@ import trio
 
 from gossamer.cli.views.status import status_text
 from gossamer.netsim.world.trainer import trainer_of
-from gossamer.node.hours import Hours
+from gossamer.node.progress.hours import Hours
 from gossamer.node.weights.standby import APART, APART_S, CATCH_UP_S_MAX
 from tests.netsim.checked_world import with_merge
 from tests.node.short_runs import (

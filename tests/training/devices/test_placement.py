@@ -15,7 +15,7 @@ from gossamer.node.planning import shared_machine
 from gossamer.training.devices import placement
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.devices.placement import PROCESS_BYTES, Placement, place_nodes
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from tests.training.devices.torch_builds import CU126, fake_torch
 
 GIB = 1 << 30

@@ -9,7 +9,7 @@ from gossamer.training.devices import capabilities
 from gossamer.training.devices.selection import DeviceError, resolve_device
 from gossamer.training.devices.torch_builds import find_gpus
 from gossamer.training.devices.unused_gpu import InstalledTorch, diagnose, has_kernels_for
-from gossamer.training.inner import self_test
+from gossamer.training.inner.checks import self_test
 from gossamer.training.inner.trainer import unused_gpu
 from tests.training.devices import gpus
 from tests.training.devices.gpus import fake_machine

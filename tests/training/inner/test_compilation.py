@@ -14,7 +14,7 @@ from gossamer.node.planning import step_time
 from gossamer.node.trainer import compiling
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.devices import compiler, speed
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import workload_of
 from gossamer.training.models.pretrained import Pretrained

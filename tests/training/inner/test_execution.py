@@ -14,7 +14,7 @@ from benchmarks.throughput.dense_targets import with_dense_targets
 from gossamer.training.data.batches.corpus import Corpus
 from gossamer.training.data.batches.windows import IGNORE_INDEX
 from gossamer.training.inner.execution import checkpoint_layers, micro_batches
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.models.builtin.gpt import GPT
 from gossamer.training.models.forward.packed_inputs import PackedInputs

@@ -14,8 +14,8 @@ from benchmarks.memory import cards
 from benchmarks.memory.fake_trace import traced_peak
 from benchmarks.memory.models import MODELS, continued_pretraining_spec, spec_of, workload_for
 from gossamer.training.inner import muon
-from gossamer.training.inner.memory_estimate import memory_needed
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_estimate import memory_needed
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.step_cost import step_cost
 from gossamer.training.inner.workload import workload_of

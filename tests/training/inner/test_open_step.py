@@ -3,7 +3,7 @@
 import pytest
 import torch
 
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.training.conftest import TINY

@@ -11,8 +11,8 @@ import transformers
 
 from benchmarks.memory.models import FOUR_BIT, MODELS, spec_of, workload_for
 from gossamer.training.devices.capabilities import DeviceCapabilities
-from gossamer.training.inner.memory_estimate import host_memory_needed, memory_needed, streamed_bytes
-from gossamer.training.inner.memory_plan import FitError, MemoryPlan, out_of_memory_remedy
+from gossamer.training.inner.memory.memory_estimate import host_memory_needed, memory_needed, streamed_bytes
+from gossamer.training.inner.memory.memory_plan import FitError, MemoryPlan, out_of_memory_remedy
 from gossamer.training.inner.planner import MEMORY_SHARE, Preferences, plan_memory
 from gossamer.training.inner.workload import Workload, workload_of
 from gossamer.training.spec.run_spec import RunSpec

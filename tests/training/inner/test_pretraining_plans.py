@@ -8,7 +8,7 @@ from benchmarks.memory.cards import card
 from benchmarks.throughput.pretraining_estimate import SizedRun
 from gossamer.node.base.execution_plan import plan_within_settings
 from gossamer.node.home.config import NodeConfig
-from gossamer.training.inner.memory_plan import FitError
+from gossamer.training.inner.memory.memory_plan import FitError
 from gossamer.training.inner.planner import plan_memory
 from gossamer.training.inner.trainer import gradient_norm
 

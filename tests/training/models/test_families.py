@@ -13,7 +13,7 @@ from safetensors.torch import load_file, save_file
 from gossamer.node.base.base import spec_based_on
 from gossamer.node.base.inspection import inspect_model
 from gossamer.training.data.loading.location import DataLocation
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.inner.trainer import Trainer
 from gossamer.training.inner.workload import workload_of

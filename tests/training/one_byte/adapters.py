@@ -15,7 +15,7 @@ import trio
 from gossamer.node.base.base import spec_based_on
 from gossamer.training.data.loading.location import DataLocation
 from gossamer.training.inner.execution import streaming_of
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.tasks import build_task
 from gossamer.training.models.pretrained import Pretrained
 from gossamer.training.one_byte.adapter_learner import AdapterLearner

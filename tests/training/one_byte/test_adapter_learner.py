@@ -5,7 +5,7 @@ import pytest
 import torch
 
 from gossamer.training.inner.evaluation import held_out_loss
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.trainer import CheckpointError
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.one_byte.adapter_learner import StepLimits

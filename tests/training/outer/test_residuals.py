@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gossamer.common import buffers, size_policy
-from gossamer.node.write_budget import WriteBudget
+from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.codecs.streaming import EncodedValues

@@ -6,7 +6,7 @@ import pytest
 import torch
 
 from gossamer.gossip.merge.rules.weighting import capped_weights
-from gossamer.node.recipe import Recipe
+from gossamer.node.rules.recipe import Recipe
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan

@@ -8,7 +8,6 @@ from typing import Any, cast
 
 import pytest
 
-from gossamer.node.contact import Contact
 from gossamer.node.daemon.network.daily_budget import (
     DAY_S,
     UNSAVED_BYTES_MAX,
@@ -16,6 +15,7 @@ from gossamer.node.daemon.network.daily_budget import (
     DayBudget,
     DayTraffic,
 )
+from gossamer.node.peers.contact import Contact
 from tests.conftest import LogEntries
 from tests.gossip.world import MemoryDisk
 

@@ -16,8 +16,8 @@ import trio
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import DataClaim, Heartbeat
 from gossamer.gossip.membership.states import STUCK
-from gossamer.node.contact import Contact
-from gossamer.node.readings import Reading, sequences_read
+from gossamer.node.peers.contact import Contact
+from gossamer.node.progress.readings import Reading, sequences_read
 from gossamer.node.status import DataReading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.sharing import Holder, SharedReader, step_share_of

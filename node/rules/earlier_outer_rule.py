@@ -9,7 +9,7 @@ from collections.abc import Sequence
 from dataclasses import replace
 
 from gossamer.gossip.merge.messages import MergeRecord
-from gossamer.node.outer_rule import OuterRule
+from gossamer.node.rules.outer_rule import OuterRule
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.leveling import leveled
 from gossamer.training.outer.robust import KeptInputs, RobustRule

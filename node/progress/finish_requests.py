@@ -21,9 +21,9 @@ from gossamer.common.formatting import duration
 from gossamer.gossip.membership.messages import FINISH_IN_S_MAX, Heartbeat
 from gossamer.gossip.membership.states import STUCK
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.heartbeat_fields import is_keeper
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.status import FinishVotes
 from gossamer.p2p.transport import PeerId
 

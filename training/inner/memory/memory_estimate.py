@@ -11,7 +11,7 @@ import math
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from gossamer.training.inner import muon
 from gossamer.training.inner.loss import chunk_tokens
-from gossamer.training.inner.memory_plan import MemoryPlan
+from gossamer.training.inner.memory.memory_plan import MemoryPlan
 from gossamer.training.inner.workload import ParameterCount, Workload
 
 FOUR_BIT_BYTES = 0.5 + 1 / 64 + 4 / (64 * 256)

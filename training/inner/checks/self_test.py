@@ -1,6 +1,6 @@
 """Checks a device by comparing a small matrix product and its gradients with an fp64 result from the CPU.
 
-The inputs are the same on every machine. ``python -m gossamer.training.inner.self_test DEVICE`` prints the
+The inputs are the same on every machine. ``python -m gossamer.training.inner.checks.self_test DEVICE`` prints the
 result as JSON, and for several devices the worst one. It runs as a separate process because initializing a
 broken driver can cause a crash.
 """
@@ -17,7 +17,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.training.devices.compiler import compiler_obstacle
 from gossamer.training.devices.selection import resolve_device
 from gossamer.training.devices.several import candidate_devices
-from gossamer.training.inner.head_check import check_product
+from gossamer.training.inner.checks.head_check import check_product
 from gossamer.training.inner.trainer import unused_gpu
 
 ROWS, INNER, COLUMNS = 64, 256, 96

@@ -40,7 +40,7 @@ from gossamer.gossip.membership.register_table import RegisterTable
 from gossamer.gossip.membership.swarm import Swarm
 from gossamer.gossip.messages import GossipMessage
 from gossamer.gossip.reputation import PeerReputation
-from gossamer.node.heartbeat_fields import is_allowed_in
+from gossamer.node.peers.heartbeat_fields import is_allowed_in
 from gossamer.node.runtime import ContactOptions
 from gossamer.p2p.identity.advert import ABOUT_CHARS_MAX, ADDRESSES_MAX, Advert, AdvertClaim, sign_advert
 from gossamer.p2p.identity.keys import Signer

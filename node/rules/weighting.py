@@ -1,4 +1,4 @@
-"""The part of ``node.outer_rule`` that a run's history needs. A rendezvous imports it, so it needs no torch."""
+"""The part of ``node.rules.outer_rule`` that a run's history needs. A rendezvous imports it, so it needs no torch."""
 
 from __future__ import annotations
 

@@ -2,7 +2,7 @@
 
 The user's commands, ``--hours`` and ``--no-train`` determine ``is_wanted``.
 The mode then stops training, writes a checkpoint
-and takes over the live weights, and the supervisor (``node.supervision``) later starts a new trainer.
+and takes over the live weights, and the supervisor (``node.trainer.supervision``) later starts a new trainer.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ import trio
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.notifier import ChangeNotifier
 from gossamer.gossip.stored_file import JSON, StoredFile
-from gossamer.node.hours import Hours
+from gossamer.node.progress.hours import Hours
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.status import PauseStatus
 from gossamer.training.spec.run_spec import RunSpec

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes
+from gossamer.node.estimates.storage_needs import disk_needed
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.storage_needs import disk_needed
 from gossamer.training.spec.run_spec import RunSpec
 
 FP32_BYTES = 4

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from gossamer.common.size_policy import UNSCALED, Scale
 from gossamer.gossip.merge.rules.blob_sizes import MergeRules, MergeShape
-from gossamer.node.earlier_outer_rule import LeveledOuterRule
-from gossamer.node.outer_rule import OuterRule
+from gossamer.node.rules.earlier_outer_rule import LeveledOuterRule
+from gossamer.node.rules.outer_rule import OuterRule
 from gossamer.training.codecs.closing import codecs_by_precision
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.outer.partitions import Partitions

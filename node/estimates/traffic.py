@@ -6,10 +6,10 @@ from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.node.daily_costs import DailyCosts, merge_traffic, merges_in_run
+from gossamer.node.estimates.daily_costs import DailyCosts, merge_traffic, merges_in_run
+from gossamer.node.estimates.write_budget import WriteBudget
 from gossamer.node.home.config import NodeConfig
-from gossamer.node.recipe import Recipe
-from gossamer.node.write_budget import WriteBudget
+from gossamer.node.rules.recipe import Recipe
 from gossamer.training.codecs.plain import FP32
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.spec.run_spec import RunSpec

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 
-from gossamer.node.loss_monitor import SMOOTHING_STEPS
+from gossamer.node.progress.loss_monitor import SMOOTHING_STEPS
 
 CHANGE_FACTOR, CHANGE_SLICES, CHANGE_S = 2.0, 3, 30.0
 """The speed has changed once this many slices in a row, which take this long together, differ by this factor."""

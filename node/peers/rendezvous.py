@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import trio
 
-from gossamer.node.contact import Contact
+from gossamer.node.peers.contact import Contact
 
 
 class Rendezvous:

@@ -6,8 +6,8 @@ from dataclasses import dataclass
 
 from gossamer.common.formatting import format_bytes
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
-from gossamer.node.write_budget import CHECKPOINT_S_MIN, DAY_S, WriteBudget
-from gossamer.node.write_sizes import best_merge_writes, checkpoint_writes, merge_writes
+from gossamer.node.estimates.write_budget import CHECKPOINT_S_MIN, DAY_S, WriteBudget
+from gossamer.node.estimates.write_sizes import best_merge_writes, checkpoint_writes, merge_writes
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import WhitenedSpec
 

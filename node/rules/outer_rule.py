@@ -4,7 +4,7 @@
     update  = the robust mean, stretched to the fastest members' length     ``averaging``
     weights = weights - nesterov(update)                                    ``optimizer``, ``stage_after``
 
-``node.recipe`` chooses a run's rule. Nothing here depends on ``node.earlier_outer_rule``.
+``node.rules.recipe`` chooses a run's rule. Nothing here depends on ``node.rules.earlier_outer_rule``.
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from typing import Self
 
 from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.weighting import Weighting
-from gossamer.node.weighting import weighting_of
+from gossamer.node.rules.weighting import weighting_of
 from gossamer.training.outer.robust import AMONG_FRIENDS, AMONG_STRANGERS, RobustRule
 from gossamer.training.outer.state import (
     OuterOptimizer,

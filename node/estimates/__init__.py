@@ -1,0 +1,1 @@
+"""Estimates of what a run sends, writes, stores and takes in time, and the budget for writes."""

@@ -1,0 +1,1 @@
+"""A node's contact with the other peers of its run."""

@@ -1,0 +1,1 @@
+"""How a run merges, resolved from its spec."""

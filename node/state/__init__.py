@@ -1,0 +1,1 @@
+"""What a node stores in order to resume: checkpoints, counters and weights."""

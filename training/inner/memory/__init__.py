@@ -1,0 +1,1 @@
+"""Estimates and plans the memory of training."""
