@@ -89,7 +89,7 @@ test-transformers: TRANSFORMERS ?= $(shell sed -n 's/^VERSIONS = ">=\(.*\),.*/\1
 test-transformers: $(READY)
 	rm -rf .venv-transformers
 	$(PIP) --no-warn-conflicts --target .venv-transformers transformers==$(TRANSFORMERS)
-	PYTHONPATH=$(CURDIR)/.venv-transformers $(PYTEST) -W ignore::FutureWarning tests/callbacks/test_tr*.py tests/process/test_trainers.py
+	PYTHONPATH=$(CURDIR)/.venv-transformers $(PYTEST) -W ignore::FutureWarning tests/callbacks/test_tr*.py tests/process/guides/test_trainers.py
 
 # Without the links, mypy and import-linter would not find most of the package.
 check: $(READY)

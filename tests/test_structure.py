@@ -1,7 +1,8 @@
-"""Structural checks: import cycles, private attributes, paths in the manual, and where tests are."""
+"""Structural checks: import cycles, private attributes, paths in the manual, and the sizes of folders."""
 
 import ast
 import re
+from collections import Counter
 from collections.abc import Iterator
 from pathlib import Path
 
@@ -10,6 +11,7 @@ import pytest
 
 ROOT = Path(__file__).parents[1]
 PACKAGES = ("cli", "netsim", "node", "gossip", "training", "p2p", "gossamer/common", "gossamer/loop")
+FOLDER_MODULES_MAX = 28
 
 
 def named(file: Path) -> str:
@@ -82,3 +84,11 @@ def test_no_file_imports_a_test_module() -> None:
     files = [file for folder in ("tests", "benchmarks", "scripts") for file in (ROOT / folder).rglob("*.py")]
     assert len(files) > 200
     assert [file for file in files if imports_tests.search(file.read_text("utf-8"))] == []
+
+
+def test_no_folder_has_too_many_modules() -> None:
+    """A folder that outgrows the limit needs subfolders that name its topics."""
+    folders = (*PACKAGES, "tests", "benchmarks", "scripts", "examples")
+    counts = Counter(file.parent for folder in folders for file in (ROOT / folder).rglob("*.py"))
+    assert len(counts) > 100
+    assert {folder: count for folder, count in counts.items() if count > FOLDER_MODULES_MAX} == {}

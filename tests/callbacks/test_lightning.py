@@ -1,4 +1,4 @@
-"""The callback in a real Lightning trainer, with a fake swarm. tests/process/test_examples.py uses a real one."""
+"""The callback in Lightning's trainer, with a fake swarm. tests/process/guides/test_examples.py uses a real one."""
 
 import pytest
 import torch

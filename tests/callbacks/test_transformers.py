@@ -1,4 +1,4 @@
-"""The callback in a real Trainer, with a fake swarm. tests/process/test_trainers.py uses a real one."""
+"""The callback in a real Trainer, with a fake swarm. tests/process/guides/test_trainers.py uses a real one."""
 
 from types import SimpleNamespace
 

@@ -1,4 +1,4 @@
-"""The callback in TRL's GRPOTrainer, with a fake swarm. tests/process/test_trainers.py uses a real one."""
+"""The callback in TRL's GRPOTrainer, with a fake swarm. tests/process/guides/test_trainers.py uses a real one."""
 
 import pytest
 import torch

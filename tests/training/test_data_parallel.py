@@ -1,4 +1,4 @@
-"""Choosing devices, and dividing a step among them. tests/process/test_several_devices.py runs the ranks."""
+"""Choosing devices, and dividing a step among them. tests/process/trainer/test_several_devices.py runs the ranks."""
 
 from itertools import product
 

@@ -24,7 +24,7 @@ from gossamer.p2p.streams.frames import send_message
 from gossamer.training.one_byte.learner import ProbeRun
 from gossamer.training.spec.run_spec import RunSpec, parse_run_spec, run_id, spec_as_toml
 from tests.netsim.one_byte.swarms import SNAPPING, SPEC, all_finish, nodes, world
-from tests.node.simulated_rendezvous import rendezvous_on
+from tests.node.peers.simulated_rendezvous import rendezvous_on
 
 BRIEF_STEPS = 100
 BRIEF = parse_run_spec(

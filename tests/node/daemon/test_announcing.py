@@ -12,7 +12,7 @@ from gossamer.netsim.world.network import open_sim_network
 from gossamer.p2p.identity.advert import read_advert
 from tests.gossip.world import IDENTITIES
 from tests.node.daemon.control.addresses import CIRCUITS, PUBLIC, RSA_CIRCUIT
-from tests.node.dht_world import bootstrap_address, simulated, spec_named
+from tests.node.peers.dht_world import bootstrap_address, simulated, spec_named
 
 
 async def test_provider_records_and_adverts_follow_the_addresses(autojump_clock):

@@ -24,7 +24,7 @@ from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.checked_world import SPEC
 from tests.netsim.small_world import open_small_world
 from tests.netsim.world.text_runs import finished, until
-from tests.node.dht_world import bootstrap_address
+from tests.node.peers.dht_world import bootstrap_address
 
 RUN = run_id(SPEC)
 FACTS = ModelFacts(device="cpu", parameters=100, parameters_trained=10, unit="byte")

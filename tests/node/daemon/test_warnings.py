@@ -44,7 +44,7 @@ from tests.gossip.world import MemoryDisk
 from tests.netsim.small_world import open_small_world
 from tests.netsim.swarms.node_status import status_of
 from tests.netsim.world.text_runs import SPEC, finished, live, small_corpus
-from tests.node.simulated_rendezvous import rendezvous_on
+from tests.node.peers.simulated_rendezvous import rendezvous_on
 
 WITHIN_S = 60.0
 

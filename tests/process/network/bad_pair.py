@@ -17,7 +17,7 @@ import trio
 
 from gossamer.node.status import NodeStatus
 from gossamer.training.spec.recipe_rules import LATEST
-from tests.process.namespaces import ip, local_network
+from tests.process.network.namespaces import ip, local_network
 from tests.process.single_node import SingleNode
 from tests.process.swarm import ENDLESS, merged_together, until
 

@@ -13,7 +13,7 @@ import trio
 
 from gossamer.node.daemon.network.lan import CANDIDATE_PAUSE_S, INTERFACES_POLL_S
 from gossamer.training.spec.run_spec import load_run_spec, run_id
-from tests.process.namespaces import ip, local_network
+from tests.process.network.namespaces import ip, local_network
 from tests.process.single_node import SingleNode, running
 from tests.process.swarm import SPEC, merged_together, until, with_steps
 

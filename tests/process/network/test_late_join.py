@@ -17,7 +17,7 @@ from gossamer.node.daemon.control.socket import MergeNow, ask
 from gossamer.training.codecs.registry import UPDATE_CODECS
 from gossamer.training.outer.partitions import PARTITIONS_MAX
 from gossamer.training.outer.state import state_bytes
-from tests.process.namespaces import ip, local_network
+from tests.process.network.namespaces import ip, local_network
 from tests.process.readme_steps import logged, output
 from tests.process.single_node import SingleNode
 from tests.process.swarm import WAIT_S_MAX, merged_together, report_same_merge, until

@@ -19,11 +19,11 @@ from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import NoDaemon, call
 from gossamer.node.home.folder import Home
 from tests.callbacks import tiny_chat
-from tests.process import members
+from tests.process.guides import members
 
 pytestmark = pytest.mark.system
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 LOOPBACK = {"LISTEN": "/ip4/127.0.0.1/tcp/0", "LAN": "false", "UPNP": "false", "DASHBOARD_PORT": "0"}
 
 

@@ -10,7 +10,7 @@ import trio
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.home.folder import Home
-from tests.process.lifecycle import home_with_key, running, status_when
+from tests.process.daemon.lifecycle import home_with_key, running, status_when
 from tests.process.swarm import (
     EXCHANGING,
     WAIT_S_MAX,
@@ -21,7 +21,7 @@ from tests.process.swarm import (
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
 
-MANUAL = Path(__file__).parents[2] / "docs" / "OPERATING.md"
+MANUAL = Path(__file__).parents[3] / "docs" / "OPERATING.md"
 
 
 def events(*files: Path) -> list[str]:

@@ -18,7 +18,7 @@ pytestmark = [
     pytest.mark.usefixtures("preloaded"),
 ]
 
-EXAMPLES = Path(__file__).parents[2] / "examples"
+EXAMPLES = Path(__file__).parents[3] / "examples"
 
 
 @pytest.fixture(autouse=True)

@@ -23,7 +23,7 @@ from gossamer.p2p.libp2p.relay.client import circuit_address
 from gossamer.p2p.streams.rpc import serve_calls
 from gossamer.p2p.transport import PeerInfo
 from tests.gossip.world import IDENTITIES
-from tests.node.dht_world import bootstrap_address
+from tests.node.peers.dht_world import bootstrap_address
 
 LIMITS = Limits()
 LAN, PUBLIC = "/ip4/192.168.1.5/tcp/4100", "/ip4/45.3.0.1/tcp/4100"

@@ -11,8 +11,8 @@ from gossamer.cli.exit_codes import ExitCode
 from gossamer.training.spec.models import LoraSpec
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.sections import AdamWSpec
-from tests.cli.commands.new_models import INPUTS, planned, write_notes
-from tests.cli.commands.new_models import starts as starts
+from tests.cli.commands.planning.new_models import INPUTS, planned, write_notes
+from tests.cli.commands.planning.new_models import starts as starts
 
 MUCH = 40_000
 """Lines of notes, which have over 40 bytes for each parameter of the tiny model."""

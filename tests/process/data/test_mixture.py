@@ -25,9 +25,9 @@ from gossamer.training.tokens.shards.reader import reader_of
 from gossamer.training.tokens.shards.sequences import ROWS_MAX
 from gossamer.training.tokens.tokenization import ModelEncoder
 from tests.node.downloads.dataset_hub import REPOSITORIES, open_dataset_hub
+from tests.process.data.streamed_epoch import positions_of
 from tests.process.readme_steps import logged
 from tests.process.single_node import SingleNode
-from tests.process.streamed_epoch import positions_of
 from tests.process.swarm import WAIT_S_MAX, until
 from tests.training.tiny_models import save_model
 

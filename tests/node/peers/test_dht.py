@@ -35,7 +35,7 @@ from gossamer.p2p.streams.rpc import call, serve_calls
 from gossamer.p2p.transport import PeerId, PeerInfo
 from gossamer.training.spec.run_spec import run_id
 from tests.gossip.world import heartbeat
-from tests.node.dht_world import (
+from tests.node.peers.dht_world import (
     LIES,
     bootstrap_address,
     run_liar,

@@ -1,6 +1,6 @@
 """Four real nodes read one epoch of a data set of 64 Parquet files, which they stream from a mock hub on loopback.
 
-    python -m tests.process.streamed_epoch
+    python -m tests.process.data.streamed_epoch
 
 Most of each file is a column that is not trained on, so that an epoch takes minutes. The mock's CDN answers 403
 for half a minute while the nodes start, and again while they train.

@@ -22,8 +22,8 @@ from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Message
 from gossamer.training.spec.models import GptSpec, MlpSpec
 from gossamer.training.spec.run_spec import parse_run_spec
 from tests.cli import fake_node
-from tests.cli.commands.reference_answers import transformers_answer
-from tests.cli.commands.waiting import wait_finished
+from tests.cli.commands.model.reference_answers import transformers_answer
+from tests.cli.commands.model.waiting import wait_finished
 from tests.node.daemon.in_process import daemon_main
 from tests.training.tiny_models import CHATML, edit_json, save_model
 

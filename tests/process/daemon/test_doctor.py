@@ -17,7 +17,7 @@ from gossamer.cli.common import CommandContext
 from gossamer.cli.exit_codes import ExitCode
 from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.home.folder import Home
-from tests.process.lifecycle import home_with_key, running, status_when
+from tests.process.daemon.lifecycle import home_with_key, running, status_when
 from tests.process.swarm import SPEC, gossamer
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]

@@ -10,7 +10,6 @@ from gossamer.cli.testnet.node_process import free_ports
 from gossamer.node.daemon.monitoring.http_server import CLIENTS_MAX
 from gossamer.node.status import NodeStatus
 from tests.node.daemon.dashboard.chromium import installed
-from tests.process import page
 from tests.process.swarm import (
     SPEC,
     gossamer,
@@ -20,7 +19,8 @@ from tests.process.swarm import (
     node_processes,
     until,
 )
-from tests.process.watching import hold_open, top_of
+from tests.process.swarms import page
+from tests.process.swarms.watching import hold_open, top_of
 from tests.scraping import scrape
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]

@@ -9,7 +9,7 @@ from gossamer.node.runtime import NodeOptions
 from gossamer.node.status import EMPTY_STATUS
 from gossamer.training.data.batches.labelled import LabelledData
 from gossamer.training.inner.trainer import Trainer
-from tests.netsim.swarms.shared_data_runs import BATCH, SPEC, STEPS, Swarm, data_of
+from tests.netsim.swarms.progress.shared_data_runs import BATCH, SPEC, STEPS, Swarm, data_of
 
 
 def reading_of(node):

@@ -28,8 +28,8 @@ from gossamer.training.spec.recipe_rules import LATEST
 from gossamer.training.spec.recommended import FULL_TUNING_RATE
 from gossamer.training.spec.run_spec import load_run_spec, run_id
 from gossamer.training.tokens.run_rules import with_run_rules
-from tests.cli.commands.new_models import CONFIG, INPUTS, planned
-from tests.cli.commands.new_models import starts as starts
+from tests.cli.commands.planning.new_models import CONFIG, INPUTS, planned
+from tests.cli.commands.planning.new_models import starts as starts
 from tests.training.tiny_models import CHATML, POSITIONS, edit_json, save_model
 
 NEW = (*INPUTS, "--from-scratch", "--steps", "4", "--context", "16")

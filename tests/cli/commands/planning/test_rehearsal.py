@@ -16,7 +16,7 @@ from gossamer.node.planning import new_run, shared_machine
 from gossamer.node.shared_data.origins import origin_of
 from gossamer.training.devices.capabilities import DeviceCapabilities
 from tests.cli.commands.canned import ENTRY
-from tests.cli.commands.new_models import INPUTS, starts  # noqa: F401
+from tests.cli.commands.planning.new_models import INPUTS, starts  # noqa: F401
 from tests.cli.testnet.launches import launch_plan
 
 SWARM = Path("swarm")

@@ -17,8 +17,8 @@ from gossamer.training.spec.defaults import is_for_strangers
 from gossamer.training.spec.pretraining import is_pretraining
 from gossamer.training.spec.run_spec import run_id
 from gossamer.training.spec.sections import AdamWSpec, MuonSpec
-from tests.cli.commands.new_models import CONFIG, INPUTS, planned, write_notes
-from tests.cli.commands.new_models import starts as starts
+from tests.cli.commands.planning.new_models import CONFIG, INPUTS, planned, write_notes
+from tests.cli.commands.planning.new_models import starts as starts
 from tests.node.downloads.hub_mock import NAME, open_hub
 from tests.training.tiny_models import edit_json
 

@@ -16,7 +16,7 @@ from gossamer.node.home.creation import prepare_home
 from gossamer.node.weights import drivers
 from gossamer.training.outer.averaging import weights_hash
 from gossamer.training.spec.run_spec import parse_run_spec
-from tests.cli.commands.waiting import wait_finished
+from tests.cli.commands.model.waiting import wait_finished
 from tests.node.daemon.in_process import daemon_main
 
 pytestmark = [pytest.mark.system, pytest.mark.usefixtures("preloaded")]
@@ -60,7 +60,7 @@ async def test_best_merge_is_offered_and_used(gossamer, home, tmp_path, monkeypa
         return best["weights_hash"]
 
     monkeypatch.setattr(
-        "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.memorizing_trainer"
+        "gossamer.node.daemon.trainer_process.MODULE", "tests.cli.commands.model.memorizing_trainer"
     )
     monkeypatch.setattr(TimeBudget, "allows_measurement", lambda _: True)
     wait_for_an_early_merge(monkeypatch)

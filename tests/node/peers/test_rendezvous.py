@@ -13,7 +13,7 @@ from gossamer.p2p.transport import PeerInfo
 from gossamer.training.spec.run_spec import canonical_bytes, run_id
 from tests.netsim.small_world import open_small_world
 from tests.netsim.world.text_runs import SPEC, finished, global_weights_by_node, live, until
-from tests.node.simulated_rendezvous import rendezvous_on
+from tests.node.peers.simulated_rendezvous import rendezvous_on
 
 
 async def test_members_meet_through_a_rendezvous_and_merge_without_it(

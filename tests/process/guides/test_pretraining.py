@@ -184,7 +184,7 @@ def test_llama_cpp_reproduces_the_greedy_tokens(greedy):
 
 @pytest.mark.skipif(shutil.which("lm_eval") is None, reason="lm-eval is not installed")
 def test_lm_eval_scores_the_task_in_the_guide():
-    guide = (Path(__file__).parents[2] / "docs" / "PRETRAINING.md").read_text()
+    guide = (Path(__file__).parents[3] / "docs" / "PRETRAINING.md").read_text()
     Path("tasks").mkdir()
     Path("tasks/quiz.yaml").write_text(re.search(r"```yaml\n(.*?)```", guide, re.DOTALL)[1])
     choices = [f"says {sound}." for sound in SOUNDS.values()]

@@ -13,7 +13,7 @@ import trio
 
 from gossamer.cli.main import main
 from gossamer.training.spec.recipe_rules import LATEST
-from tests.cli.commands.reference_answers import transformers_answer
+from tests.cli.commands.model.reference_answers import transformers_answer
 from tests.node.daemon.dashboard.chromium import browser, installed, window
 from tests.process.readme_steps import logged, output, write_chats
 from tests.process.single_node import SingleNode, running

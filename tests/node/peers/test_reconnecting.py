@@ -17,7 +17,7 @@ from gossamer.node.peers.contact import Contact
 from gossamer.node.peers.rendezvous import Rendezvous
 from gossamer.node.runtime import ContactOptions
 from tests.gossip.world import MemoryDisk, heartbeat
-from tests.node.dht_world import bootstrap_address, spec_named
+from tests.node.peers.dht_world import bootstrap_address, spec_named
 
 SIGNERS = {signer.peer: signer for signer in (ed25519_signer(94, number) for number in range(4))}
 ADA, BO, HUB, OTHER = SIGNERS

@@ -10,9 +10,9 @@ import trio
 from gossamer.cli.testnet.node_process import NodeProcess, free_ports
 from gossamer.node.model.export_request import Export
 from gossamer.node.status import NodeStatus
-from tests.process.cables import Cables, open_cables
 from tests.process.observations import states_agree
 from tests.process.swarm import until
+from tests.process.swarms.cables import Cables, open_cables
 
 pytestmark = pytest.mark.usefixtures("preloaded")
 
