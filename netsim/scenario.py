@@ -336,6 +336,8 @@ class LivenessSpec(_Section, frozen=True, kw_only=True):
     """If set, the machines outside the core stay on. This long into the phase, their disks fill up or they hang."""
     settled_s: Seconds = 0.0
     """If set, the seed ends once all healthy members have been finished with one model for this long."""
+    healing_s_max: Seconds = 0.0
+    """If set, a late merge or a disagreement about the head fails the seed only if it lasts longer than this."""
 
 
 class Job(_Section, frozen=True, kw_only=True):

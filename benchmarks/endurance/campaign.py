@@ -16,7 +16,9 @@ steps have reached the models. For each failed seed, the command to replay it is
 from __future__ import annotations
 
 import argparse
+import math
 import os
+import statistics
 import sys
 import tempfile
 from collections import Counter
@@ -65,6 +67,7 @@ SEEDS = "71000:71100"
 OUTCOMES_FILE = Path("benchmarks/results/campaign.jsonl")
 LOSSES = ("steps_unsaved", "steps_dropped", "steps_rejected", "steps_late", "steps_interrupted")
 COUNTS = ("forks", "combinations", "liveness_commits", "votes_earned", "steps_marked", *LOSSES)
+HEALING = ("merge_wait_s", "heads_apart_s", "core_apart_s")
 KEPT_MIN = {"friends": 0.9, "strangers": 0.9}
 """The share of all marked steps that the models must hold. Strangers drop a branch that does harm."""
 
@@ -111,6 +114,8 @@ class SeedOutcome(StoredRow, frozen=True, kw_only=True):
     """Those of the ``COUNTS`` that are not 0."""
     among: str = ""
     """A key of ``KEPT_MIN``, if the seed has a job."""
+    healing: dict[str, float] = {}  # noqa: RUF012 - msgspec copies it
+    """Those of the ``HEALING`` times that the seed has measured."""
 
 
 class OutcomeRecorder:
@@ -139,6 +144,9 @@ class OutcomeRecorder:
                     among=("strangers" if job["public"] else "friends") if job else "",
                     counts={
                         name: int(count) for name in COUNTS if (count := result.summary.get(name, 0)) > 0
+                    },
+                    healing={
+                        name: round(result.summary[name], 1) for name in HEALING if name in result.summary
                     },
                 )
             )
@@ -223,6 +231,17 @@ def coverage(outcomes: Sequence[SeedOutcome]) -> Iterator[str]:
         yield f"{total:>9,} {METRICS[name]}, in {seeds[name]} seeds"
 
 
+def healing_times(outcomes: Sequence[SeedOutcome]) -> Iterator[str]:
+    """Yield the distribution over the seeds of each of the ``HEALING`` times."""
+    for name in HEALING:
+        if times_s := sorted(outcome.healing[name] for outcome in outcomes if name in outcome.healing):
+            rare_s = times_s[math.ceil(0.9 * len(times_s)) - 1]
+            yield (
+                f"{METRICS[name]}: median {statistics.median(times_s):.0f} s, 90th percentile {rare_s:.0f} s,"
+                f" longest {times_s[-1]:.0f} s, in {len(times_s)} seeds"
+            )
+
+
 def kept_shares(outcomes: Sequence[SeedOutcome]) -> dict[str, float]:
     """Return the share of the marked steps that is in the final models, whatever the cause of a loss."""
     shares = {}
@@ -264,7 +283,7 @@ def main() -> int:
     outcomes = [outcome for key in keys.values() if (outcome := stored.get(key)) is not None]
     failed = [outcome for outcome in outcomes if outcome.verdict == "failed"]
     print(f"{len(outcomes) - len(failed)} of {len(keys)} seeds passed, with up to {scenario.nodes} nodes")
-    print(*coverage(outcomes), sep="\n")
+    print(*coverage(outcomes), *healing_times(outcomes), sep="\n")
     shares = kept_shares(outcomes)
     for among, share in shares.items():
         print(

@@ -25,7 +25,9 @@ from gossamer.netsim.world.marks import MarkRegistry
 __all__ = ["Checker", "MachineView", "ReportFailure", "WorldView", "build", "task_census"]
 
 
-def build(world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None) -> list[Checker]:
+def build(
+    world: WorldView, report: ReportFailure, marks: MarkRegistry | None = None, healing_s_max: float = 0.0
+) -> list[Checker]:
     contributions = ContributionLog()
     graph = RecordGraph(world.spec)
     return [
@@ -45,9 +47,9 @@ def build(world: WorldView, report: ReportFailure, marks: MarkRegistry | None = 
         HonestNotBanned(world, report),
         CheckpointDurability(world, report),
         MembershipConvergence(world, report),
-        MergeProgress(world, report),
+        MergeProgress(world, report, healing_s_max),
         LostWork(world, report),
-        FinalAgreement(world, report),
-        SharedHead(world, report),
+        FinalAgreement(world, report, healing_s_max),
+        SharedHead(world, report, healing_s_max),
         *([Marks(world, report, marks)] if marks else []),
     ]

@@ -17,6 +17,7 @@ from gossamer.netsim.checkers.base import (
     is_fault_free,
     short_hash,
 )
+from gossamer.netsim.checkers.healing import HealingChecker
 from gossamer.node.weights.mode import WeightsNode
 from gossamer.node.weights.pacing.adaptive import SLACK_POINTS, AdaptivePace
 from gossamer.node.weights.pacing.shares import CAUTION
@@ -113,7 +114,7 @@ class MembershipConvergence(BaseChecker):
         return (settled + settled)[first : first + OBSERVERS_MAX]
 
 
-class MergeProgress(BaseChecker):
+class MergeProgress(HealingChecker):
     """Merges commit on schedule while there are no faults and a quorum is running.
 
     The checker derives due merges from the steps taken and the best head, not from the nodes' own state,
@@ -123,10 +124,11 @@ class MergeProgress(BaseChecker):
     """
 
     name = "progress"
+    metric = "merge_wait_s"
     every_s = 5.0
 
-    def __init__(self, world: WorldView, report: ReportFailure) -> None:
-        super().__init__(world, report)
+    def __init__(self, world: WorldView, report: ReportFailure, healing_s_max: float) -> None:
+        super().__init__(world, report, healing_s_max)
         self._points = Schedule.of(world.spec).merge_points
         self._timeout_s = world.spec.merge.wait_s_max + COMMIT_S
         self._rank = -1
@@ -163,12 +165,15 @@ class MergeProgress(BaseChecker):
             self._rank, self._waiting_since_s = max(rank, self._rank), None
         elif self._waiting_since_s is None:
             self._waiting_since_s = now_s
-        elif now_s - self._waiting_since_s > (
-            timeout_s := self._timeout_s + TRANSFERS_PER_MERGE * self.transfer_s()
-        ):
+        else:
+            self._check_wait(nodes, now_s - self._waiting_since_s)
+
+    def _check_wait(self, nodes: list[WeightsNode], waited_s: float) -> None:
+        timeout_s = self._timeout_s + TRANSFERS_PER_MERGE * self.transfer_s()
+        if not self.may_still_heal(waited_s) and waited_s > timeout_s:
             height = with_best_head(nodes).mode.merger.head_height
             problems = "; ".join(sorted({node.mode.merger.problem for node in nodes} - {""}))
-            self.fail(f"no merge for {timeout_s:g} s after merge {height}: {problems or 'no reason given'}")
+            self.fail(f"no merge for {waited_s:.0f} s after merge {height}: {problems or 'no reason given'}")
 
     def _is_due(self, nodes: list[WeightsNode]) -> bool:
         """Return whether the first merge point after the best head is due."""
@@ -214,7 +219,7 @@ class MergeProgress(BaseChecker):
         return max(step, min(point * self.world.spec.train.steps, step + slack))
 
 
-class FinalAgreement(BaseChecker):
+class FinalAgreement(HealingChecker):
     """L1: in the liveness phase, the core converges to one head and one set of global weights, and stays converged.
 
     Members adopt a merge at different times, so brief disagreement is normal. It must end within 3 merges,
@@ -223,9 +228,10 @@ class FinalAgreement(BaseChecker):
     """
 
     name = "agreement-at-the-end"
+    metric = "core_apart_s"
 
-    def __init__(self, world: WorldView, report: ReportFailure) -> None:
-        super().__init__(world, report)
+    def __init__(self, world: WorldView, report: ReportFailure, healing_s_max: float) -> None:
+        super().__init__(world, report, healing_s_max)
         self._agreed_s = -math.inf
         self._began_s = math.inf
         self._height: int | None = None
@@ -272,9 +278,10 @@ class FinalAgreement(BaseChecker):
         )
         heads = {node.mode.merger.head for _, node in core}
         weights = {head_and_weights(node) for _, node in core if not _adopts_between_long_steps(node)}
+        may_heal = self.may_still_heal(now_s - max(self._agreed_s, self._began_s))
         if complete and len(heads) == 1 and len(weights) <= 1:
             self._agreed_s, self._height = now_s, height
-        elif height > self._height + MERGES_TO_AGREE and not self._is_reuniting(now_s):
+        elif height > self._height + MERGES_TO_AGREE and not (may_heal or self._is_reuniting(now_s)):
             self.fail(f"the core does not agree after {MERGES_TO_AGREE} merges: {self._views(core)}")
 
     def _is_reuniting(self, now_s: float) -> bool:

@@ -25,7 +25,12 @@ def seed_result(seed: int, *failures: Failure) -> SeedResult:
         virtual_s=3600.0,
         wall_s=30.0,
         deliveries=1,
-        summary={"forks": 3.0 * (seed % 2), "liveness_commits": 2.0, "steps_marked": 300.0},
+        summary={
+            "forks": 3.0 * (seed % 2),
+            "liveness_commits": 2.0,
+            "steps_marked": 300.0,
+            "heads_apart_s": 10.0 * seed**2,
+        },
     )
 
 
@@ -52,6 +57,7 @@ def test_only_missing_seeds_are_run_and_all_are_summarized(
     assert "4 of 5 seeds passed" in output
     assert "2 forked, 0 combined branches, and 5 were still merging" in output
     assert "1,500 steps" in output
+    assert "median 40 s, 90th percentile 160 s, longest 160 s, in 5 seeds" in output
     assert "gossamer sim replay 3 users-swarm-test    agree: two heads" in output
     campaign.main()
     assert run == [2, 3, 4, 3], "only the failed seed is run again"

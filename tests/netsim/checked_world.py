@@ -74,6 +74,7 @@ def simulate(
     step_s: float = STEP_S,
     limits: Limits = DEFAULT_LIMITS,
     scale: Scale = UNSCALED,
+    healing_s_max: float = 0.0,
 ) -> list[Failure]:
     """Run ``script`` in a world whose machines start switched off, and return the checkers' failures."""
     failures: list[Failure] = []
@@ -81,9 +82,14 @@ def simulate(
     def report(checker: str, what: str, machine: int | None) -> None:
         failures.append(Failure(checker=checker, what=what, at_s=trio.current_time(), machine=machine))
 
+    def checkers(world: World) -> list[Checker]:
+        return build(world, report, healing_s_max=healing_s_max) if checked else []
+
     with deterministic_run(seed), fast_sleep():
         trio.run(
-            partial(_simulate, script, machines, seed, spec, report, checked, problem, step_s, limits, scale),
+            partial(
+                _simulate, script, machines, seed, spec, report, checkers, problem, step_s, limits, scale
+            ),
             clock=SimClock(),
         )
     return failures
@@ -100,7 +106,7 @@ async def _simulate(
     seed: int,
     spec: RunSpec,
     report: ReportFailure,
-    checked: bool,
+    build_checkers: Callable[[World], list[Checker]],
     problem: QuadraticProblem,
     step_s: float,
     limits: Limits,
@@ -129,7 +135,7 @@ async def _simulate(
                 if scale.enlarges:
                     machine.disk.capacity_bytes = real_disk_bytes(scale)
                 machine.costs = type(machine.costs)(step_s=step_s)
-            checkers = build(world, report) if checked else []
+            checkers = build_checkers(world)
             world.observers.extend(checkers)
             nursery.start_soon(_sample, checkers)
             await script(world)

@@ -348,6 +348,15 @@ def test_each_checker_detects_its_violation(script: Script, checker: str) -> Non
     assert checker in caught(simulate(script, spec=OFTEN))
 
 
+@pytest.mark.parametrize(
+    ("healing_s_max", "checkers"), [(COMMIT_S + 30, {"progress"}), (2 * COMMIT_S + 60, set())]
+)
+def test_a_late_merge_is_tolerated_only_within_the_healing_time(
+    healing_s_max: float, checkers: set[str]
+) -> None:
+    assert caught(simulate(merges_never_due, machines=2, spec=OFTEN, healing_s_max=healing_s_max)) == checkers
+
+
 def test_byzantine_machines_are_not_checked() -> None:
     async def script(world: World) -> None:
         world.machines[3].corrupt = lambda node: None

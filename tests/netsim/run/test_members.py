@@ -86,6 +86,27 @@ def test_a_seed_ends_once_it_has_settled_and_counts_the_steps_of_all_members():
     assert result.summary["steps_marked"] > 1.5 * 45 / 4
 
 
+@pytest.mark.parametrize(
+    ("healing_s_max", "heals", "passes"), [(20.0, True, False), (200.0, True, True), (200.0, False, False)]
+)
+def test_heads_may_differ_for_longer_only_if_they_agree_in_the_end(monkeypatch, healing_s_max, heals, passes):
+    monkeypatch.setattr(shared_head, "APART_S_MAX", 10.0)
+
+    async def script(world):
+        await world.start_all()
+        world.core = (0, 1)
+        await trio.sleep(15)
+        world.network.split(lambda peer: peer == world.machines[2].peer)
+        await trio.sleep(35)
+        if heals:
+            world.network.heal()
+            await trio.sleep(40)
+
+    spec = merging_every(5, step_s=0.5)
+    failures = simulate(script, machines=3, spec=spec, step_s=0.5, healing_s_max=healing_s_max)
+    assert ("shared-head" not in caught(failures)) == passes
+
+
 def test_a_member_outside_the_core_must_share_its_head(monkeypatch):
     monkeypatch.setattr(shared_head, "APART_S_MAX", 10.0)
 

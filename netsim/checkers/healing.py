@@ -1,0 +1,26 @@
+"""The base class of the checkers that measure how long a swarm takes to recover."""
+
+from __future__ import annotations
+
+from typing import ClassVar
+
+from gossamer.netsim.checkers.base import BaseChecker, ReportFailure, WorldView
+
+
+class HealingChecker(BaseChecker):
+    """Tolerates a breach of its usual limit if the trouble ends within ``healing_s_max``, and reports the longest."""
+
+    metric: ClassVar[str]
+
+    def __init__(self, world: WorldView, report: ReportFailure, healing_s_max: float) -> None:
+        super().__init__(world, report)
+        self._healing_s_max = healing_s_max
+        self._longest_s: float | None = None
+
+    def may_still_heal(self, trouble_s: float) -> bool:
+        """Note that the current trouble has lasted for ``trouble_s``, and return whether that is tolerated."""
+        self._longest_s = max(self._longest_s or 0.0, trouble_s)
+        return trouble_s < self._healing_s_max
+
+    def summary(self) -> dict[str, float]:
+        return {} if self._longest_s is None else {self.metric: self._longest_s}

@@ -1,0 +1,21 @@
+"""Campaign seeds that once failed still pass."""
+
+import pytest
+from msgspec.structs import replace
+
+from gossamer.netsim.plan.registry import load_scenario
+from gossamer.netsim.run.runner import run_seed
+
+CAMPAIGN = replace(load_scenario("users-swarm-test"), recipes=(5,))
+"""The recipe is part of the run's id, which decides the order of proposers. These seeds failed under recipe 5."""
+SEEDS = {
+    66022: "volunteers lag behind a voter with a full disk",
+    65046: "a slow proposer refuses the next turn",
+    64183: "proposers compete during long evaluations",
+    66023: "a keeper has a full disk",
+}
+
+
+@pytest.mark.parametrize("seed", SEEDS, ids=[text.replace(" ", "-") for text in SEEDS.values()])
+def test_seed_passes(seed):
+    assert run_seed(CAMPAIGN, seed, emit=lambda line: None).failures == []
