@@ -5,8 +5,9 @@ Members of a run may have different releases, so the rules of a released recipe 
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from dataclasses import dataclass, replace
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal, NamedTuple, TypeAlias
 
 RecipeNumber: TypeAlias = Literal[2, 3, 4, 5, 6]
 """The values of a spec's ``recipe``. A spec without that key has recipe 1."""
@@ -23,10 +24,8 @@ class RecipeRules:
     """Omitted keys get the values in ``recipe.py`` instead of the defaults of the spec's classes."""
     has_whitening: bool = True
     has_adaptive_momentum: bool = True
-    has_one_byte_adapters: bool = True
     has_pretraining: bool = True
     """A Hugging Face model may be trained from scratch."""
-    has_model_sizes: bool = True
     draws_portably: bool = True
     """The random weights of such a model are the same on all CPUs."""
     derives_special_ids: bool = True
@@ -39,8 +38,6 @@ class RecipeRules:
     """The whitened rate of B matrices grows below a width of 128."""
     keeps_head_from_muon: bool = True
     """AdamW trains the untied output head of a Hugging Face model."""
-    has_adapter_pretraining: bool = True
-    """Adapters may come with thousands of trained rows, and a run may measure what its model forgets."""
 
     # Data
     has_current_reader: bool = True
@@ -55,13 +52,10 @@ class RecipeRules:
     """Whole and sharded data share their refusals and their held-out rule, which keeps overlapping records together."""
     reads_published_corpora: bool = True
     """Data is read by the fourth version of the reading rules."""
-    extends_epochs: bool = True
-    """A swarm may read more of its shared data than one machine would."""
     ends_by_merged_work: bool = True
     """Epochs of shared data are counted in the chain's tokens, instead of the reading that heartbeats report."""
     reading_lead_among_strangers: int = 8
     """Otherwise a stranger's reading counts toward the epochs with at most this many times the median speed."""
-    has_mixtures: bool = True
     has_shares: bool = True
     """The run waits for each member's share of the data."""
     awaits_absent_shares: bool = True
@@ -114,10 +108,9 @@ class RecipeRules:
 
 
 _SIXTH = RecipeRules()
-_FIFTH = replace(_SIXTH, has_adapter_pretraining=False)
+_FIFTH = replace(_SIXTH)  # They differ only in their keys.
 _FOURTH = replace(
     _FIFTH,
-    has_model_sizes=False,
     draws_portably=False,
     derives_special_ids=False,
     scales_rate_for_narrow_models=False,
@@ -134,11 +127,9 @@ _THIRD = replace(
     has_deadlines=False,
     counts_steps_equally=False,
     scales_rate_from_small_steps=False,
-    extends_epochs=False,
     reading_lead_among_strangers=4,
     economizes_downloads=False,
     has_unified_reader=False,
-    has_mixtures=False,
     ranks_by_work=False,
     favors_final_merge=True,
     agrees_on_scale=False,
@@ -160,7 +151,6 @@ _SECOND = replace(
 _FIRST = replace(
     _SECOND,
     fills_defaults=False,
-    has_one_byte_adapters=False,
     has_current_reader=False,
     checks_special_tokens=False,
     has_shares=False,
@@ -185,3 +175,21 @@ def rules_of(recipe: object) -> RecipeRules:
 
 def is_from_later_release(recipe: object) -> bool:
     return isinstance(recipe, int) and recipe > LATEST
+
+
+class Feature(NamedTuple):
+    """A row of ``RunSpec``'s table of the keys and values that each recipe has added."""
+
+    name: str
+    first_recipe: int
+    is_used: bool
+
+
+def check_features(features: Iterable[Feature], recipe: int) -> None:
+    """Raise ValueError if ``recipe`` lacks a feature in use. It names the newest, whose recipe has the others too."""
+    lacking = [feature for feature in features if feature.is_used and feature.first_recipe > recipe]
+    if lacking:
+        newest = max(lacking, key=lambda feature: feature.first_recipe)
+        raise ValueError(
+            f"{newest.name} needs recipe = {newest.first_recipe} or later: set that at the top of the file"
+        )

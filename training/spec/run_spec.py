@@ -31,8 +31,10 @@ from gossamer.training.spec.models import (
 )
 from gossamer.training.spec.recipe_rules import (
     LATEST,
+    Feature,
     RecipeNumber,
     RecipeRules,
+    check_features,
     is_from_later_release,
     rules_of,
 )
@@ -146,6 +148,7 @@ class RunSpec(Section, frozen=True):
     def __post_init__(self) -> None:
         if isinstance(self.model, MlpSpec) != isinstance(self.data, NpzDataSpec):
             raise ValueError("model.kind = mlp and data.source = npz require each other: set both or neither")
+        check_features(self._features(), self.recipe_number)
         if self.is_custom:
             self._check_custom()
         elif isinstance(self.one_byte, OneByteSpec):
@@ -155,10 +158,8 @@ class RunSpec(Section, frozen=True):
                 'this run starts from existing weights: set init = "shared" at the top of the file'
             )
         self._check_optimizer()
-        if self.is_from_scratch and (self.one_byte or not self.rules.has_pretraining):
-            raise ValueError("model.from_scratch needs recipe = 4 or later, and no [one_byte] section")
-        if isinstance(self.model, HuggingFaceSpec) and self.model.size and not self.rules.has_model_sizes:
-            raise ValueError("model.size needs recipe = 5 or later: set that at the top of the file")
+        if self.is_from_scratch and self.one_byte:
+            raise ValueError("one-byte mode does not support model.from_scratch: remove one of them")
         if self.exchange.fragments > self.model.layers:
             raise ValueError(
                 f"exchange.fragments ({self.exchange.fragments}) must not exceed the layers of the model "
@@ -169,35 +170,11 @@ class RunSpec(Section, frozen=True):
                 "outer.streaming merges one fragment at a time and needs at least two fragments: "
                 f"set exchange.fragments from 2 to {self.model.layers}"
             )
-        self._check_fifth_recipe()
-        self._check_sixth_recipe()
-        if self.adapts_momentum and not self.rules.has_adaptive_momentum:
-            raise ValueError(
-                "outer.variance_correction = momentum needs recipe = 3 or later: set that at the top of the file"
-            )
         if isinstance(self.outer, PairsSpec):
             self._check_pairs()
         if self.merge.newcomers == "earned" and self.merge.robust is not True:
             raise ValueError("merge.newcomers = earned needs merge.robust: set it to true")
-        if self.shared_data and self.shared_data.is_large and not self.rules.has_large_data:
-            raise ValueError(
-                "shared data that is streamed or exceeds 16 GiB needs recipe = 3 or later at the top of the file"
-            )
-        if self.shared_data and self.shared_data.swarm_epochs_max and not self.rules.extends_epochs:
-            raise ValueError("data.shared.swarm_epochs_max needs recipe = 4 or later: remove it")
-        if self.mixed_sources:
-            if not (self.shared_data and self.rules.has_mixtures and isinstance(self.model, HuggingFaceSpec)):
-                raise ValueError("data.mixed needs data.shared, a Hugging Face model and recipe = 4 or later")
-            check_mixture(self.shared_data, self.mixed_sources)
-        has_shares = self.rules.has_shares and self.schedule.preset == "adaptive" and self.train.sampling
-        if self.train.slowdown_max and not has_shares:
-            raise ValueError(
-                "train.slowdown_max needs recipe = 2 or later, the adaptive schedule and train.sampling: remove it"
-            )
-        if self.shared_data and not (has_shares or self.one_byte):
-            raise ValueError(
-                "data.shared needs recipe = 2 or later, the adaptive schedule and train.sampling, which divide the data"
-            )
+        self._check_data()
         if self.train.patience is not UNSET and self.schedule.phases and not self.schedule.phases[-1].merges:
             raise ValueError(
                 "train.patience ends the run with its final merge: set merges in the last phase, or remove it"
@@ -346,24 +323,40 @@ class RunSpec(Section, frozen=True):
             isinstance(self.optimizer, AdamWSpec | WhitenedSpec) and self.optimizer.scale_with_weights is True
         )
 
-    def _check_fifth_recipe(self) -> None:
-        uses = {
-            "outer.shards": self.model_shards > 1,
-            "outer.wire = sign": self.sends_signs,
-            "optimizer.decay_share": decay_share_of(self.optimizer),
-        }
-        for key, is_used in uses.items():
-            if is_used and not self.rules.has_model_shards:
-                raise ValueError(f"{key} needs recipe = 5 or later: set that at the top of the file")
+    def _features(self) -> list[Feature]:
+        """Return everything that recipes after the first have added to specs."""
+        shared, lora, one_byte = self.shared_data, self.lora, self.one_byte
+        return [
+            Feature("data.shared", 2, bool(shared)),
+            Feature("train.slowdown_max", 2, bool(self.train.slowdown_max)),
+            Feature("one-byte mode with adapters", 2, bool(one_byte and lora)),
+            Feature("shared data that is streamed or exceeds 16 GiB", 3, bool(shared and shared.is_large)),
+            Feature("optimizer.kind = whitened", 3, isinstance(self.optimizer, WhitenedSpec)),
+            Feature("outer.variance_correction = momentum", 3, self.adapts_momentum),
+            Feature("model.from_scratch", 4, self.is_from_scratch),
+            Feature("data.shared.swarm_epochs_max", 4, bool(shared and shared.swarm_epochs_max)),
+            Feature("data.mixed", 4, bool(self.mixed_sources)),
+            Feature("model.size", 5, isinstance(self.model, HuggingFaceSpec) and bool(self.model.size)),
+            Feature("outer.shards", 5, self.model_shards > 1),
+            Feature("outer.wire = sign", 5, self.sends_signs),
+            Feature("optimizer.decay_share", 5, bool(decay_share_of(self.optimizer))),
+            Feature("train.sampling in one-byte mode", 5, bool(one_byte and self.train.sampling)),
+            Feature("model.lora.train_rows", 6, bool(lora and lora.train_rows)),
+            Feature("data.measure_forgetting", 6, self.measures_forgetting),
+        ]
 
-    def _check_sixth_recipe(self) -> None:
-        uses = {
-            "model.lora.train_rows": bool(self.lora and self.lora.train_rows),
-            "data.measure_forgetting": self.measures_forgetting,
-        }
-        for key, is_used in uses.items():
-            if is_used and not self.rules.has_adapter_pretraining:
-                raise ValueError(f"{key} needs recipe = 6 or later: set that at the top of the file")
+    def _check_data(self) -> None:
+        if self.mixed_sources:
+            if not (self.shared_data and isinstance(self.model, HuggingFaceSpec)):
+                raise ValueError("data.mixed needs data.shared and a Hugging Face model")
+            check_mixture(self.shared_data, self.mixed_sources)
+        has_shares = self.schedule.preset == "adaptive" and self.train.sampling
+        if self.train.slowdown_max and not has_shares:
+            raise ValueError("train.slowdown_max needs the adaptive schedule and train.sampling: remove it")
+        if self.shared_data and not (has_shares or self.one_byte):
+            raise ValueError(
+                "data.shared needs the adaptive schedule and train.sampling, which divide the data"
+            )
         is_pretrained = isinstance(self.model, HuggingFaceSpec) and not self.is_from_scratch
         if self.measures_forgetting and (self.one_byte or not is_pretrained):
             raise ValueError(
@@ -371,10 +364,8 @@ class RunSpec(Section, frozen=True):
             )
 
     def _check_optimizer(self) -> None:
-        if isinstance(self.optimizer, WhitenedSpec) and (self.lora is None or not self.rules.has_whitening):
-            raise ValueError(
-                "optimizer.kind = whitened needs [model.lora] and recipe = 3 or later: remove the [optimizer] section"
-            )
+        if isinstance(self.optimizer, WhitenedSpec) and self.lora is None:
+            raise ValueError("optimizer.kind = whitened needs [model.lora]: remove the [optimizer] section")
         if self.scales_with_weights and not isinstance(self.model, HuggingFaceSpec):
             raise ValueError("optimizer.scale_with_weights needs a Hugging Face model: remove it")
 
@@ -430,14 +421,10 @@ class RunSpec(Section, frozen=True):
             raise ValueError("one-byte mode has no gradients to accumulate: remove train.accumulate")
         if self.train.patience is not UNSET:
             raise ValueError("one-byte mode does not support early stopping: remove train.patience")
-        if self.shared_data and not (self.coordinates_probes and self.train.sampling):
-            raise ValueError(
-                "in one-byte mode, data.shared needs adapters, train.sampling and recipe = 5 or later"
-            )
-        if self.train.sampling is not UNSET and not self.coordinates_probes:
-            raise ValueError(
-                "one-byte mode divides data only with adapters and recipe = 5 or later: remove train.sampling"
-            )
+        if self.shared_data and not (self.lora and self.train.sampling):
+            raise ValueError("in one-byte mode, data.shared needs adapters and train.sampling")
+        if self.train.sampling is not UNSET and self.lora is None:
+            raise ValueError("one-byte mode divides data only with adapters: remove train.sampling")
         if self.lora is not None:
             self._check_one_byte_adapters(spec, self.lora)
         elif isinstance(self.model, HuggingFaceSpec) and bool(self.model.files) != bool(spec.base):
@@ -451,8 +438,6 @@ class RunSpec(Section, frozen=True):
             )
 
     def _check_one_byte_adapters(self, spec: OneByteSpec, lora: LoraSpec) -> None:
-        if not self.rules.has_one_byte_adapters:
-            raise ValueError("one-byte mode with adapters needs recipe = 3 or later at the top of the file")
         for key in ("trained", "halvings", "clip", "table", "pool"):
             if getattr(spec, key) != getattr(OneByteSpec(), key):
                 raise ValueError(f"one-byte mode with adapters does not use one_byte.{key}: remove it")
