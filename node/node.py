@@ -40,6 +40,7 @@ from gossamer.node.progress.step_speed import SpeedSmoother
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.node.state.persistent_state import NodeState
+from gossamer.node.status import Phase
 from gossamer.node.trainer.handle import TrainerHandle
 from gossamer.p2p.transport import PeerId, Transport
 from gossamer.training.one_byte.learner import ProbeLearner
@@ -131,7 +132,7 @@ class Node(Generic[M]):
             on_bytes=contact.members.received_from,
         )
 
-        self.phase = "starting"
+        self.phase = Phase.STARTING
         """Set by the mode while the node runs."""
         self.losses = LossMonitor(spec)
         self.tokens_per_s = 0.0
@@ -179,7 +180,7 @@ class Node(Generic[M]):
 
     async def wait_for_release(self) -> None:
         while self.is_held and not (self.is_stopping or self.pause.is_wanted):
-            self.phase = "waiting"
+            self.phase = Phase.WAITING
             await self.changed.wait()
 
     async def run(self) -> None:
@@ -201,7 +202,7 @@ class Node(Generic[M]):
             nursery.start_soon(self.fetcher.partial_downloads.run_expiry)
             self.mode.start(nursery)
             await self._stopping.wait()
-            self.phase = "stopping"
+            self.phase = Phase.STOPPING
             await self.mode.withdraw()
             self._withdrawn = True
             await self._say_goodbye()
@@ -279,7 +280,7 @@ class Node(Generic[M]):
     def stall_problem(self) -> str:
         stalled_s = trio.current_time() - self.stepped_s
         timeout_s = max(STALL_S, STALL_STEPS / self.steps_per_s if self.steps_per_s else math.inf)
-        if self.phase != "training" or stalled_s < timeout_s:
+        if self.phase != Phase.TRAINING or stalled_s < timeout_s:
             return ""
         return (
             f"no step has finished for {stalled_s / 60:.0f} minutes, though steps took {1 / self.steps_per_s:.3g} s"

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from enum import StrEnum
 from typing import Literal
 
 import msgspec
@@ -10,21 +11,24 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import format_bytes, pluralize, rough_duration
 from gossamer.node.version import VERSION
 
-PHASES = (
-    "starting",
-    "joining",
-    "training",
-    "waiting",
-    "merging",
-    "finished",
-    "stopping",
-    "rendezvous",
-    "idle",
-    "paused",
-)
-"""Values of ``NodeStatus.phase``. ``joining`` occurs only in one-byte mode, ``merging`` only in
-gossip mode, and ``idle`` only in a run of users' programs, while none is training on this node.
-"""
+
+class Phase(StrEnum):
+    """What a node is doing."""
+
+    STARTING = "starting"
+    JOINING = "joining"
+    """Only in one-byte mode."""
+    TRAINING = "training"
+    WAITING = "waiting"
+    MERGING = "merging"
+    """Never in one-byte mode."""
+    FINISHED = "finished"
+    STOPPING = "stopping"
+    RENDEZVOUS = "rendezvous"
+    IDLE = "idle"
+    """Only in a run of users' programs, while none is training on this node."""
+    PAUSED = "paused"
+
 
 MEMBER_STATES = ("alive", "suspect", "gone", "left", "banned")
 """Values of ``PeerStatus.state``."""
@@ -490,7 +494,7 @@ class NodeStatus(msgspec.Struct, frozen=True, kw_only=True):
     private: bool = False
     """True if peers need the swarm key to connect."""
     phase: str
-    """One of PHASES. For a rendezvous, all fields about the model are zero or empty."""
+    """A value of ``Phase``, or one that a later release adds. A rendezvous has no values about the model."""
     doing: str = ""
     """The current startup activity; empty once the node is up."""
     measuring: bool = False

@@ -8,6 +8,7 @@ from gossamer.netsim.plan import draw
 from gossamer.netsim.run.faults import RecordEvent
 from gossamer.netsim.scenario import Scenario
 from gossamer.netsim.world.world import World
+from gossamer.node.status import Phase
 from gossamer.node.weights.mode import WeightsNode
 
 POLL_S = 1.0
@@ -65,7 +66,7 @@ class LivenessPhase:
         return len(heads) == len(self._healthy) and len(set(heads)) == 1
 
     def _have_finished(self) -> bool:
-        return self._share_a_head() and all(node.phase == "finished" for node in self._nodes())
+        return self._share_a_head() and all(node.phase == Phase.FINISHED for node in self._nodes())
 
     async def _wait_for_reunion(self) -> None:
         """Wait until all members share a head, and none has unmerged steps from before the phase."""

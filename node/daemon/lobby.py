@@ -27,7 +27,7 @@ from gossamer.gossip.presence.start_gate import GateState, StartGate
 from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.daemon.control.socket import Start
 from gossamer.node.peers.contact import Contact
-from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, WaitStatus
+from gossamer.node.status import WAIT_ADVICE, JoiningPeer, NodeStatus, PeerStatus, Phase, WaitStatus
 from gossamer.p2p.transport import PeerId, PeerInfo, Transport
 
 STATE_FILE = StoredFile("start.json", GateState, JSON)
@@ -41,7 +41,7 @@ log = structlog.get_logger()
 
 
 class HeldNode(Protocol):
-    phase: str
+    phase: Phase
     contact: Contact
 
     @property
@@ -170,7 +170,7 @@ class Lobby:
 
     def _is_prepared(self) -> bool:
         """Return whether the node has loaded its checkpoint and measured the initial loss, so that it can train."""
-        unprepared = ("starting", "idle") if self._options.trains else ("starting",)
+        unprepared = (Phase.STARTING, Phase.IDLE) if self._options.trains else (Phase.STARTING,)
         return self._node is not None and self._node.phase not in unprepared
 
     def _on_presence(self, peer: PeerId, presence: Presence) -> None:
@@ -190,7 +190,9 @@ class Lobby:
         # Members that are not connected, or run an older release, report no stage.
         members = self._node.contact.members.members(trio.current_time())
         alive = [each.peer for each in members if each.state == "alive" and not is_paused(each.heartbeat)]
-        own = [self._transport.local.peer] if self._options.trains and self._node.phase != "paused" else []
+        own = (
+            [self._transport.local.peer] if self._options.trains and self._node.phase != Phase.PAUSED else []
+        )
         return [*own, *(peer for peer in alive if stages.get(peer, READY) == READY)]
 
     def _label(self, peer: PeerId) -> str:
@@ -234,7 +236,7 @@ class Lobby:
         logged, logged_s = None, trio.current_time()
         while not self.gate.state.started:
             waiting = self.waiting()
-            if waiting is not None and self._node is not None and self._node.phase != "starting":
+            if waiting is not None and self._node is not None and self._node.phase != Phase.STARTING:
                 facts = self._log_fields(waiting)
                 if not self._node.step and (facts != logged or trio.current_time() - logged_s >= REMIND_S):
                     log.info("waiting for members", **facts, next=self._options.adapt_commands(WAIT_ADVICE))

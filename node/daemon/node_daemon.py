@@ -54,7 +54,7 @@ from gossamer.node.runs.past_runs import past_run
 from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import begin_incarnation
-from gossamer.node.status import NodeStatus, phase_text
+from gossamer.node.status import NodeStatus, Phase, phase_text
 from gossamer.node.weights.drivers import ProgramDriver
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.supervisor import supervise
@@ -324,7 +324,7 @@ async def _log_progress(node: Node[Mode], commands: NodeHandlers) -> None:
     total = node.spec.train.steps
     while True:
         await trio.sleep(PROGRESS_EVERY_S)
-        if node.phase != "training":
+        if node.phase != Phase.TRAINING:
             continue
         facts: dict[str, float] = {"step": min(node.step, total)}
         if not node.spec.is_custom:

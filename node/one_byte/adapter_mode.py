@@ -33,7 +33,7 @@ from gossamer.node.one_byte.progress import SPLIT_S_MAX, RunProgress
 from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.progress.finish_requests import already_finished
 from gossamer.node.progress.loss_monitor import merged_problem
-from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus
+from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus, Phase
 from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.supervision import Attach, Launcher, keep_trainer_running
 from gossamer.p2p.transport import PeerId
@@ -156,7 +156,7 @@ class AdapterMode(OneByteMode):
         node = self._node
         while not await self._has_work():
             phase = self._resting_phase()
-            node.pause.follow_run(is_finished=phase == "finished")
+            node.pause.follow_run(is_finished=phase == Phase.FINISHED)
             if phase != node.phase and not node.is_stopping:
                 node.phase = phase
                 node.publish_heartbeat()
@@ -167,10 +167,10 @@ class AdapterMode(OneByteMode):
             with trio.move_on_after(POLL_S):
                 await node.changed.wait()
 
-    def _resting_phase(self) -> str:
+    def _resting_phase(self) -> Phase:
         if self._progress.is_done:
-            return "finished"
-        return "paused" if self._node.pause.status() else "waiting"
+            return Phase.FINISHED
+        return Phase.PAUSED if self._node.pause.status() else Phase.WAITING
 
     def _may_step(self) -> bool:
         node = self._node

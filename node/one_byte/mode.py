@@ -42,6 +42,7 @@ from gossamer.node.status import (
     MergeReport,
     NodeStatus,
     PeerStatus,
+    Phase,
     ProbeStatus,
 )
 from gossamer.p2p.transport import PeerId
@@ -251,7 +252,7 @@ class OneByteMode:
             await self._node.changed.wait()
 
     def _finished(self) -> bool:
-        if self._node.phase != "finished" or self.keeper.state_hash is None:
+        if self._node.phase != Phase.FINISHED or self.keeper.state_hash is None:
             return False
         now_s = trio.current_time()
         if now_s - self._last_change_s > max(FINISH_S, 3 * self._one_byte.batch_s_max):
@@ -271,8 +272,8 @@ class OneByteMode:
         return [
             self._divergence_problem(),
             self._overflow_problem(),
-            *self._contact.problems(needs_members=self._node.phase != "finished"),
-            self._node.losses.problem(finished=self._node.phase == "finished"),
+            *self._contact.problems(needs_members=self._node.phase != Phase.FINISHED),
+            self._node.losses.problem(finished=self._node.phase == Phase.FINISHED),
             self._node.stall_problem(),
             self._capacity_problem(),
             self.keeper.problem,
@@ -283,7 +284,7 @@ class OneByteMode:
     def _capacity_problem(self) -> str:
         if (
             self._node.is_held
-            or self._node.phase != "waiting"
+            or self._node.phase != Phase.WAITING
             or trio.current_time() - self._node.stepped_s < WAIT_WARNING_S
         ):
             return ""
@@ -364,7 +365,7 @@ class OneByteMode:
         joining = not self.logs.probes
         until_s = trio.current_time() + (JOIN_S if joining else RETURN_S)
         if joining and len(self._contact.book):
-            self._node.phase = "joining"
+            self._node.phase = Phase.JOINING
             with trio.move_on_at(until_s):
                 await self._find_snapshot()
         nursery.start_soon(self.broadcast.run)
@@ -401,7 +402,7 @@ class OneByteMode:
         """Wait for a snapshot if members have pruned batches missing here, to avoid training on old weights."""
         with trio.move_on_after(RETURN_S):
             while self._one_byte.snapshot_records and self.broadcast.sync.behind:
-                self._node.phase = "joining"
+                self._node.phase = Phase.JOINING
                 await trio.sleep(JOIN_POLL_S)
         await self.keeper.apply_changes()
 
@@ -440,7 +441,7 @@ class OneByteMode:
     async def _rest(self) -> None:
         """Return when there is work again."""
         if not self._node.is_stopping:
-            self._node.phase = "finished"
+            self._node.phase = Phase.FINISHED
         self._node.changed.notify()
         await self._node.changed.wait()
         while not await self._has_work():
@@ -459,11 +460,11 @@ class OneByteMode:
             if author.capacity < probes:
                 if self._node.is_stopping:
                     break
-                self._node.phase = "waiting"
+                self._node.phase = Phase.WAITING
                 await self._node.changed.wait()
                 continue
             if not self._node.is_stopping:
-                self._node.phase = "training"
+                self._node.phase = Phase.TRAINING
             if not author.unsealed:
                 self._began_batch_s = trio.current_time()
             await self._take_step()
@@ -525,7 +526,7 @@ class OneByteMode:
         return node.write_budget.checkpoint_interval_s(node.checkpoints.size)
 
     def _state_known(self) -> None:
-        if self._node.phase == "finished":
+        if self._node.phase == Phase.FINISHED:
             self._node.publish_heartbeat()
         self._node.changed.notify()
 

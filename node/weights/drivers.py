@@ -16,7 +16,7 @@ from gossamer.gossip.membership.states import is_paused
 from gossamer.node.node import STOP_TIMEOUT_S
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.loss_monitor import NON_FINITE_STEPS, merged_problem
-from gossamer.node.status import MergeReport, NodeStatus
+from gossamer.node.status import MergeReport, NodeStatus, Phase
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.mode import WeightsMode
@@ -77,7 +77,7 @@ class BuiltinDriver:
                 case _ if self._node.is_held:
                     await self._node.wait_for_release()
                 case Train() | AwaitFinalMerge() if self._mode.branches.is_evaluating:
-                    self._node.phase = "merging"
+                    self._node.phase = Phase.MERGING
                     await self._trainer.pause()
                     await trio.sleep(CATCH_UP_POLL_S)
                 case Train() if not is_over and self._awaits_weights():
@@ -85,19 +85,19 @@ class BuiltinDriver:
                 case Train() | AwaitFinalMerge() if not is_over and self._mode.volunteering.must_wait:
                     await self._wait_for_company()
                 case Train(steps_max=steps_max) if not is_over:
-                    self._node.phase = "training"
+                    self._node.phase = Phase.TRAINING
                     slice_steps = await train_slice(self._mode, slice_steps, steps_max)
                 case AwaitFinalMerge() if not is_over and self._mode.pace.keeps_training():
                     # Merges without this node's progress would forget its data.
-                    self._node.phase = "training"
+                    self._node.phase = Phase.TRAINING
                     slice_steps = await train_slice(self._mode, slice_steps, slice_steps)
                 case Train() | AwaitFinalMerge():
-                    self._node.phase = "merging"
+                    self._node.phase = Phase.MERGING
                     await self._trainer.pause()
                     with trio.move_on_after(IDLE_WAIT_S):
                         await self._node.changed.wait()
                 case Finished():
-                    self._node.phase = "finished"
+                    self._node.phase = Phase.FINISHED
                     await self._trainer.pause()
                     if not await self._mode.measure_result():
                         await self._node.changed.wait()
@@ -127,16 +127,16 @@ class BuiltinDriver:
     async def _wait_for_trainer(self) -> None:
         node, mode, trainer = self._node, self._mode, self._trainer
         while trainer.is_released and not node.is_stopping:
-            node.phase = "finished" if isinstance(mode.schedule.plan(), Finished) else "paused"
-            node.pause.follow_run(is_finished=node.phase == "finished")
+            node.phase = Phase.FINISHED if isinstance(mode.schedule.plan(), Finished) else Phase.PAUSED
+            node.pause.follow_run(is_finished=node.phase == Phase.FINISHED)
             await node.changed.wait()
         node.pause.is_active = trainer.is_released
         node.publish_heartbeat()
-        if node.phase == "finished":
+        if node.phase == Phase.FINISHED:
             node.changed.notify()
 
     async def _wait_for_company(self) -> None:
-        self._node.phase = "waiting"
+        self._node.phase = Phase.WAITING
         await self._trainer.pause()
         self._node.forget_speed()
         await trio.sleep(COMPANY_POLL_S if self._mode.volunteering.problem else CATCH_UP_POLL_S)
@@ -153,7 +153,7 @@ class BuiltinDriver:
 
     async def _wait_for_weights(self) -> None:
         """Take no steps on weights that are about to be replaced. The data in them would be read, but never learned."""
-        self._node.phase = "merging"
+        self._node.phase = Phase.MERGING
         await self._trainer.pause()
         if self._node.steps_per_s and self._mode.merger.lacks_weights:
             self._node.forget_speed()
@@ -192,7 +192,7 @@ class BuiltinDriver:
         )
 
     def _phase_of(self, beat: Heartbeat) -> str | None:
-        if self._node.phase == "finished" and beat.head == self._mode.merger.head:
+        if self._node.phase == Phase.FINISHED and beat.head == self._mode.merger.head:
             return "finished"
         return "paused" if is_paused(beat) else None
 
@@ -202,7 +202,7 @@ class BuiltinDriver:
             if merged:
                 return merged
         return self._node.losses.problem(
-            finished=self._node.phase == "finished", vocabulary=self._trainer.vocabulary
+            finished=self._node.phase == Phase.FINISHED, vocabulary=self._trainer.vocabulary
         )
 
 
@@ -258,7 +258,7 @@ class ProgramDriver:
             await self._mode.checkpointer.take()
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
-        if self._node.phase == "idle" and self.programs.training_members() == [self._node.contact.local]:
+        if self._node.phase == Phase.IDLE and self.programs.training_members() == [self._node.contact.local]:
             raise GossamerError(
                 "there is nothing to merge",
                 why="no member has a program that is training",
@@ -279,7 +279,7 @@ class ProgramDriver:
     def learning_problem(self) -> str:
         node = self._node
         stalled_s = trio.current_time() - node.stepped_s
-        if node.phase == "training" and stalled_s > max(
+        if node.phase == Phase.TRAINING and stalled_s > max(
             STALL_REPORTED_S, STALL_REPORTED_STEPS * self._program.step_s
         ):
             return (

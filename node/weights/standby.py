@@ -26,6 +26,7 @@ from gossamer.gossip.stored_file import JSON, StoredFile
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Standby, is_keeper
+from gossamer.node.status import Phase
 from gossamer.node.weights.merging.progress import UnmergedProgress
 from gossamer.node.weights.pacing.schedule import NodeSchedule
 from gossamer.node.weights.volunteering import Volunteering
@@ -190,7 +191,7 @@ class StandbyMembers:
         is_apart = self._has_met_others and trio.current_time() > self._returned_s + APART_S
         if self._has_company or self._schedule.is_final(self._chain.current_round.point):
             self.problem = ""
-        elif is_apart and self._node.phase == "training" and not self.problem:
+        elif is_apart and self._node.phase == Phase.TRAINING and not self.problem:
             self.problem = APART
             log.warning("problem", text=APART)
 

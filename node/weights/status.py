@@ -20,7 +20,7 @@ from gossamer.node.estimates.time_remaining import (
     until_last_point,
 )
 from gossamer.node.peers.heartbeat_fields import is_keeper
-from gossamer.node.status import NodeStatus, PeerStatus
+from gossamer.node.status import NodeStatus, PeerStatus, Phase
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 
@@ -43,7 +43,7 @@ def build_status(
     epochs = mode.sharing.epochs_read() if mode.sharing else {}
     status = replace(
         common,
-        measuring=mode.node.phase == "merging" and has_final_weights,
+        measuring=mode.node.phase == Phase.MERGING and has_final_weights,
         hours=str(mode.node.options.hours or ""),
         is_keeper=not mode.node.options.trains,
         mixing=mode.schedule.exchanging,
@@ -82,7 +82,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
     return [
         mode.volunteering.problem,
         _absent_share_problem(mode),
-        *mode.node.contact.problems(needs_members=mode.node.phase != "finished"),
+        *mode.node.contact.problems(needs_members=mode.node.phase != Phase.FINISHED),
         mode.trainer_problem,
         mode.node.pause.problem,
         *mode.defense.problems(),
@@ -103,7 +103,7 @@ def list_problems(mode: WeightsMode, learning_problem: str, left_out_advice: str
 
 def _absent_share_problem(mode: WeightsMode) -> str:
     shares = mode.pace.shares
-    if not (shares.waits_only_for_absent and mode.node.phase == "merging") or mode.has_final_merge():
+    if not (shares.waits_only_for_absent and mode.node.phase == Phase.MERGING) or mode.has_final_merge():
         return ""
     last = max(shares.absent, key=lambda each: each.until_s)
     left_s = max(0.0, last.until_s - mode.node.runtime.wall_time_s())
@@ -136,17 +136,17 @@ def run_step(mode: WeightsMode) -> int:
 def remaining_s(mode: WeightsMode, held_out_bytes: int | None) -> float | None:
     """Estimate the seconds left for the steps, the final merge and its evaluation. Return None if that is unknown."""
     node, schedule, merges, recorder = mode.node, mode.schedule, mode.merges, mode.recorder
-    if node.phase == "finished":
+    if node.phase == Phase.FINISHED:
         return 0.0
     members, spec = node.forecasts(), node.spec
-    if not members or node.phase not in ("training", "merging"):
+    if not members or node.phase not in (Phase.TRAINING, Phase.MERGING):
         return None
     evaluations = sum(loss in node.options.measures for loss in ("own", "merged"))
     closing_s = recorder.closing_s(evaluations)
     if closing_s is None:
         closing_s = evaluations * evaluation_steps(spec, held_out_bytes or 0) / members[0].steps_per_s
     closing_s += 0.0 if merges.last is None else merges.last.duration_s
-    if node.phase == "merging":
+    if node.phase == Phase.MERGING:
         # An overdue final merge may be waiting for a quorum, and nothing predicts how long.
         left_s = closing_s - (trio.current_time() - node.stepped_s)
         return left_s if left_s > 0 else None

@@ -9,7 +9,7 @@ from gossamer.node.daemon.control.replies import describe_contact, describe_memb
 from gossamer.node.mode import Mode
 from gossamer.node.model.requests import ModelFacts
 from gossamer.node.node import Node
-from gossamer.node.status import NodeStatus
+from gossamer.node.status import NodeStatus, Phase
 
 
 def describe(node: Node[Mode], facts: ModelFacts, name: str) -> NodeStatus:
@@ -18,7 +18,7 @@ def describe(node: Node[Mode], facts: ModelFacts, name: str) -> NodeStatus:
     pulled = node.fetcher.bytes_fetched
     common = replace(
         describe_contact(contact, name),
-        phase=node.phase,
+        phase=node.phase.value,
         problem=next(iter(problems), ""),
         problems=problems,
         device=facts.device,
@@ -30,7 +30,7 @@ def describe(node: Node[Mode], facts: ModelFacts, name: str) -> NodeStatus:
         step=node.step,
         loss=node.loss,
         unit=facts.unit,
-        tokens_per_s=node.tokens_per_s if node.phase == "training" else 0.0,
+        tokens_per_s=node.tokens_per_s if node.phase == Phase.TRAINING else 0.0,
         tokens=node.tokens,
         mixing=False,
         peers=[describe_member(contact, member, bytes_pulled=pulled[member.peer]) for member in members],

@@ -18,11 +18,11 @@ from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, InfoM
 from prometheus_client.registry import Collector
 
 from gossamer.node.status import (
-    PHASES,
     CurvePoint,
     MemberContribution,
     MergeReport,
     NodeStatus,
+    Phase,
     ProbeStatus,
     members_by_state,
 )
@@ -215,7 +215,7 @@ class _NodeCollector(Collector):
         yield GaugeMetricFamily("gossamer_trio_tasks", "Tasks in the event loop.", value=tasks)
         yield _labelled(
             GaugeMetricFamily("gossamer_phase", "1 for the current phase.", labels=["phase"]),
-            {phase: phase == status.phase for phase in PHASES},
+            {phase.value: phase == status.phase for phase in Phase},
         )
         yield _labelled(
             GaugeMetricFamily("gossamer_members", "Other members, by state.", labels=["state"]),

@@ -10,6 +10,7 @@ from gossamer.gossip.merge.rounds.watchdog import OVERDUE_S
 from gossamer.gossip.merge.rules.blob_sizes import MergeShape
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
+from gossamer.node.status import Phase
 from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.training.spec.defaults import is_for_strangers
@@ -56,7 +57,7 @@ class SlowMerges:
         if self._merger.warning and not self._merger.member.problem:
             return self._describe(self._transfer_s(members), "to complete", min(self._useful_s(), OVERDUE_S))
         pace = self._pace.status()
-        if pace is None or pace.own_limit != "uplink" or pace.is_slow or node.phase != "training":
+        if pace is None or pace.own_limit != "uplink" or pace.is_slow or node.phase != Phase.TRAINING:
             return ""
         return self._describe(pace.own_interval_s, "to be frequent enough", self._useful_s())
 

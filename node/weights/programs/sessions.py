@@ -19,6 +19,7 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.formatting import duration, pluralize
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.peers.heartbeat_fields import Signals
+from gossamer.node.status import Phase
 from gossamer.node.trainer.link import ANSWER_S, TrainerLink
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import (
@@ -143,7 +144,7 @@ class ProgramSessions:
         self._states.serve()
         while True:
             if self.current is None:
-                self._set_phase("idle")
+                self._set_phase(Phase.IDLE)
                 with trio.move_on_after(LINGER_S if self.stops_node else math.inf):
                     self.current = await self._arrivals.receive()
             if (program := self.current) is None:
@@ -200,7 +201,7 @@ class ProgramSessions:
         if program.continues is None:
             await self._attach(program, self._host.progress.based_on)
         log.info("a program has attached", device=program.device)
-        self._set_phase("starting")
+        self._set_phase(Phase.STARTING)
         if self._merger.head_record is None and program.may_found:
             await self._found_run(program)
         await self._catch_up(program)
@@ -217,7 +218,7 @@ class ProgramSessions:
             await self._host.live.discard_progress()
         trainer.step = step
         node.stepped_s = trio.current_time()
-        self._set_phase("training")
+        self._set_phase(Phase.TRAINING)
         await self._resume(program)
 
     def _entry_step(self, program: Program) -> int:
@@ -285,9 +286,9 @@ class ProgramSessions:
         self._count_steps(leave)
         self.is_training, failure = False, None
         if not leave.interrupted:
-            self._set_phase("merging")
+            self._set_phase(Phase.MERGING)
             failure = await self._merge_rest(program)
-            self._set_phase("idle")
+            self._set_phase(Phase.IDLE)
             if failure is None and program.has_company:
                 failure = await self._end_together(program, leave)
         await self._detach()
@@ -370,7 +371,7 @@ class ProgramSessions:
     async def _clean_up(self) -> None:
         """Replace the weights of a program that died, or merge the last steps of one that was interrupted."""
         self.is_training = False
-        self._set_phase("idle")
+        self._set_phase(Phase.IDLE)
         if not self._trainer.has_weights:
             log.warning("the program has ended without leaving: continuing from the last merge")
             await self._host.live.discard_progress()
@@ -386,9 +387,9 @@ class ProgramSessions:
 
     # --- helpers ------------------------------------------------------------------------------------------------------
 
-    def _set_phase(self, phase: str) -> None:
+    def _set_phase(self, phase: Phase) -> None:
         node, self.is_training = self._node, phase == "training"
-        self._pace.is_idle = phase == "idle"
+        self._pace.is_idle = phase == Phase.IDLE
         if not self.is_training:
             node.steps_per_s = 0.0
         if not node.is_stopping:

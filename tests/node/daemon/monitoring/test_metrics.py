@@ -18,7 +18,7 @@ from prometheus_client.parser import text_string_to_metric_families
 from trio.testing import MockClock
 
 from gossamer.node.daemon.monitoring.metrics import CONTRIBUTORS_MAX, LAG_PROBE_S, PAGE_S_MAX, MetricsPage
-from gossamer.node.status import MEMBER_STATES, PHASES, NodeStatus, PauseStatus
+from gossamer.node.status import MEMBER_STATES, NodeStatus, PauseStatus, Phase
 from tests.cli.fake_node import MERGE, PEERS, RECORDS, custom_status, status_of
 from tests.node.daemon.dashboard.canned import CONTRIBUTIONS, CURVE
 
@@ -272,7 +272,7 @@ def test_grafana_distinguishes_a_down_node_from_every_phase() -> None:
     (names,) = panels["phase"]["fieldConfig"]["defaults"]["mappings"]
     numbers = {int(number): name["text"] for number, name in names["options"].items()}
     phases = {int(number): phase for phase, number in re.findall(r'phase="(\w+)"} \* (\d+)', query)}
-    assert set(phases.values()) == set(PHASES)
+    assert set(phases.values()) == set(Phase)
     assert numbers == {0: "down"} | phases
     assert 'up{instance=~"$node"} * 0' in query
     down = panels["down or with a problem"]["targets"][0]
