@@ -215,6 +215,14 @@ class BlobFetcher:
             )
         return source
 
+    async def is_held_by(self, peer: PeerId, ref: BlobRef) -> bool:
+        """Return whether ``peer`` answers with the blob's manifest, which takes no chunk."""
+        try:
+            await self.range_source(peer).manifest(WantManifest(blob=ref))
+        except (HolderFailed, TransportError):
+            return False
+        return True
+
     def count_fetched(self, peer: PeerId, size: int) -> None:
         self.bytes_fetched[peer] += size
         if len(self.bytes_fetched) > self.limits.address_book_max:

@@ -4,7 +4,7 @@ They follow the merges while others come and go, so members that never meet can 
 
 * After a start or a sleep, a node decides no merge until it has the latest one of a standby member.
 * A sole voter lets a standby member store the results of a merge before it commits (``gossip.merge.paxos.proposer``).
-* A node that stops waits until a standby member has the last merge on disk.
+* A node that stops waits until a standby member has the last merge on disk. Without one, any member will do.
 
 Every wait is bounded, because a branch does less harm than a swarm that cannot merge.
 """
@@ -28,6 +28,7 @@ from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Standby, is_keeper
 from gossamer.node.status import Phase
 from gossamer.node.weights.merging.progress import UnmergedProgress
+from gossamer.node.weights.merging.successors import Successors
 from gossamer.node.weights.pacing.schedule import NodeSchedule
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
@@ -198,15 +199,17 @@ class StandbyMembers:
     # --- leaving ----------------------------------------------------------------------------------------------
 
     async def deliver_last_merge(self, timeout_s: float) -> None:
-        """Keep serving until a standby member has stored this node's last merge, none is left, or the time is up."""
+        """Keep serving until another member holds this node's last merge, none is left, or the time is up."""
         height = self._chain.current_round.head.height
-        if self._is_awaited(height):
+        successors = Successors(self._node, self._chain, self._rivals)
+        if self._is_awaited(height) or successors.are_waiting():
             log.info(
                 "waiting for another member to store the last merge", at_most=duration(timeout_s), brief=True
             )
             with trio.move_on_after(timeout_s):
                 while self._is_awaited(height):  # noqa: ASYNC110 - a member's silence has no event
                     await trio.sleep(DELIVERY_POLL_S)
+                await successors.wait_served()
         if self._has_met_others:
             self.unshared = self._describe_unshared(height)
 

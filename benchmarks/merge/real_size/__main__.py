@@ -33,6 +33,8 @@ DEFAULT_CASES = (
     "reboot-members3-age2-away300",
     "stop-age2",
     "stop-age2-up10",
+    "handover-members3-age9-public",
+    "shifts-age9-public",
     "pause-age2-away200",
     "finish-age2",
     "slow-members3",
@@ -40,6 +42,7 @@ DEFAULT_CASES = (
     "join-up5",
     "join-size1700",
     "join-members11-joiners8",
+    "crowd-members32-age1-partitions128",
 )
 
 

@@ -9,7 +9,7 @@ from functools import cached_property
 from msgspec import UNSET
 from msgspec.structs import replace
 
-from benchmarks.merge.stand_in import MBIT
+from benchmarks.merge.stand_in import MBIT, VALUES
 from gossamer.netsim.plan.jobs import ONE_EPOCH, WIDTH
 from gossamer.training.spec.defaults import fine_tuning_run, for_strangers
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -23,6 +23,7 @@ TOKENS_PER_S = 40_900
 """The speed that ``benchmarks.throughput.pretraining_estimate`` gives an RTX 4090 on that model."""
 CONTEXT = 2048
 TOKENS_PER_VALUE = 20
+PARTITIONS = 32
 UP_MBIT = 20
 DOWN_MBIT = 100
 STATE_BYTES_PER_VALUE = 4
@@ -44,6 +45,7 @@ WORDS = {
     "awayN": "the interruption lasts N seconds",
     "quotaN": "a blob quota of N bytes per value instead of the automatic one",
     "waitN": "wait N minutes for a member, even if that is past the limit",
+    "partitionsN": f"at most N partitions instead of {PARTITIONS}; the real model has 128, which is slow to simulate",
     "public": "the spec with --public",
 }
 
@@ -62,6 +64,7 @@ class Case:
     away: int = 0
     quota: int = 0
     wait: int = 0
+    partitions: int = PARTITIONS
     public: bool = False
 
     @classmethod
@@ -83,6 +86,11 @@ class Case:
     @property
     def values(self) -> int:
         return self.size * 10**6
+
+    @property
+    def stand_in_values(self) -> int:
+        """The size of the learner that stands in for the model. It limits the number of partitions."""
+        return VALUES * self.partitions // PARTITIONS
 
     @property
     def state_bytes(self) -> int:

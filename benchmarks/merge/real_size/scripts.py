@@ -2,7 +2,9 @@
 
 from __future__ import annotations
 
+import itertools
 import math
+import statistics
 from collections.abc import Awaitable, Callable
 
 import trio
@@ -12,6 +14,7 @@ from benchmarks.merge.real_size.costs import costs
 from benchmarks.merge.real_size.swarm import SETUP_TIMEOUT_S, Swarm, node_of, until
 from benchmarks.merge.stand_in import MBIT
 from gossamer.netsim.world.network import Route
+from gossamer.netsim.world.world import SimMachine
 
 JOIN_S_MAX = {2: 15 * 60, 4: 6 * 60}
 """The time for one member to join at the default size and bandwidth, by the number of members."""
@@ -20,6 +23,12 @@ RECEIVED_BYTES_PER_VALUE_MAX = 1.5 * STATE_BYTES_PER_VALUE
 SLOWDOWN_MAX = 4
 """While a member catches up, the others' rotations may take this many times as long."""
 STOP_S_MAX = 150
+HANDOVER_S_MAX = 60
+BUSY_HANDOVER_S_MAX = 150
+"""The limit if the successor also has to serve a member that is catching up."""
+CROWD_MERGES = 8
+CROWD_GAP_S_MAX = 18
+"""The median time between the merges of a full swarm, at the default size and bandwidth."""
 STATES_SENT_MAX = 1.4
 """A repair may upload a branch once, a few partitions twice, and the next contribution."""
 UPLINK_ERROR_MAX = 0.25
@@ -42,6 +51,21 @@ async def steady(swarm: Swarm) -> None:
     swarm.figures["GB a day"] = seen.gb_per_day(swarm.founder)
     swarm.require(counts == [case.members] * 4, f"the merges had {counts} contributors")
     swarm.require(not seen.warnings, "a node logged a warning")
+
+
+async def crowd(swarm: Swarm) -> None:
+    """Many members train. Use partitions128, so that each of them can own a part of every merge."""
+    case = swarm.case
+    await swarm.found(case.members)
+    seen = swarm.observe()
+    await until(lambda: len(seen.merges) > CROWD_MERGES, 6 * case.rotation_s)
+    gaps_s = [later.at_s - earlier.at_s for earlier, later in itertools.pairwise(seen.merges)] or [math.inf]
+    swarm.figures["s between merges (median)"] = median_s = statistics.median(gaps_s)
+    swarm.figures["s between merges (least)"] = min(gaps_s)
+    swarm.figures["s between merges (most)"] = max(gaps_s)
+    counts = [len(merge.contributors) for merge in seen.merges]
+    swarm.require(set(counts) == {case.members}, f"the merges had {counts} contributors")
+    swarm.require(median_s <= CROWD_GAP_S_MAX, f"merges are more than {CROWD_GAP_S_MAX} s apart")
 
 
 async def join(swarm: Swarm) -> None:
@@ -165,6 +189,44 @@ async def stop(swarm: Swarm) -> None:
     swarm.require(not seen.warnings, "a node logged a warning")
 
 
+async def handover(swarm: Swarm) -> None:
+    """The founder stops before the others have a vote. Use it with public."""
+    founder, *volunteers = swarm.machines
+    await swarm.found(1)
+    await swarm.admit(volunteers)
+    await trio.sleep(swarm.case.rotation_s)
+    await swarm.mid_merge()
+    await _expect_handover(swarm, [founder], volunteers[0], HANDOVER_S_MAX)
+
+
+async def shifts(swarm: Swarm) -> None:
+    """Both voters stop when one volunteer has just caught up, and another is downloading. Use it with public."""
+    *voters, successor, last = swarm.machines
+    await swarm.found(len(voters))
+    await swarm.admit([successor])
+    await swarm.start(last)
+    await trio.sleep(60)
+    await _expect_handover(swarm, voters, successor, BUSY_HANDOVER_S_MAX)
+    await _expect_in_merge(swarm, 2 * swarm.case.upload_s(STATE_BYTES_PER_VALUE) + 3 * swarm.case.rotation_s)
+
+
+async def _expect_handover(
+    swarm: Swarm, leaving: list[SimMachine], successor: SimMachine, limit_s: float
+) -> None:
+    """The ``successor`` must soon build on the last merge of the members that are ``leaving``."""
+    swarm.founder = successor
+    seen = swarm.observe()
+    chain, last_chain = node_of(successor).mode.merger.chain, node_of(leaving[-1]).mode.merger.chain
+    for machine in leaving:
+        await swarm.world.leave(machine.number)
+    swarm.figures["s to stop"] = seen.elapsed_s
+    seen, last = swarm.observe(), last_chain.current_round
+    has_merged = await until(lambda: chain.current_round.height > last.height, SETUP_TIMEOUT_S)
+    swarm.figures["s until the next merge"] = seen.elapsed_s
+    swarm.require(has_merged and seen.elapsed_s <= limit_s, "the others did not merge in time")
+    swarm.require(chain.holds(last.parent), "the others went on without the last merge")
+
+
 async def finish(swarm: Swarm) -> None:
     """All members ask to finish, and must end with one model."""
     await _run_until_mid_merge(swarm)
@@ -185,6 +247,7 @@ SCRIPTS = {
     script.__name__: script
     for script in (
         steady,
+        crowd,
         costs,
         join,
         killed,
@@ -197,6 +260,8 @@ SCRIPTS = {
         abandoned,
         pause,
         stop,
+        handover,
+        shifts,
         finish,
     )
 }

@@ -14,7 +14,7 @@ import trio
 
 from benchmarks.merge.real_size.cases import DOWN_MBIT, Case
 from benchmarks.merge.real_size.observations import Merge, Observations
-from benchmarks.merge.stand_in import MBIT, PROBLEM, VALUES, PooledQuadratic
+from benchmarks.merge.stand_in import MBIT, PROBLEM, PooledQuadratic
 from gossamer.common.size_policy import Scale
 from gossamer.gossip.blobs.manifests import Blob
 from gossamer.gossip.merge.messages import MergeRecord
@@ -52,7 +52,7 @@ async def until(condition: Callable[[], bool], timeout_s: float) -> bool:
 
 
 class Swarm:
-    """The ``founder`` stays online, and scripts act on the ``last`` member."""
+    """The ``founder`` stays online, or hands that role to another member. Scripts act on the ``last`` member."""
 
     def __init__(
         self, case: Case, network: SimNetwork, nursery: trio.Nursery, *, seed: int, verbose: bool
@@ -65,8 +65,8 @@ class Swarm:
         self._verbose = verbose
         self._rng = random.Random(seed)
         self._bypasses_links = False
-        scale = Scale(case.values, VALUES)
-        layout = quadratic_layout(VALUES, case.spec.exchange.fragments)
+        scale = Scale(case.values, case.stand_in_values)
+        layout = quadratic_layout(case.stand_in_values, case.spec.exchange.fragments)
         self._partitions = len(merge_partitions(layout, case.spec, scale))
         self.world = World(network, nursery, spec=case.spec, seed=seed, learners=self._learner, scale=scale)
         self.machines = [self._add_machine() for _ in range(case.members)]
@@ -78,7 +78,7 @@ class Swarm:
 
     def _learner(self, machine: SimMachine) -> Quadratic:
         spec = self.case.spec
-        problem = replace(PROBLEM, optimizer_bytes=MUON_BYTES)
+        problem = replace(PROBLEM, dimension=self.case.stand_in_values, optimizer_bytes=MUON_BYTES)
         learner = PooledQuadratic(spec, problem, run=run_id(spec), peer=machine.peer, part=None)
         learner.read_data(machine.peer)
         return learner
@@ -124,6 +124,15 @@ class Swarm:
         shards = self.case.spec.model_shards
         await self.reach("a rotation over the links", lambda: len(merges) > shards)
         self.usual_rotation_s = merges[shards].at_s - merges[0].at_s
+
+    async def admit(self, machines: Sequence[SimMachine]) -> None:
+        """Let latecomers catch up without their links, and wait until they are in a merge."""
+        with self.bypassing_links():
+            for machine in machines:
+                await self.start(machine)
+                self._add_bypass(node_of(machine))
+            seen = self.observe()
+            await self.reach("a merge with the latecomers", lambda: seen.have_merged(self.founder, *machines))
 
     async def merge(self, count: int) -> None:
         for _ in range(count):
@@ -203,10 +212,10 @@ class Swarm:
         self.require(False, f"checker {checker}{'' if machine is None else f' on m{machine}'}: {what}")
 
     async def _watch_swarm(self) -> None:
-        founder = node_of(self.founder)
-        head = founder.mode.merger.head_record
+        head = node_of(self.founder).mode.merger.head_record
         while True:
             await trio.sleep(SAMPLE_S)
+            founder = node_of(self.founder)
             for checker in self.checkers:
                 checker.sample(trio.current_time())
             if (newest := founder.mode.merger.head_record) is not None and newest != head:

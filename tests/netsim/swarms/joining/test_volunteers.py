@@ -1,13 +1,17 @@
 """A volunteer in a public run waits instead of training on a branch that would be dropped."""
 
+import pytest
 import trio
+from msgspec.structs import replace
 
 from gossamer.gossip.membership.states import STUCK
 from gossamer.netsim.checkers.base import Hook
+from gossamer.netsim.learners.quadratic import QuadraticProblem
 from gossamer.node.weights.volunteering import ALONE_S, AWAY_S
 from gossamer.training.spec.defaults import for_strangers
+from gossamer.training.spec.recipe_rules import LATEST
 from tests.netsim.checked_world import merging_every, simulate, with_merge
-from tests.sim.departures import height, until
+from tests.sim.departures import contributors, height, until
 
 PUBLIC = for_strangers(merging_every(12, step_s=3))
 
@@ -124,3 +128,23 @@ def test_founder_that_wakes_up_does_not_report_that_it_is_stuck():
         assert STUCK not in states
 
     simulate(script, machines=1, spec=PUBLIC, step_s=3, checked=False)
+
+
+@pytest.mark.parametrize("recipe", [LATEST, 4])
+def test_only_voter_serves_its_last_merge_until_a_volunteer_holds_it(recipe):
+    async def script(world):
+        founder = await world.start(0)
+        await until(lambda: height(world, 0), 60)
+        volunteer = await world.start(1, bootstrap=0)
+        await until(lambda: len(contributors(world, 0)) == 2, 60)
+        world.fault_free_since_s = None
+        merge_bytes = sum(founder.mode.shape.weights)
+        world.network.set_bandwidth(
+            world.machines[0].peer, up_bytes_per_s=merge_bytes / 10, down_bytes_per_s=1e6
+        )
+        await world.leave(0)
+        assert volunteer.mode.merger.head == founder.mode.merger.head
+        await until(lambda: not volunteer.mode.merger.is_behind, 1)
+
+    problem = QuadraticProblem(dimension=1 << 15)
+    assert simulate(script, machines=2, spec=replace(PUBLIC, recipe=recipe), step_s=3, problem=problem) == []
