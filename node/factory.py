@@ -6,10 +6,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import cast
 
+from torch import Tensor
+
+from gossamer.common.buffers import Data
 from gossamer.gossip.blobs.server import BlobServer
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.one_byte.adapter_mode import AdapterMode
+from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.one_byte.mode import ONE_BYTE_PACE, OneByteMode
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import NodeState
@@ -22,7 +26,8 @@ from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.transport import PeerId
 from gossamer.training.one_byte.adapter_learner import AdapterLearner
 from gossamer.training.one_byte.learner import ProbeLearner
-from gossamer.training.spec.run_spec import RunSpec
+from gossamer.training.one_byte.subspace import Subspace
+from gossamer.training.spec.run_spec import RunSpec, run_id
 from gossamer.training.spec.sections import OneByteSpec
 
 
@@ -64,3 +69,10 @@ def build_node(
         pace=pace,
         blobs=blobs,
     )
+
+
+def build_adapter_learner(
+    spec: RunSpec, trainer: BuiltinHandle, subspace: Subspace, *, packed: Data, start: Tensor | None
+) -> AdapterLearner:
+    """Return the learner of a one-byte run with adapters. ``packed`` is ``subspace`` as the trainer receives it."""
+    return AdapterLearner(spec, TrainerGradients(trainer, packed), subspace, run=run_id(spec), start=start)

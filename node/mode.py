@@ -7,8 +7,7 @@ A mode decides how members share what they learn: ``node.weights.mode`` merges w
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import dataclass, field
-from typing import Literal, Protocol
+from typing import Protocol
 
 import trio
 from torch import Tensor
@@ -16,7 +15,7 @@ from torch import Tensor
 from gossamer.gossip.membership.members import Member
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.merge.history.chain import MergeChain
-from gossamer.node.curve.history import Curve
+from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.status import (
     FinishVotes,
     LogStatus,
@@ -24,40 +23,11 @@ from gossamer.node.status import (
     MergePreview,
     MergeReport,
     NodeStatus,
-    RunResult,
 )
+from gossamer.node.trainer.launcher import Launcher
+from gossamer.node.trainer.program import Programs
 from gossamer.p2p.transport import PeerId
-
-WeightsKind = Literal["live", "anchor", "best"]
-"""The live weights, or the global weights of the last merge or of the merge with the lowest held-out loss."""
-ModelKind = Literal[WeightsKind, "base"]
-"""``base`` is the model with which the run began."""
-
-
-@dataclass(frozen=True, slots=True, eq=False)
-class Weights:
-    """A copy of a model's fp32 tensors by name, and a hash with which users can compare nodes."""
-
-    tensors: dict[str, Tensor]
-    hash: bytes
-
-
-@dataclass(frozen=True, slots=True)
-class Provenance:
-    """What an export reports about how its weights were trained."""
-
-    tokens: int
-    loss_at_start: float | None = None
-    merge: MergeReport | None = None
-    behind: dict[str, int] | None = None
-    """Set if the weights lack much of this node's training (``node.model.unmerged``)."""
-    curve: Curve = field(default_factory=Curve)
-    loss: float | None = None
-    """In one-byte mode, the held-out loss of these weights if it was measured."""
-    state: bytes | None = None
-    """In one-byte mode, their state hash."""
-    result: RunResult | None = None
-    """What the model card says about these weights."""
+from gossamer.training.layout import ParameterLayout
 
 
 class Mode(Protocol):
@@ -74,6 +44,14 @@ class Mode(Protocol):
 
     async def persist(self) -> None:
         """Save state, within ``STOP_TIMEOUT_S`` plus the time for the running step and for a large write."""
+
+    # --- called by whoever runs the node ------------------------------------------------------------------------------
+
+    async def supervise(self, launcher: Launcher) -> None:
+        """Replace the built-in trainer whenever it dies or a pause ends. Returns at once in a mode without one."""
+
+    def programs(self) -> Programs | None:
+        """Return the receiver of users' programs, or None if the run does not use them."""
 
     # --- called at any time -------------------------------------------------------------------------------------------
 
@@ -95,6 +73,9 @@ class Mode(Protocol):
     async def wait_finished(self) -> None:
         """Wait until the run is complete and its result is on disk."""
 
+    async def measure_result(self) -> bool:
+        """Measure the final merge if a pause has prevented that, and return whether it had."""
+
     async def record_loss(self, weights: Weights, loss: float, initial: float | None) -> None:
         """Remember the losses of the global ``weights`` and the initial ones on all held-out data, for the status."""
 
@@ -102,6 +83,18 @@ class Mode(Protocol):
         """Return the committed merge records, or None in a mode without merges."""
 
     def provenance(self, which: WeightsKind) -> Provenance: ...
+
+    def unshared_work(self) -> str:
+        """Name the work of this node that no other member is known to have, or return an empty string."""
+
+    def layout(self) -> ParameterLayout | None:
+        """Return the layout of the trainer's weights, or None if the model trains in the node's process."""
+
+    def subspace_bytes(self) -> int:
+        """Return the size of the adapters' frozen bases, which a newcomer downloads with the base model, or 0."""
+
+    def merge_bytes(self, members: int) -> float | None:
+        """Return what each of ``members`` sends in one merge, or None in a mode without merges."""
 
     # --- user commands: each raises GossamerError if the mode cannot do it, or not yet --------------------------------
 
@@ -113,6 +106,9 @@ class Mode(Protocol):
     async def kept_branch(self, number: int) -> tuple[Weights, Provenance]: ...
 
     async def merge_now(self, timeout_s: float) -> MergeReport: ...
+
+    def train_alone(self) -> bool:
+        """Stop waiting for other members of a public run, and return whether this node was waiting."""
 
     async def vote_rollback(self, height: int | None) -> None:
         """Vote to return to the merge at ``height``, or withdraw the vote."""

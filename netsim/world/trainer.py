@@ -188,7 +188,7 @@ class SimTrainer(BuiltinHandle):
 
 
 class SimLauncher:
-    """Implements ``node.trainer.supervision.Launcher``. ``initial`` is the checkpoint of an untrained learner."""
+    """Implements ``node.trainer.launcher.Launcher``. ``initial`` is the checkpoint of an untrained learner."""
 
     def __init__(self, trainer: SimTrainer, initial: bytes) -> None:
         self._trainer = trainer

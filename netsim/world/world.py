@@ -38,7 +38,6 @@ from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import NodeState, begin_incarnation
 from gossamer.node.trainer.link import TrainerGone
 from gossamer.node.weights.mode import WeightsMode, WeightsNode
-from gossamer.node.weights.supervisor import supervise
 from gossamer.p2p.identity.keys import Identity, Signer
 from gossamer.p2p.transport import PeerId
 from gossamer.training.data.batches.corpus import Corpus
@@ -268,7 +267,7 @@ class World:
 
     async def _supervise_trainer(self, machine: SimMachine, mode: WeightsMode, launcher: SimLauncher) -> None:
         with launcher.scope, contextlib.suppress(TrainerGone):
-            await supervise(mode, launcher)
+            await mode.supervise(launcher)
         if machine.launcher is launcher and machine.process is not None:
             machine.process.cancel()  # The node gives up and exits. It is started again if it is wanted.
             self._on_process_exit(machine, "interrupted")

@@ -15,7 +15,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.node.daemon.control.socket import Sample, SendPart, Streamed
 from gossamer.node.daemon.model_access import ModelAccess
-from gossamer.node.mode import Mode, ModelKind
+from gossamer.node.mode import Mode
 from gossamer.node.model.answering import check_model_kind, choose_weights
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply, Message
 from gossamer.node.model.requests import (
@@ -26,6 +26,7 @@ from gossamer.node.model.requests import (
     EndAnswer,
     Generated,
 )
+from gossamer.node.model.weights import ModelKind
 from gossamer.node.node import Node
 
 ANSWERS_AT_ONCE = 2

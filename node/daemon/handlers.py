@@ -48,7 +48,6 @@ from gossamer.node.status import (
     NodeStatus,
     PauseStatus,
 )
-from gossamer.node.weights.mode import WeightsMode
 from gossamer.p2p.identity.keys import is_peer_id
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.document_losses import DocumentLosses
@@ -129,9 +128,7 @@ class NodeHandlers(ContactHandlers):
 
     async def resume(self, _: Resume) -> dict[str, Any]:
         check_trains(self._node.options.trains)
-        was_paused = self._node.pause.status() is not None
-        if not was_paused and isinstance(self._mode, WeightsMode):
-            was_paused = self._mode.volunteering.insist()
+        was_paused = self._node.pause.status() is not None or self._mode.train_alone()
         self._node.pause.cancel()
         await self._node.pause.save()
         return {"was_paused": was_paused}

@@ -16,7 +16,6 @@ from gossamer.node.base.base import files_ref
 from gossamer.node.base.base_source import BaseSource
 from gossamer.node.compute import Compute
 from gossamer.node.daemon.context import DaemonContext
-from gossamer.node.mode import Weights
 from gossamer.node.model.last_result import (
     DATA_DESCRIPTIONS,
     check_has_base,
@@ -26,6 +25,7 @@ from gossamer.node.model.last_result import (
 from gossamer.node.model.requests import ModelFacts, ModelRequest, WriteExport
 from gossamer.node.model.results import write_result
 from gossamer.node.model.service import ModelService
+from gossamer.node.model.weights import Weights
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.trained_data import read_trained_data
 from gossamer.node.trainer.builtin_handle import BuiltinHandle

@@ -44,7 +44,6 @@ from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.startup_marker import remove_startup_marker
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node, open_blobs
-from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.progress.hours import Hours
 from gossamer.node.progress.pause import check_standby, check_trains, starts_paused
@@ -55,9 +54,6 @@ from gossamer.node.runs.trained_data import DataRecorder, TrainedData
 from gossamer.node.runtime import NodeOptions, Runtime
 from gossamer.node.state.persistent_state import begin_incarnation
 from gossamer.node.status import NodeStatus, Phase, phase_text
-from gossamer.node.weights.drivers import ProgramDriver
-from gossamer.node.weights.mode import WeightsMode
-from gossamer.node.weights.supervisor import supervise
 from gossamer.training.inner.optimizers import extra_state
 from gossamer.training.spec.run_spec import JOIN_WITH_PROGRAM, RunSpec, check_custom, needs_program, run_id
 
@@ -195,8 +191,7 @@ async def _load_and_run(
         node = build_node(
             runtime, options, spec=context.spec, state=state, learner=training.learner, blobs=blobs
         )
-        if isinstance(node.mode, WeightsMode):
-            layout = node.mode.trainer.layout
+        if not context.spec.one_byte and (layout := node.mode.layout()) is not None:
             extra = extra_state(context.spec.optimizer, layout)
             size_storage(
                 blobs.store,
@@ -232,12 +227,10 @@ async def _run(
         partial(_log_arrivals, commands),
         partial(recorder.run, commands.snapshot),
     ]
-    if training.launcher is not None and isinstance(node.mode, WeightsMode):
-        background.append(partial(supervise, node.mode, training.launcher))
-    if training.launcher is not None and isinstance(node.mode, AdapterMode):
+    if training.launcher is not None:
         background.append(partial(node.mode.supervise, training.launcher))
-    if isinstance(node.mode, WeightsMode) and isinstance(node.mode.driver, ProgramDriver):
-        await gateway.open(node.mode.driver.programs, commands.snapshot)
+    if (programs := node.mode.programs()) is not None:
+        await gateway.open(programs, commands.snapshot)
     handed_over = await serve_daemon(
         node,
         context,
@@ -249,8 +242,7 @@ async def _run(
     await data.record()
     await recorder.finish(commands.snapshot())
     if not handed_over and (linger or not summary.announced):
-        unshared = node.mode.standby.unshared if isinstance(node.mode, WeightsMode) else ""
-        summary.stopped(commands.snapshot(), unshared)
+        summary.stopped(commands.snapshot(), node.mode.unshared_work())
     log.info("node down", step=node.step, checkpoint=node.checkpoints.step)
     return handed_over
 

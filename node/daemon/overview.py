@@ -25,12 +25,8 @@ from gossamer.gossip.discovery.messages import (
 from gossamer.node.base.base import files_ref, weights_ref
 from gossamer.node.mode import Mode
 from gossamer.node.model.layouts import pack_layout
-from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.node import Node
-from gossamer.node.one_byte.adapter_mode import AdapterMode
 from gossamer.node.status import NodeStatus
-from gossamer.node.weights.mode import WeightsMode
-from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.p2p.transport import PeerId
 from gossamer.training.models.pretrained import Pretrained
 
@@ -50,8 +46,8 @@ class OverviewServer:
 
     async def run(self) -> None:
         self._node.contact.swarm.serve(OVERVIEW_PROTOCOL, WantOverview, self._answer)
-        if isinstance(mode := self._node.mode, WeightsMode | AdapterMode):
-            answer = partial(self._answer_layout, pack_layout(mode.trainer.layout))
+        if (layout := self._node.mode.layout()) is not None:
+            answer = partial(self._answer_layout, pack_layout(layout))
             self._node.contact.swarm.serve(LAYOUT_PROTOCOL, WantLayout, answer)
         await self._node.mode.wait_finished()
         self._node.contact.advertise_as_finished()
@@ -78,8 +74,7 @@ class OverviewServer:
         """Return the base model's config, and the size of its files."""
         files, weights = files_ref(self._node.spec), weights_ref(self._node.spec)
         config, size = "", sum(ref.size for ref in (files, weights) if ref is not None)
-        if isinstance(mode := self._node.mode, AdapterMode):
-            size += subspace_ref(self._node.spec, mode.learner.subspace.layers).size
+        size += self._node.mode.subspace_bytes()
         if files is not None:
             with contextlib.suppress(BlobMissing):
                 blob = bytes(await self._node.store.view(files))
@@ -90,9 +85,8 @@ class OverviewServer:
     def _overview(self, config: str, model_bytes: int) -> Overview:
         node, status = self._node, self._snapshot()
         steps = [status.step, *(peer.step for peer in status.peers if peer.state == "alive")]
-        merge_bytes, step = None, status.run_step or sorted(steps)[len(steps) // 2]
-        if isinstance(node.mode, WeightsMode):
-            merge_bytes = sum(MergeTraffic.of(node.mode.shape, members=len(steps) + 1))
+        step = status.run_step or sorted(steps)[len(steps) // 2]
+        merge_bytes = node.mode.merge_bytes(members=len(steps) + 1)
         step_s = node.spec.exchange.every_steps / node.steps_per_s if node.steps_per_s else None
         return Overview(
             state={"finished": FINISHED, "waiting": WAITING}.get(status.phase, TRAINING),

@@ -18,8 +18,8 @@ from gossamer.node.progress.pause import check_trains
 from gossamer.node.status import NodeStatus
 from gossamer.node.trainer.channel import Channel, ChannelListener
 from gossamer.node.trainer.link import TrainerLink
+from gossamer.node.trainer.program import Program, Programs
 from gossamer.node.trainer.protocol import VERSION, Event, Leave, News, WantMerge
-from gossamer.node.weights.programs.sessions import Program, ProgramSessions
 from gossamer.training.spec.run_spec import RunSpec, check_custom, run_id
 
 CONNECT_S = 10.0
@@ -33,7 +33,7 @@ NEWS_S = 0.25
 class ProgramGateway:
     """Its tasks run in ``nursery``. ``owns_node`` is true if a program has started this node."""
 
-    _sessions: ProgramSessions
+    _sessions: Programs
     _status: Callable[[], NodeStatus]
 
     def __init__(
@@ -49,7 +49,7 @@ class ProgramGateway:
         self._slot = trio.Semaphore(1)
         self._pid = 0
 
-    async def open(self, sessions: ProgramSessions, status: Callable[[], NodeStatus]) -> None:
+    async def open(self, sessions: Programs, status: Callable[[], NodeStatus]) -> None:
         """Start passing programs to ``sessions``. Call this before the node runs."""
         self._sessions, self._status, sessions.stops_node = sessions, status, self._owns_node
         self._opened.set()

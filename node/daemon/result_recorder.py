@@ -15,8 +15,9 @@ from gossamer.node.daemon.model_access import ModelAccess
 from gossamer.node.history.run_history import RunHistory
 from gossamer.node.home.config import MeasuredLoss
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.mode import Mode, Weights
+from gossamer.node.mode import Mode
 from gossamer.node.model.requests import AnswerHeldOut, MeasureLoss
+from gossamer.node.model.weights import Weights
 from gossamer.node.node import Node
 from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.result.comparison import compare
@@ -24,7 +25,6 @@ from gossamer.node.result.examples import EXAMPLES_FILE, Example
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import MEASUREMENTS_FILE, Measurements
 from gossamer.node.status import NodeStatus
-from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.chat.examples import Answered
 from gossamer.training.inner.document_losses import DocumentLosses
 
@@ -94,8 +94,7 @@ class ResultRecorder:
 
     async def _measure_final(self) -> None:
         mode, chain = self._node.mode, self._node.mode.merge_chain()
-        if isinstance(mode, WeightsMode):
-            await mode.measure_result()
+        await mode.measure_result()
         if "merged" not in self._wanted or not self._model.facts.held_out_bytes:
             return
         weights = await mode.weights("live" if chain is not None and chain.head_record is None else "anchor")

@@ -42,12 +42,12 @@ from gossamer.node.daemon.monitoring.activity import ACTIVITY
 from gossamer.node.daemon.trainer_process import TrainerProcess
 from gossamer.node.downloads.providers import BaseProviders
 from gossamer.node.estimates.member_needs import Footprint
+from gossamer.node.factory import build_adapter_learner
 from gossamer.node.model.layouts import facts_without_model, fetch_layout, read_layout, store_layout
 from gossamer.node.model.notes import log_model_notes
 from gossamer.node.model.one_byte_result import subspace_ref
 from gossamer.node.model.service import ModelService
 from gossamer.node.node import rate_limiter_for
-from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.peers.contact import parse_bootstrap
 from gossamer.node.runs.subspace_files import own_subspace
 from gossamer.node.shared_data.origins import origin_of
@@ -139,7 +139,7 @@ async def open_training(
 
 
 class TrainerLauncher:
-    """Implements ``node.trainer.supervision.Launcher`` with real processes."""
+    """Implements ``node.trainer.launcher.Launcher`` with real processes."""
 
     def __init__(self, context: DaemonContext, source: BaseSource, process: TrainerProcess | None) -> None:
         self._context = context
@@ -383,7 +383,7 @@ async def _adapter_learner(
     subspace = await in_thread(Subspace, packed, layers, spec.lora)
     ref = start_ref(spec, subspace.size)
     start = None if ref is None else await replace(source, path=None).start(ref, trainer.layout, spec)
-    return AdapterLearner(spec, TrainerGradients(trainer, packed), subspace, run=run_id(spec), start=start)
+    return build_adapter_learner(spec, trainer, subspace, packed=packed, start=start)
 
 
 async def _build_one_byte(context: DaemonContext, source: BaseSource) -> OneByteLearner:

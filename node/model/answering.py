@@ -8,8 +8,8 @@ from dataclasses import replace
 from typing import TypeVar
 
 from gossamer.common.errors import GossamerError
-from gossamer.node.mode import ModelKind
 from gossamer.node.model.chat_request import SEED_MAX, Chat, ChatReply
+from gossamer.node.model.weights import ModelKind
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder
 from gossamer.training.chat.prompts import ChatError, ChatFormat

@@ -16,7 +16,6 @@ from gossamer.node.downloads import hub
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import ModelKind
 from gossamer.node.model.answering import (
     OUT_OF_MEMORY_REMEDY,
     begin_answer,
@@ -28,6 +27,7 @@ from gossamer.node.model.answering import (
 from gossamer.node.model.chat_request import Chat, ChatPart, ChatReply
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
 from gossamer.node.model.stored_weights import stored_weights
+from gossamer.node.model.weights import ModelKind
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.runs.trained_data import read_trained_data

@@ -12,10 +12,10 @@ import msgspec
 from torch import Tensor
 
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import WeightsKind
 from gossamer.node.model.last_result import stored_model
 from gossamer.node.model.one_byte_result import stored_coordinates
 from gossamer.node.model.stored_weights import open_store, stored_weights
+from gossamer.node.model.weights import WeightsKind
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.training.codecs.codec import memory_of
 from gossamer.training.layout import ParameterLayout

@@ -13,7 +13,7 @@ from torch import Tensor
 from gossamer.common.errors import GossamerError
 from gossamer.gossip.disk import Disk
 from gossamer.gossip.stored_file import HASHED_JSON, StoredFile
-from gossamer.node.mode import Provenance
+from gossamer.node.model.weights import Provenance
 from gossamer.node.state.weight_files import WeightFiles
 from gossamer.node.status import KeptBranch
 

@@ -21,13 +21,13 @@ from gossamer.node.downloads.files import FOLDER
 from gossamer.node.history.training_record import training_record
 from gossamer.node.home.disk import LocalDisk
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import Weights
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.one_byte_result import flat_adapters
 from gossamer.node.model.results import with_result, write_result
 from gossamer.node.model.stored_weights import open_store, stored_weights
+from gossamer.node.model.weights import Weights
 from gossamer.node.runs.past_runs import PastRun, has_base
 from gossamer.node.runs.program_state import unmerged_tensors
 from gossamer.node.runs.stored_run import StoredRun

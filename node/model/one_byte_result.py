@@ -14,7 +14,7 @@ from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.history import Curve
 from gossamer.node.curve.outcome import OUTCOME_FILE, Outcome
 from gossamer.node.curve.storage import read_curve
-from gossamer.node.mode import Provenance, WeightsKind
+from gossamer.node.model.weights import Provenance, WeightsKind
 from gossamer.node.runs.past_runs import PastRun
 from gossamer.node.state.checkpoints import Checkpoints
 from gossamer.training.layout import ParameterLayout

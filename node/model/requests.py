@@ -10,9 +10,9 @@ from typing import Any
 
 import msgspec
 
-from gossamer.node.mode import ModelKind, Provenance
 from gossamer.node.model.chat_request import Chat, ChatReply
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.weights import ModelKind, Provenance
 from gossamer.training.models.templates.prompt_style import PromptStyle
 from gossamer.training.publish.model_card import TrainingRecord
 

@@ -17,8 +17,8 @@ from gossamer.common.errors import GossamerError
 from gossamer.common.system import shell
 from gossamer.node.downloads.files import check_weight_files
 from gossamer.node.history.run_history import RunHistory
-from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
+from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import Measurements
 from gossamer.node.shared_data.data_text import shared_text

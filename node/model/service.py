@@ -19,7 +19,6 @@ from torch import Tensor
 from torch.nn import Module, Parameter
 
 from gossamer.common.out_of_memory import explain_out_of_memory
-from gossamer.node.mode import ModelKind, Weights
 from gossamer.node.model import answering
 from gossamer.node.model.requests import (
     AdvanceAnswer,
@@ -35,6 +34,7 @@ from gossamer.node.model.requests import (
     WriteExport,
 )
 from gossamer.node.model.results import write_result
+from gossamer.node.model.weights import ModelKind, Weights
 from gossamer.training.chat.answer import Answer
 from gossamer.training.chat.decoding import Decoder, for_cpu_weights, with_weights
 from gossamer.training.chat.examples import Answered, answer_held_out

@@ -22,9 +22,9 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rounds.adopter import UPDATES_RETAINED_MAX
 from gossamer.gossip.messages import BlobRef
 from gossamer.node.curve.storage import best_of, read_best, read_curve
-from gossamer.node.mode import Provenance, WeightsKind
 from gossamer.node.model.one_byte_result import flat_adapters, stored_coordinates
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.model.weights import Provenance, WeightsKind
 from gossamer.node.rules.recipe import Recipe
 from gossamer.node.runs.stored_run import StoredRun
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints

@@ -21,8 +21,9 @@ from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.gossip.membership.states import KEEPING, PAUSED, is_paused
 from gossamer.gossip.probes.batches import ProbeBatch
 from gossamer.node.base.base import start_ref
-from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.mode import Mode
 from gossamer.node.model.one_byte_result import check_kind, provenance_of, subspace_ref
+from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.node import Node
 from gossamer.node.one_byte.gradients import TrainerGradients
 from gossamer.node.one_byte.held_out import HeldOutLosses
@@ -34,10 +35,12 @@ from gossamer.node.peers.heartbeat_fields import is_keeper
 from gossamer.node.progress.finish_requests import already_finished
 from gossamer.node.progress.loss_monitor import merged_problem
 from gossamer.node.status import FinishVotes, NodeStatus, PeerStatus, Phase
+from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.link import Link
-from gossamer.node.trainer.supervision import Attach, Launcher, keep_trainer_running
+from gossamer.node.trainer.supervision import Attach, keep_trainer_running
 from gossamer.p2p.transport import PeerId
 from gossamer.training.inner.learner import WeightsUnavailable
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.one_byte.adapter_learner import AdapterLearner, StepLimits
 from gossamer.training.one_byte.subspace_trainer import DataNotReady
 
@@ -95,6 +98,12 @@ class AdapterMode(OneByteMode):
         return super()._stop_timeout_s() + 2 * self._step_s
 
     # --- the trainer --------------------------------------------------------------------------------------------------
+
+    def layout(self) -> ParameterLayout:
+        return self.trainer.layout
+
+    def subspace_bytes(self) -> int:
+        return subspace_ref(self._node.spec, self.learner.subspace.layers).size
 
     async def supervise(self, launcher: Launcher) -> None:
         async def load() -> Attach:

@@ -26,9 +26,10 @@ from gossamer.gossip.probes.broadcast import LogBroadcast
 from gossamer.node.base.base import files_ref, weights_ref
 from gossamer.node.estimates.time_remaining import until_all_reach
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.mode import Mode
 from gossamer.node.model.initial import read_initial
 from gossamer.node.model.one_byte_result import check_kind
+from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.node import STOP_TIMEOUT_S, Node
 from gossamer.node.one_byte.probe_keeper import ProbeKeeper
 from gossamer.node.one_byte.snapshots import ProbeSnapshots
@@ -45,7 +46,10 @@ from gossamer.node.status import (
     Phase,
     ProbeStatus,
 )
+from gossamer.node.trainer.launcher import Launcher
+from gossamer.node.trainer.program import Programs
 from gossamer.p2p.transport import PeerId
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.models.formats.base_weights import base_from_bytes
 from gossamer.training.one_byte.learner import OneByteLearner, ProbeLearner
 from gossamer.training.spec.sections import OneByteSpec
@@ -118,6 +122,30 @@ class OneByteMode:
         self._last_alive: list[PeerId] = []
         self._contradicted: dict[PeerId, Heartbeat] = {}
         """The last heartbeat of each member that reported a different state for one of this node's vectors."""
+
+    async def supervise(self, launcher: Launcher) -> None:
+        pass
+
+    def programs(self) -> Programs | None:
+        return None
+
+    def layout(self) -> ParameterLayout | None:
+        return None
+
+    def subspace_bytes(self) -> int:
+        return 0
+
+    def merge_bytes(self, members: int) -> float | None:
+        return None
+
+    def unshared_work(self) -> str:
+        return ""
+
+    def train_alone(self) -> bool:
+        return False
+
+    async def measure_result(self) -> bool:
+        return False
 
     async def merge_now(self, timeout_s: float) -> MergeReport:
         raise _nothing_to_merge()

@@ -25,7 +25,7 @@ from gossamer.gossip.probes.batches import LogRules, ProbeBatch
 from gossamer.gossip.probes.logs import ProbeLogs
 from gossamer.gossip.probes.messages import SettledLog, Settlement
 from gossamer.node.home.folder import runtime_fix_for
-from gossamer.node.mode import Weights
+from gossamer.node.model.weights import Weights
 from gossamer.node.one_byte.applied_probes import AppliedProbes
 from gossamer.node.one_byte.snapshots import CertifiedSnapshot
 from gossamer.node.runtime import Runtime

@@ -9,11 +9,11 @@ from gossamer.common.out_of_memory import explain_out_of_memory
 from gossamer.node.downloads.files import FOLDER
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import Home
-from gossamer.node.mode import ModelKind
 from gossamer.node.model.last_result import stored_initial_weights, stored_pretrained
 from gossamer.node.model.requests import evaluation_reply
 from gossamer.node.model.service import facts_of
 from gossamer.node.model.stored_weights import stored_weights
+from gossamer.node.model.weights import ModelKind
 from gossamer.node.result.comparison import compare
 from gossamer.node.result.storage import MEASUREMENTS_FILE
 from gossamer.node.runs.past_runs import PastRun

@@ -2,49 +2,25 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable
 from typing import Protocol
 
 import structlog
 import trio
-from torch import Tensor
 
 from gossamer.common.background import open_service_nursery
-from gossamer.common.buffers import Data
 from gossamer.common.errors import GossamerError
 from gossamer.node.mode import Mode
 from gossamer.node.node import Node
 from gossamer.node.status import pause_text
 from gossamer.node.trainer.handle import TrainerHandle
-from gossamer.node.trainer.link import Link
-from gossamer.node.trainer.protocol import Restore, Skip
+from gossamer.node.trainer.launcher import Launcher
 from gossamer.training.inner.dropped_steps import NonFiniteGradients
 
 RESTARTS_MAX, HEALTHY_S = 3, 600.0
 """The node stops after this many restarts in a row, unless the trainer has run for ``HEALTHY_S`` in between."""
 
 log = structlog.get_logger()
-
-
-class Launcher(Protocol):
-    """Runs one trainer at a time. Its methods raise GossamerError."""
-
-    async def wait_ended(self) -> GossamerError: ...
-
-    async def relaunch(self) -> Link:
-        """Start a trainer that has the model and the data."""
-
-    async def move(self, command: Restore | Skip, payload: Sequence[Data] = ()) -> None:
-        """Set the new trainer's state before it is attached."""
-
-    async def initial_weights(self) -> Tensor:
-        """Return the run's initial weights. Call this between ``relaunch`` and ``move``."""
-
-    async def begin_afresh(self) -> None:
-        """Make the run's initial weights the live weights of the attached trainer."""
-
-    def close(self) -> None:
-        """End the trainer, which may still be starting."""
 
 
 class Supervised(Protocol):

@@ -18,6 +18,7 @@ from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.loss_monitor import NON_FINITE_STEPS, merged_problem
 from gossamer.node.status import MergeReport, NodeStatus, Phase
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
+from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.node.weights.pacing.pace import IDLE_WAIT_S
@@ -25,6 +26,7 @@ from gossamer.node.weights.pacing.pauses import paused_members
 from gossamer.node.weights.pacing.schedule import AwaitFinalMerge, Finished, Train
 from gossamer.node.weights.programs.sessions import ProgramSessions
 from gossamer.node.weights.status import build_status, list_problems, remaining_s, run_step
+from gossamer.node.weights.supervisor import supervise
 
 SLICE_S = 0.1
 """Target duration of a slice of inner steps, which bounds how long reads and writes of the weights wait."""
@@ -42,10 +44,15 @@ log = structlog.get_logger()
 class BuiltinDriver:
     """Runs the built-in trainer until the final merge."""
 
+    programs = None
+
     def __init__(self, mode: WeightsMode, trainer: BuiltinHandle) -> None:
         self._mode = mode
         self._trainer = trainer
         self._node = mode.node
+
+    async def supervise(self, launcher: Launcher) -> None:
+        await supervise(self._mode, launcher)
 
     async def restore(self) -> None:
         self._node.pause.is_active = self._node.pause.has_freed_device = self._trainer.is_released
@@ -214,6 +221,9 @@ class ProgramDriver:
         self._node = mode.node
         self._program = program
         self.programs = ProgramSessions(mode, program)
+
+    async def supervise(self, launcher: Launcher) -> None:
+        """Users start their programs themselves."""
 
     async def restore(self) -> None:
         await self.programs.restore()

@@ -31,10 +31,11 @@ from gossamer.node.base.base import files_ref, start_ref
 from gossamer.node.curve.recorder import AdoptedMerge, CurveRecorder
 from gossamer.node.curve.storage import best_of
 from gossamer.node.estimates.daily_costs import DailyCosts
-from gossamer.node.mode import Mode, Provenance, Weights, WeightsKind
+from gossamer.node.mode import Mode
 from gossamer.node.model.initial import read_start
 from gossamer.node.model.kept_branches import branch_weights
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.model.weights import Provenance, Weights, WeightsKind
 from gossamer.node.node import Node
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.progress.data_sharing import DataSharing
@@ -51,7 +52,9 @@ from gossamer.node.status import (
 from gossamer.node.trainer.builtin_handle import BuiltinHandle
 from gossamer.node.trainer.evaluator import Evaluator
 from gossamer.node.trainer.handle import TrainerHandle
+from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.link import TrainerPaused
+from gossamer.node.trainer.program import Programs
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.weights.branches.host import NodeBranchHost
 from gossamer.node.weights.checkpointer import Checkpointer
@@ -66,6 +69,7 @@ from gossamer.node.weights.merging.tracker import MergeTracker
 from gossamer.node.weights.merging.values import MergeValues
 from gossamer.node.weights.pacing.adaptive import AdaptivePace
 from gossamer.node.weights.pacing.fixed import FixedPace
+from gossamer.node.weights.pacing.intervals import MergeTraffic
 from gossamer.node.weights.pacing.open_ended import OpenEndedPace
 from gossamer.node.weights.pacing.pace import Pace
 from gossamer.node.weights.pacing.pauses import is_behind
@@ -73,6 +77,7 @@ from gossamer.node.weights.pacing.schedule import Exchange, Finished, NodeSchedu
 from gossamer.node.weights.standby import StandbyMembers
 from gossamer.node.weights.volunteering import Volunteering
 from gossamer.p2p.transport import PeerId
+from gossamer.training.layout import ParameterLayout
 from gossamer.training.outer.model_hash import model_hash
 from gossamer.training.outer.swarm_scaling import SwarmGain, scales_with_swarm
 from gossamer.training.spec.models import HuggingFaceSpec
@@ -95,6 +100,9 @@ RECOVERY_WAIT_S = 60.0
 class Driver(Protocol):
     """Takes or follows the inner steps. Methods that ``Mode`` also has do the driver's part of that job."""
 
+    @property
+    def programs(self) -> Programs | None: ...
+    async def supervise(self, launcher: Launcher) -> None: ...
     async def restore(self) -> None: ...
     def start(self, nursery: trio.Nursery) -> None: ...
     async def withdraw(self) -> None: ...
@@ -269,6 +277,9 @@ class WeightsMode:
     def request_finish(self, *, cancel: bool, in_s: float = 0.0) -> FinishVotes:
         return self.early_stopping.request(self.merger, cancel=cancel, in_s=in_s)
 
+    def train_alone(self) -> bool:
+        return self.volunteering.insist()
+
     async def vote_rollback(self, height: int | None) -> None:
         await self.defense.vote_rollback(height)
 
@@ -320,6 +331,18 @@ class WeightsMode:
                 fix=["try again later", "or use this node's own weights: --which live"],
             )
         return values
+
+    def layout(self) -> ParameterLayout:
+        return self.trainer.layout
+
+    def subspace_bytes(self) -> int:
+        return 0
+
+    def merge_bytes(self, members: int) -> float:
+        return sum(MergeTraffic.of(self.shape, members=members))
+
+    def unshared_work(self) -> str:
+        return self.standby.unshared
 
     def merge_chain(self) -> MergeChain | None:
         return self.merger.chain
@@ -404,6 +427,12 @@ class WeightsMode:
         nursery.start_soon(self.slow_link.run)
         nursery.start_soon(self.volunteering.run)
         nursery.start_soon(self.early_stopping.run, self.merger)
+
+    async def supervise(self, launcher: Launcher) -> None:
+        await self.driver.supervise(launcher)
+
+    def programs(self) -> Programs | None:
+        return self.driver.programs
 
     async def wait_settled(self) -> None:
         """Wait until no merge is in progress.
@@ -526,7 +555,6 @@ class WeightsMode:
                 await self.recorder.reopen()
 
     async def measure_result(self) -> bool:
-        """Measure the final merge if a pause has prevented that, and return whether it had."""
         if not (self._is_result_unmeasured or self._measuring_result.locked()) or self.merges.last is None:
             return False
         async with self._measuring_result:

@@ -7,9 +7,10 @@ from dataclasses import replace
 from functools import partial
 
 from gossamer.node.state.checkpoints import Checkpoint, Checkpoints
+from gossamer.node.trainer.launcher import Launcher
 from gossamer.node.trainer.link import Link
 from gossamer.node.trainer.protocol import Restore, Skip
-from gossamer.node.trainer.supervision import Attach, Launcher, keep_trainer_running
+from gossamer.node.trainer.supervision import Attach, keep_trainer_running
 from gossamer.node.weights.mode import WeightsMode
 from gossamer.training.inner.trainer import CheckpointError
 

@@ -9,7 +9,6 @@ from __future__ import annotations
 import contextlib
 import math
 from collections.abc import Callable
-from dataclasses import dataclass, field
 
 import structlog
 import trio
@@ -20,7 +19,8 @@ from gossamer.common.formatting import duration, pluralize
 from gossamer.gossip.membership.messages import Heartbeat
 from gossamer.node.peers.heartbeat_fields import Signals
 from gossamer.node.status import Phase
-from gossamer.node.trainer.link import ANSWER_S, TrainerLink
+from gossamer.node.trainer.link import ANSWER_S
+from gossamer.node.trainer.program import Program
 from gossamer.node.trainer.program_handle import ProgramHandle
 from gossamer.node.trainer.protocol import (
     Failure,
@@ -28,7 +28,6 @@ from gossamer.node.trainer.protocol import (
     Leave,
     MemberPosition,
     MemberStep,
-    News,
     OthersContinue,
     Resume,
     WantMerge,
@@ -52,29 +51,9 @@ LINGER_S = 30.0
 log = structlog.get_logger()
 
 
-@dataclass(eq=False, kw_only=True)
-class Program:
-    """A program's connection. See ``node.daemon.control.socket.Attach`` for what it has stated."""
-
-    link: TrainerLink
-    requests: trio.MemoryReceiveChannel[WantMerge | Leave]
-    device: str
-    may_found: bool
-    step: int
-    length: int
-    based_on: bytes
-    news: Callable[[], News]
-    continues: bool | None = None
-    """Whether it keeps its own weights and step; None until it is attached."""
-    has_company: bool = False
-    waiting: str = ""
-    """What it is waiting for."""
-    until_gone: trio.CancelScope = field(default_factory=trio.CancelScope)
-    until_interrupted: trio.CancelScope = field(default_factory=trio.CancelScope)
-    interruption: Leave | None = None
-
-
 class ProgramSessions:
+    """Implements ``Programs``."""
+
     def __init__(self, mode: WeightsMode, trainer: ProgramHandle) -> None:
         assert isinstance(mode.pace, OpenEndedPace)
         self._node = mode.node
@@ -89,7 +68,6 @@ class ProgramSessions:
         self.current: Program | None = None
         self.is_training = False
         self.stops_node = False
-        """True if the node exists only for its program."""
 
     @property
     def based_on(self) -> bytes | None:

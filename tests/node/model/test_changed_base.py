@@ -6,9 +6,9 @@ import pytest
 import trio
 
 from gossamer.node.base.base import pack_model
-from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.export_request import Export
 from gossamer.node.model.results import write_result
+from gossamer.node.model.weights import Provenance, Weights
 from gossamer.training.models.formats.base_weights import BaseError
 from gossamer.training.publish.model_card import TrainingRecord
 from tests.training.streamed_runs import KINDS, make_run

@@ -14,9 +14,9 @@ from gossamer.node.compute import ThreadCompute
 from gossamer.node.daemon.model_access import OwnModel
 from gossamer.node.daemon.result_recorder import ResultRecorder
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.mode import Provenance, Weights
 from gossamer.node.model.requests import MeasureLoss
 from gossamer.node.model.service import ModelService
+from gossamer.node.model.weights import Provenance, Weights
 from gossamer.node.result.examples import read_examples
 from gossamer.node.result.storage import read_measurements
 from gossamer.training.chat.decoding import Decoder, with_weights
@@ -83,6 +83,7 @@ async def test_a_result_is_measured_after_a_pause_and_survives_a_restart(adapted
         weights=AsyncMock(return_value=Weights(adapted.weights, bytes.fromhex(MERGE.weights_hash))),
         initial_weights=AsyncMock(return_value={}),
         record_loss=AsyncMock(),
+        measure_result=AsyncMock(return_value=False),
         provenance=lambda _: Provenance(0),
     )
     node = Mock(mode=mode, runtime=Mock(disk=disk), timed_tokens=500, timed_s=200)

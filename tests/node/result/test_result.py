@@ -10,8 +10,8 @@ from msgspec.structs import replace
 from gossamer.node.curve.history import CURVE_FILE, Curve
 from gossamer.node.history.tally import MemberTally, MergeCounter
 from gossamer.node.home.disk import LocalDisk
-from gossamer.node.mode import Provenance
 from gossamer.node.model.results import with_result
+from gossamer.node.model.weights import Provenance
 from gossamer.node.result.comparison import Comparison, compare
 from gossamer.node.result.report import run_result
 from gossamer.node.result.storage import COMPARISONS_MAX, Measurements

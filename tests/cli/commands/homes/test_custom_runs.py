@@ -22,9 +22,9 @@ from gossamer.node.daemon.node_daemon import _check_started_by
 from gossamer.node.daemon.node_start import NodeStart
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.home.folder import SPEC_FILE
-from gossamer.node.mode import Provenance
 from gossamer.node.model.requests import WriteExport
 from gossamer.node.model.unmerged import far_behind
+from gossamer.node.model.weights import Provenance
 from gossamer.node.peers.heartbeat_fields import is_allowed_in
 from gossamer.p2p.identity.keys import Identity
 from gossamer.training.publish.model_card import TrainingRecord
