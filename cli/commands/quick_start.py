@@ -21,7 +21,7 @@ from gossamer.node.planning.request import Mix, RunRequest
 from gossamer.node.starting.resolving import StartRequest, check_can_found
 
 if TYPE_CHECKING:
-    from gossamer.node.planning.plan import Plan
+    from gossamer.node.planning.plan import RunPlan
 
 
 def request_of(
@@ -70,7 +70,7 @@ def spec_file_for(common: CommandContext, request: RunRequest, config: NodeConfi
 
 def plan_spec(
     common: CommandContext, home: Home, request: RunRequest, config: NodeConfig
-) -> tuple[Path, Plan]:
+) -> tuple[Path, RunPlan]:
     """Plan a run, describe it, and save its spec in ``home``, which the caller has locked. Raises GossamerError."""
     with home.translate_errors(), common.activity("inspecting the model and the data"):
         name = saved_specs.unused_name(home, request)

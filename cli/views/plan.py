@@ -14,7 +14,7 @@ from gossamer.node.estimates.time_remaining import sequences_per_step
 from gossamer.node.planning.context import ContextPlan
 from gossamer.node.planning.epoch import Epoch
 from gossamer.node.planning.length import Length, two_digits
-from gossamer.node.planning.plan import ModelFacts, Plan, TeachingFacts
+from gossamer.node.planning.plan import ModelFacts, RunPlan, TeachingFacts
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.planning.step_size import Sizing
 from gossamer.node.planning.step_time import StepTime
@@ -31,7 +31,7 @@ POOR_BYTES_PER_TOKEN = 2.5
 """Tokenizers reach 4 or more in the languages that they were made for."""
 
 
-def plan_facts(plan: Plan) -> dict[str, object]:
+def plan_facts(plan: RunPlan) -> dict[str, object]:
     facts: dict[str, object] = {"name": plan.spec.name}
     if model := plan.model:
         facts |= {"model": model.name, "revision": model.revision}
@@ -60,7 +60,7 @@ def plan_facts(plan: Plan) -> dict[str, object]:
     return facts
 
 
-def plan_lines(plan: Plan, request: RunRequest) -> list[str]:
+def plan_lines(plan: RunPlan, request: RunRequest) -> list[str]:
     lines = []
     if plan.model:
         lines += _model_lines(plan.model, plan.spec, request)
@@ -81,7 +81,7 @@ def plan_lines(plan: Plan, request: RunRequest) -> list[str]:
     return lines + [f"{label:<8} {text}" for label, text in _warning_rows(plan)]
 
 
-def summary_rows(plan: Plan, request: RunRequest) -> list[tuple[str, str]]:
+def summary_rows(plan: RunPlan, request: RunRequest) -> list[tuple[str, str]]:
     """Return what ``run --model`` shows on a terminal. The node describes the data once it has read all of it."""
     assert plan.model is not None
     length, parameters = plan.length, plan.model.parameters - (plan.model.trained if plan.spec.lora else 0)
@@ -122,7 +122,7 @@ def _method_text(spec: RunSpec) -> str:
     return "from scratch" if spec.is_from_scratch else "with all weights"
 
 
-def _warning_rows(plan: Plan) -> list[tuple[str, str]]:
+def _warning_rows(plan: RunPlan) -> list[tuple[str, str]]:
     return [row for each in plan.warnings for row in (("warning", each.what), ("fix", each.fix))]
 
 
@@ -143,7 +143,7 @@ def _mix_rows(length: Length) -> list[tuple[str, str]]:
     ]
 
 
-def _size_rows(plan: Plan) -> list[tuple[str, str]]:
+def _size_rows(plan: RunPlan) -> list[tuple[str, str]]:
     """Say whether the size of the model suits the data and this machine, and what it asks of members."""
     if (model := plan.model) is None:
         return []
@@ -200,7 +200,7 @@ def _teaching_rows(facts: TeachingFacts, spec: RunSpec) -> list[tuple[str, str]]
     return rows
 
 
-def unused_gpu_warning(plan: Plan) -> str | None:
+def unused_gpu_warning(plan: RunPlan) -> str | None:
     # Most integrated graphics can never be used, and have no fix.
     if plan.model and (unused := plan.model.unused_gpu) and unused.fix:
         return f"warning  this run is sized for the CPU: {unused.what}\nfix      {unused.fix}"
@@ -220,7 +220,7 @@ def name_line(name: str) -> str:
 
 
 def next_step_lines(
-    file: Path, plan: Plan, request: RunRequest, columns: Columns | None, hardware: list[str]
+    file: Path, plan: RunPlan, request: RunRequest, columns: Columns | None, hardware: list[str]
 ) -> list[str]:
     """Return the commands that check, try and start the spec in ``file``. ``hardware`` holds options of ``run``."""
     run = ["--run", str(file)]

@@ -8,14 +8,14 @@ from collections.abc import Iterator
 
 from gossamer.gossip.merge.messages import CommittedRecord, MergeRecord
 from gossamer.gossip.merge.rules.record import record_hash
-from gossamer.training.outer.unequal_steps import LEAD_AMONG_FRIENDS
+from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_FRIENDS
 from gossamer.training.spec.run_spec import RunSpec
 
 
 class RecordGraph:
     def __init__(self, spec: RunSpec) -> None:
         believes_speed = spec.rules.credits_all_steps and not spec.merge.newcomers
-        self._lead_max = LEAD_AMONG_FRIENDS if believes_speed else 2
+        self._lead_max = TOKEN_LEAD_AMONG_FRIENDS if believes_speed else 2
         self.records: dict[bytes, MergeRecord] = {}
         self.tokens: defaultdict[bytes, Counter[str]] = defaultdict(Counter)
         """Each member's capped tokens in a record, its ancestors and the branches that they combine."""

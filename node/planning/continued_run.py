@@ -26,7 +26,7 @@ from gossamer.node.planning.data_files import (
     resolve_data_path,
 )
 from gossamer.node.planning.length import Doing, find_local_model, plan_length
-from gossamer.node.planning.plan import Plan
+from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.remaining_run import remaining_spec, with_reading_of
 from gossamer.node.planning.request import RunRequest, with_context
 from gossamer.node.planning.shared_data import DataToShare, stored_location, with_shared_data
@@ -86,7 +86,7 @@ def remembered_data(home: Home, past: PastRun) -> tuple[Path | None, Columns | N
 
 def plan_continued_run(
     home: Home, past: PastRun, request: RunRequest, config: NodeConfig, doing: Doing
-) -> Plan:
+) -> RunPlan:
     """Fit the spec of ``past`` to the data and the length of ``request``. Raises GossamerError."""
     keeps_data = past.spec.shared_data is not None and request.data is None
     has_same_data = keeps_data or _is_own_data_of(home, past, request.data)
@@ -114,7 +114,7 @@ def plan_continued_run(
     spec = with_continued_rate(length.spec, home, past)
     if (has_same_data or _shares_same_files(past.spec, spec)) and _has_same_sequences(past.spec, spec):
         spec = with_reading_of(past, spec)
-    return Plan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
+    return RunPlan(dataclasses.replace(length, spec=spec), context=context, warnings=warnings)
 
 
 def _is_own_data_of(home: Home, past: PastRun, data: Path | None) -> bool:
@@ -186,7 +186,7 @@ def _as_fine_tune(spec: RunSpec, earlier: str, data: DataSummary, request: RunRe
 
 def plan_remaining_run(
     home: Home, past: StoredRun, request: RunRequest, config: NodeConfig, doing: Doing
-) -> Plan:
+) -> RunPlan:
     """Plan the rest of ``past``. Raises GossamerError."""
     spec = remaining_spec(past, request)
     if request.data is not None:
@@ -198,7 +198,7 @@ def plan_remaining_run(
     )
     spec = _with_split_of(past.spec, spec, location)
     model = find_local_model(spec, home.run_folder(past.id) / FOLDER)
-    return Plan(plan_length(spec, request.length, location, model, config, doing=doing))
+    return RunPlan(plan_length(spec, request.length, location, model, config, doing=doing))
 
 
 def _shared_data(home: Home, past: PastRun) -> DataLocation:

@@ -29,7 +29,7 @@ from gossamer.node.planning.fine_tune import (
 from gossamer.node.planning.length import Doing, Length, find_local_model, plan_length
 from gossamer.node.planning.mixture import with_mixture
 from gossamer.node.planning.model_sizes import faster_model
-from gossamer.node.planning.plan import DataFacts, Plan
+from gossamer.node.planning.plan import DataFacts, RunPlan
 from gossamer.node.planning.pretraining import fit_pretraining, teaching_facts
 from gossamer.node.planning.request import STEPS_MAX, RunRequest
 from gossamer.node.planning.shared_data import DataToShare
@@ -46,7 +46,7 @@ STEPS_MIN = 20
 """The default length of a fine-tune on very little data."""
 
 
-def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
+def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     """Read the data, fit a spec to it and to this machine, and choose the length. Raises GossamerError."""
     plan = _plan_job(request, config, doing)
     if request.learning_rate is None:
@@ -56,7 +56,7 @@ def plan_run(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
     return replace(plan, length=replace(plan.length, spec=spec))
 
 
-def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
+def _plan_job(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     # A model often is too large to train whole, which the user should learn before any data is downloaded.
     model = inspect_requested_model(request, config) if request.asks_for_all_weights else None
     to_share = DataToShare.of(request.data) if request.share_data else None
@@ -107,9 +107,9 @@ def _builtin_length(
 
 def _plan_gpt(
     spec: RunSpec, request: RunRequest, location: DataLocation, config: NodeConfig, doing: Doing
-) -> Plan:
+) -> RunPlan:
     length = _builtin_length(spec, request, location, config, doing)
-    return Plan(length if request.length.epochs else length.with_usual_epochs_max())
+    return RunPlan(length if request.length.epochs else length.with_usual_epochs_max())
 
 
 def _plan_fine_tune(
@@ -119,7 +119,7 @@ def _plan_fine_tune(
     data: DataSummary | None,
     config: NodeConfig,
     doing: Doing,
-) -> Plan:
+) -> RunPlan:
     spec, model = tune.spec, model_facts(tune, request, data, config)
     local_model = find_local_model(spec, model.folder)
     measure = partial(plan_length, spec, request.length, location, local_model, config, doing=doing)
@@ -133,7 +133,7 @@ def _plan_fine_tune(
         length = length.with_usual_epochs_max()
     if not request.length.is_given:
         length = length.with_few_epochs_max()
-    return Plan(length, context=tune.context, model=model, sizing=tune.sizing)
+    return RunPlan(length, context=tune.context, model=model, sizing=tune.sizing)
 
 
 def _plan_pretraining(
@@ -143,7 +143,7 @@ def _plan_pretraining(
     data: DataSummary | None,
     config: NodeConfig,
     doing: Doing,
-) -> Plan:
+) -> RunPlan:
     assert tune.pretraining is not None
     asked, fit = request.length, partial(fit_pretraining, tune.pretraining, request.length)
     local_model: LocalModel | None = LocalModel(
@@ -165,17 +165,17 @@ def _plan_pretraining(
         faster = faster_model(tune.spec, tune.work, length.duration_s, config)
     model = model_facts(tune, request, data, config)
     teaching = teaching_facts(tune.spec, tune.model.pretrained, tune.counts) if tune.counts else None
-    return Plan(
+    return RunPlan(
         length, context=tune.context, model=model, sizing=tune.sizing, faster=faster, teaching=teaching
     )
 
 
-def _plan_classifier(request: RunRequest, path: Path, config: NodeConfig, doing: Doing) -> Plan:
+def _plan_classifier(request: RunRequest, path: Path, config: NodeConfig, doing: Doing) -> RunPlan:
     spec = request.usage.apply(labelled_run(request.name, path))
     assert isinstance(spec.model, MlpSpec)
     length = _builtin_length(spec, request, locate_data(path, config), config, doing)
     description = f"examples with {spec.model.inputs:,} features, of {spec.model.classes:,} classes"
-    return Plan(length, DataFacts("npz", description))
+    return RunPlan(length, DataFacts("npz", description))
 
 
 def _builtin_gpt(name: str, data: DataSummary | None) -> RunSpec:

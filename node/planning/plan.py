@@ -57,7 +57,7 @@ class TeachingFacts:
 
 
 @dataclass(frozen=True, slots=True)
-class Plan:
+class RunPlan:
     length: Length
     data: DataFacts | None = None
     context: ContextPlan | None = None

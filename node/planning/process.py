@@ -22,7 +22,7 @@ from gossamer.common.system.processes import SHIELDED, describe_exit_code, die_w
 from gossamer.node.home.config import NodeConfig
 from gossamer.node.planning.length import Doing
 from gossamer.node.planning.new_run import plan_run
-from gossamer.node.planning.plan import Plan
+from gossamer.node.planning.plan import RunPlan
 from gossamer.node.planning.request import RunRequest
 from gossamer.node.trainer import protocol
 from gossamer.node.trainer.process import explained, forward_logs
@@ -33,10 +33,10 @@ log = structlog.get_logger()
 
 
 class _Planned(protocol.Message, frozen=True):
-    plan: Plan
+    plan: RunPlan
 
 
-def plan_in_subprocess(request: RunRequest, config: NodeConfig, doing: Doing) -> Plan:
+def plan_in_subprocess(request: RunRequest, config: NodeConfig, doing: Doing) -> RunPlan:
     """Return what ``plan_run`` does, and pass on its log and its errors."""
     with subprocess.Popen(  # noqa: S603
         module_command(MODULE),
@@ -50,7 +50,7 @@ def plan_in_subprocess(request: RunRequest, config: NodeConfig, doing: Doing) ->
         except BaseException:
             process.kill()
             raise
-    if isinstance(answer, Plan):
+    if isinstance(answer, RunPlan):
         return answer
     raise answer or GossamerError(
         f"inspecting the model and the data crashed ({describe_exit_code(process.returncode)})",
@@ -59,13 +59,15 @@ def plan_in_subprocess(request: RunRequest, config: NodeConfig, doing: Doing) ->
     )
 
 
-def _converse(process: subprocess.Popen[Any], question: bytes, doing: Doing) -> Plan | GossamerError | None:
+def _converse(
+    process: subprocess.Popen[Any], question: bytes, doing: Doing
+) -> RunPlan | GossamerError | None:
     """Return the answer once the process has ended, or None if it died without one."""
     assert process.stdin is not None
     assert process.stdout is not None
     with contextlib.suppress(OSError), process.stdin as pipe:
         pipe.write(question)
-    answer: Plan | GossamerError | None = None
+    answer: RunPlan | GossamerError | None = None
     for line in process.stdout:
         with contextlib.suppress(msgspec.DecodeError):  # Libraries may print to standard output too.
             match _decode(line, protocol.Log | protocol.Doing | protocol.Crash | _Planned):

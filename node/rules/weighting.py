@@ -7,7 +7,7 @@ from dataclasses import asdict, replace
 from gossamer.gossip.merge.rules.earlier_weighting import EarlierWeighting
 from gossamer.gossip.merge.rules.weighting import WEIGHT_MEDIANS_MAX, Weighting
 from gossamer.training.outer.leveling import leveled
-from gossamer.training.outer.unequal_steps import LEAD_AMONG_FRIENDS
+from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_FRIENDS
 from gossamer.training.spec.run_spec import RunSpec
 from gossamer.training.spec.sections import NesterovSpec
 
@@ -19,7 +19,7 @@ def weighting_of(spec: RunSpec) -> Weighting:
         earned=newcomers == "earned",
         rewards_agreement=newcomers == "earned" and spec.rules.rewards_agreement,
         ignores_idle=spec.train.sampling == "disjoint",
-        lead_max=WEIGHT_MEDIANS_MAX if newcomers else LEAD_AMONG_FRIENDS,
+        lead_max=WEIGHT_MEDIANS_MAX if newcomers else TOKEN_LEAD_AMONG_FRIENDS,
     )
     return weighting if spec.rules.credits_all_steps else _earlier_form(weighting, spec)
 

@@ -22,8 +22,8 @@ from numpy.typing import NDArray
 from gossamer.training.codecs.streaming import EncodedValues
 from gossamer.training.layout import TensorSpan
 from gossamer.training.outer.unequal_steps import (
-    LEAD_AMONG_FRIENDS,
-    LEAD_AMONG_STRANGERS,
+    TOKEN_LEAD_AMONG_FRIENDS,
+    TOKEN_LEAD_AMONG_STRANGERS,
     equal_weights,
     stretch,
     weighted_mean,
@@ -108,8 +108,8 @@ class Limits:
 
 AMONG_FRIENDS = Limits(
     clip=1.5,
-    lead_max=LEAD_AMONG_FRIENDS,
-    tokens_max=LEAD_AMONG_FRIENDS,
+    lead_max=TOKEN_LEAD_AMONG_FRIENDS,
+    tokens_max=TOKEN_LEAD_AMONG_FRIENDS,
     opposition_max=0.6,
     probation=12,
     doubted_lead=math.sqrt,  # Independent steps add up to this length.
@@ -119,7 +119,7 @@ AMONG_FRIENDS = Limits(
 than they do. Leaving it out or clipping it then makes the model forget that data.
 """
 AMONG_STRANGERS = Limits(
-    clip=1.0, lead_max=2, tokens_max=LEAD_AMONG_STRANGERS, opposition_max=0.0, probation=math.inf
+    clip=1.0, lead_max=2, tokens_max=TOKEN_LEAD_AMONG_STRANGERS, opposition_max=0.0, probation=math.inf
 )
 """An attacker could pose as such a member, or as a fast one, so a run that strangers can join gives up on both."""
 

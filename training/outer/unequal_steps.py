@@ -9,9 +9,9 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
-LEAD_AMONG_FRIENDS = 16
+TOKEN_LEAD_AMONG_FRIENDS = 16
 """A friend's token count is believed up to this many medians, which covers a fast GPU among slow ones."""
-LEAD_AMONG_STRANGERS = 4
+TOKEN_LEAD_AMONG_STRANGERS = 4
 """The same limit when the mean is stretched among strangers, who may lie about their speed."""
 
 

@@ -18,7 +18,7 @@ from gossamer.gossip.merge.messages import MergeRecord
 from gossamer.gossip.merge.rules.record import MergeRound
 from gossamer.node.estimates.time_remaining import sequences_per_step
 from gossamer.node.rules.weighting import weighting_of
-from gossamer.training.outer.unequal_steps import LEAD_AMONG_STRANGERS
+from gossamer.training.outer.unequal_steps import TOKEN_LEAD_AMONG_STRANGERS
 from gossamer.training.spec.run_spec import RunSpec
 
 RECENT_MERGES = 5
@@ -43,7 +43,7 @@ class EpochLimit:
         self._among_strangers = bool(spec.merge.newcomers)
         self._weighting = weighting_of(spec)
         if self._among_strangers:
-            self._weighting = replace(self._weighting, lead_max=LEAD_AMONG_STRANGERS)
+            self._weighting = replace(self._weighting, lead_max=TOKEN_LEAD_AMONG_STRANGERS)
         self._counted: MergeRound | None = None
         """The round after the last record that has been counted."""
         self._counted_s = 0.0
@@ -107,7 +107,7 @@ class EpochLimit:
         latest = self._voters_tokens | trained
         self._voters_tokens = {each.peer: latest[each.peer] for each in record.roster if each.peer in latest}
         usual = statistics.median_low(self._voters_tokens.values() or trained.values() or [0.0])
-        return {peer: min(tokens, LEAD_AMONG_STRANGERS * usual) for peer, tokens in trained.items()}
+        return {peer: min(tokens, TOKEN_LEAD_AMONG_STRANGERS * usual) for peer, tokens in trained.items()}
 
     def _epochs(self) -> float:
         """Return the limit for the present swarm. With ``swarm_epochs_max``, it is higher while more members train."""

@@ -19,8 +19,8 @@ from gossamer.node.progress.readings import Reading
 from gossamer.p2p.transport import PeerId
 from gossamer.training.spec.run_spec import RunSpec
 
-LEAD_AMONG_FRIENDS = 100
-"""A friend counts with at most this many times the median speed."""
+READING_LEAD_AMONG_FRIENDS = 100
+"""A friend's reading counts toward the epochs with at most this many times the median speed."""
 
 
 class ReportedEpochs:
@@ -31,7 +31,7 @@ class ReportedEpochs:
         self._epochs_for = spec.epochs_for
         self._sequences = sequences
         self._lead_max = (
-            spec.rules.reading_lead_among_strangers if spec.merge.newcomers else LEAD_AMONG_FRIENDS
+            spec.rules.reading_lead_among_strangers if spec.merge.newcomers else READING_LEAD_AMONG_FRIENDS
         )
         self._total = spec.train.steps
         self._counted: dict[PeerId, float] = {}
